@@ -23,10 +23,10 @@ from redbroker.base.errors import ErrorCode
 from redbroker.engine.quorum.keeper import Keeper
 from redbroker.engine.quorum.log_lines import configure
 from redbroker.engine.quorum.port_access import PortAccess
-from redbroker.engine.quorum.reign import VoterConnections
 from redbroker.engine.quorum.voter_file import VoterFile
 from redbroker.engine.quorum.voter_port import VoterPort
 from redbroker.engine.quorum.voter_server import VoterServer
+from redbroker.engine.quorum.won_term import VoterConnections
 from redbroker.engine.redis.target import parse_target
 from redbroker.engine.storage import StorageError
 from redbroker.security.addresses import is_loopback
@@ -40,7 +40,7 @@ OPTIONS = "VOTER_OPTIONS"
 
 
 async def serve(options: SimpleNamespace) -> None:
-    """Run until SIGTERM or SIGINT."""
+    """Run the voter's port and its keeper until SIGTERM or SIGINT. Raises `StorageError` if they cannot start."""
     target = parse_target(cast("Settings", options), find_password=False)
     access = PortAccess(target.seed_access, options.tls_cert_file, options.tls_key_file)
     if access.open_to_anyone and not (is_loopback(options.host) or options.allow_anonymous):
@@ -58,10 +58,12 @@ async def serve(options: SimpleNamespace) -> None:
         message = f"The voter cannot listen on {options.host}, port {options.port}: {reason}. fix: --host or --port"
         raise StorageError(ErrorCode.INVALID_CONFIG, message) from None
     stopped = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(signal_number, stopped.set)
     keeper = Keeper(server, VoterConnections(target.seed_access), target.access, options.copy_timeout_ms)
-    print(ready_line(options, address + (" (tls)" if access.tls else ""), server), flush=True)
+    if access.tls:
+        address += " (tls)"
+    print(format_ready_line(options, address, server), flush=True)
     await first_of(voter_port.accept(), keeper.run(), stopped.wait())  # an unexpected error ends the process
     log.info("stopped")
 
@@ -78,8 +80,8 @@ async def check_voter(settings: Settings, host: str, port: int) -> None:
         connections.close()
 
 
-def ready_line(options: SimpleNamespace, address: str, server: VoterServer) -> str:
-    """The line that marks the end of the start, as that of a worker."""
+def format_ready_line(options: SimpleNamespace, address: str, server: VoterServer) -> str:
+    """Return the line that says that the voter has started, in the same form as that of a worker."""
     cluster = f"{server.member.cluster_id}, voter {server.member.voter}" if server.member else "none yet"
     parts = {"voter": address, "data": options.data_dir, "cluster": cluster}
     if options.log_format == "json":
@@ -88,10 +90,10 @@ def ready_line(options: SimpleNamespace, address: str, server: VoterServer) -> s
 
 
 def main() -> None:
-    """Run the process."""
-    given = json.loads(os.environ.pop(OPTIONS))
-    options = SimpleNamespace(**given)
-    for name, value in given.items():
+    """Read the options from the environment, and run the voter. Exit with status 1 after an error."""
+    raw_options = json.loads(os.environ.pop(OPTIONS))
+    options = SimpleNamespace(**raw_options)
+    for name, value in raw_options.items():
         if value and name.endswith("_file"):
             setattr(options, name, Path(value))
     configure(options.log_format, options.log_level)

@@ -11,9 +11,10 @@ import re
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from redbroker.engine.keys import copies_key
-from redbroker.engine.quorum.changes import failure
+from redbroker.engine.quorum.changes import command_error
 from redbroker.engine.redis.checks import Finding, check_version
 from redbroker.engine.redis.discovery import ask, read_pairs, reason
 from redbroker.engine.redis.quorum_checks import check_new_copy
@@ -21,7 +22,15 @@ from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import StorageError, parse_info, read_address
 from redbroker.machines.quorum.state import Shard
 
-KEYS = re.compile(r"^db\d+:keys=(\d+)", re.M)
+KEY_COUNT = re.compile(r"^db\d+:keys=(\d+)", re.M)
+
+
+class ListVersion(NamedTuple):
+    """Identifies a copy list. Versions compare field by field: the greatest is the newest."""
+
+    epoch: int
+    term: int
+    step: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,71 +41,95 @@ class Server:
     run_id: str
     keys: int
     """The number of its keys, without the copy list."""
-    list_of: tuple[int, int, int] | None
-    """Epoch, term and step of its copy list: it is, or was, a copy of a cluster with voters."""
+    list_version: ListVersion | None
+    """The version of its copy list. If it has one, it is, or was, a copy of a cluster with voters."""
     findings: Sequence[Finding]
     info: dict[str, str]
 
-    def continues(self, master: Server) -> bool:
-        """Whether the master has all data of this server, so that nothing is lost if the data is replaced."""
+    def is_contained_in(self, master: Server) -> bool:
+        """Return whether the master has all data of this server, so that nothing is lost if the data is replaced.
+
+        That is so if this server is empty, or if it is at or behind the end of the master's present or previous
+        replication history.
+        """
         offset = int(self.info["master_repl_offset"])
-        return not self.keys or any(
-            self.info["master_replid"] == master.info[name] and offset <= int(master.info[end])
-            for name, end in (("master_replid", "master_repl_offset"), ("master_replid2", "second_repl_offset"))
-        )
+        if not self.keys:
+            return True
+        histories = (("master_replid", "master_repl_offset"), ("master_replid2", "second_repl_offset"))
+        for id_field, end_field in histories:
+            if self.info["master_replid"] == master.info[id_field] and offset <= int(master.info[end_field]):
+                return True
+        return False
 
 
 async def examine(addresses: Iterable[str], access: Access) -> dict[str, Server]:
-    """Ask servers. Raises `StorageError` if one does not reply, is too old, or is there twice under two names."""
+    """Return what each server reports, by its address.
+
+    Raises `StorageError` if one does not reply, is too old, or is there twice under two names.
+    """
     names = list(addresses)
-    servers = dict(zip(names, await asyncio.gather(*(_examine(name, access) for name in names)), strict=True))
-    by_run_id: dict[str, str] = {}
+    reports = await asyncio.gather(*(_examine_server(name, access) for name in names))
+    servers = dict(zip(names, reports, strict=True))
+    names_by_run_id: dict[str, str] = {}
     for name, server in servers.items():
-        if (other := by_run_id.setdefault(server.run_id, name)) != name:
-            raise failure(f"{other} and {name} are the same server. fix: name it once")
+        first_name = names_by_run_id.setdefault(server.run_id, name)
+        if first_name != name:
+            raise command_error(f"{first_name} and {name} are the same server. fix: name it once")
     return servers
 
 
-async def _examine(name: str, access: Access) -> Server:
+async def _examine_server(name: str, access: Access) -> Server:
+    """Read the INFO, copy list and configuration of a server. Raises `StorageError` if it is unreachable or too old."""
     commands = (("INFO",), ("HMGET", copies_key(), "epoch", "term", "step"), ("CONFIG", "GET", "*"))
     try:
-        reply, copy_list, config = await ask(read_address(name), access, *commands, optional=3)
+        reply, copy_list, config_reply = await ask(read_address(name), access, *commands, optional=3)
     except OSError as error:
-        raise failure(
+        raise command_error(
             f"Redis at {name} does not reply ({reason(error)}). fix: start it, or correct the address"
         ) from None
     if reply is None:
-        raise failure(f"{name} rejects INFO. fix: name a Redis server, not a voter, and a user who may run INFO")
+        raise command_error(f"{name} rejects INFO. fix: name a Redis server, not a voter, and a user who may run INFO")
     info = parse_info(reply)
     check_version(name, info)
-    listed = tuple(map(int, copy_list)) if copy_list and None not in copy_list else None
-    known = read_pairs(config) if config else None
-    keys = sum(map(int, KEYS.findall(reply.decode(errors="replace").replace("\r", "")))) - (listed is not None)
-    return Server(name, info["run_id"], keys, listed, check_new_copy(name, info, known), info)  # type: ignore[arg-type]
+    config = read_pairs(config_reply) if config_reply else None
+    info_lines = reply.decode(errors="replace").replace("\r", "")
+    key_count = sum(map(int, KEY_COUNT.findall(info_lines)))
+    list_version = None
+    if copy_list and None not in copy_list:
+        list_version = ListVersion(*map(int, copy_list))
+        key_count -= 1  # the copy list is no data
+    return Server(
+        address=name,
+        run_id=info["run_id"],
+        keys=key_count,
+        list_version=list_version,
+        findings=check_new_copy(name, info, config),
+        info=info,
+    )
 
 
-async def list_epoch(copy: str, shard: Shard, access: Access) -> int:
-    """The epoch of the copy list in the data of a copy. 0: it has none, as after a lost disk, or does not reply."""
+async def read_list_epoch(copy: str, shard: Shard, access: Access) -> int:
+    """Return the epoch of a copy's copy list; 0 if it has none, as after a lost disk, or if it does not reply."""
     keys = (copies_key(), copies_key(shard.slots[0][0]))  # the second one in a Redis Cluster
-    asked = (("READONLY",), *(("HGET", key, "epoch") for key in keys))
+    commands = (("READONLY",), *(("HGET", key, "epoch") for key in keys))
     with suppress(OSError, StorageError):
-        _, *epochs = await ask(read_address(copy), access, *asked, optional=3)
+        _, *epochs = await ask(read_address(copy), access, *commands, optional=3)
         return max(int(epoch or 0) for epoch in epochs)
     return 0
 
 
 def check_data(master: Server, others: Iterable[Server], overwrite: Collection[str]) -> None:
-    """Reject copies whose data the master lacks. Raises `StorageError`."""
+    """Raise `StorageError` if one of `others` has data that the master may lack, unless it is in `overwrite`."""
     for server in others:
-        if server.continues(master) or server.address in overwrite:
+        if server.is_contained_in(master) or server.address in overwrite:
             continue
         keys = f"{server.keys:,} {'key' if server.keys == 1 else 'keys'}"
         if not master.keys:
-            raise failure(
+            raise command_error(
                 f"{server.address} has data ({keys}), and the master {master.address} is empty."
                 f" fix: name {server.address} first, so that it becomes the master"
             )
-        raise failure(
+        raise command_error(
             f"{server.address} has data ({keys}) that the master {master.address} may lack. As a copy, it would delete"
             f" them. fix: add --overwrite {server.address} if they are not needed"
         )
@@ -107,12 +140,14 @@ async def check_users(master: str, copies: Iterable[str], access: Access) -> Non
 
     Redis does not replicate users. After a failover to such a copy, workers, apps or replicas could not log in.
     """
-    names = [master, *copies]
-    replies = await asyncio.gather(*(ask(read_address(name), access, ("ACL", "USERS"), optional=1) for name in names))
-    (expected,), *others = replies
-    for copy, (users,) in zip(names[1:], others, strict=True):
-        if users is not None and (missing := sorted(set(expected or ()) - set(users))):
-            raise failure(
+    replicas = list(copies)
+    calls = (ask(read_address(name), access, ("ACL", "USERS"), optional=1) for name in (master, *replicas))
+    (master_users,), *replica_replies = await asyncio.gather(*calls)
+    for copy, (users,) in zip(replicas, replica_replies, strict=True):
+        if users is None:  # it rejects the command
+            continue
+        if missing := sorted(set(master_users or ()) - set(users)):
+            raise command_error(
                 f"{copy} lacks Redis users that {master} has: {b', '.join(missing).decode()}. As the master, it would"
                 " reject their processes. fix: create them there, and run ACL SAVE or CONFIG REWRITE"
             )

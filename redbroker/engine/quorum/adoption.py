@@ -16,15 +16,23 @@ import secrets
 import time
 from collections.abc import AsyncIterator
 from dataclasses import replace
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from redbroker.base.background import stop
 from redbroker.engine.keys import copies_key
-from redbroker.engine.quorum.changes import change, failure, newest_state, newest_status, reign_of, target_of
-from redbroker.engine.quorum.cluster_node import list_key
-from redbroker.engine.quorum.creation import created_before, free_voters, join_all
+from redbroker.engine.quorum.changes import (
+    change_state,
+    command_error,
+    hold_term_with_state,
+    newest_state,
+    newest_status,
+    parse_voters_target,
+)
+from redbroker.engine.quorum.cluster_node import copy_list_key
+from redbroker.engine.quorum.creation import find_existing_state, join_all, read_all_voters
 from redbroker.engine.quorum.observer import Observer
-from redbroker.engine.quorum.redis_elections import RedisElections, ask_all, elections_of
+from redbroker.engine.quorum.redis_elections import RedisElections, ask_all, select_elections
 from redbroker.engine.redis.discovery import discover, replies_of
 from redbroker.engine.redis.replicas import replication_clients
 from redbroker.engine.redis.target import Access, Target, parse_target, wrong
@@ -37,158 +45,176 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 IN_SYNC_S = 15.0
-LATE_S = 2.0
-LOOK_S = 0.1
+COPY_TIMEOUT_S = 2.0
+POLL_INTERVAL_S = 0.1
 BY_VOTERS = "the voters select the masters"
 BY_REDIS = "Redis selects the masters"
 FORBIDDEN = ("NOPERM", "ERR unknown")
 
 
-async def adopt(old: Settings, voters: Settings, copies_min: int) -> QuorumState:
-    """Let the voters note the masters that `old.storage_url` leads to. Returns the state that was stored."""
-    target = _target(old)
+async def adopt(old_settings: Settings, voter_settings: Settings, copies_min: int) -> QuorumState:
+    """Let the voters note the masters of `old_settings`, and return the stored state.
+    Redis or Sentinel still selects the masters afterwards. Raises `StorageError` if voters could not lead the servers.
+    """
+    target = _parse_old_target(old_settings)
     topology = await discover(target)
     shards = await asyncio.gather(
-        *(_examine(each, target.access, redis_cluster=topology.cluster) for each in topology.masters)
+        *(_examine_shard(master, target.access, redis_cluster=topology.cluster) for master in topology.masters)
     )
-    fewest = min(shards, key=lambda shard: len(shard.copies))
-    if len(fewest.copies) < copies_min:
-        raise failure(
-            f"{fewest.master} has {len(fewest.copies) - 1} replicas, too few for --copies-min {copies_min}."
+    smallest_shard = min(shards, key=lambda shard: len(shard.copies))
+    if len(smallest_shard.copies) < copies_min:
+        raise command_error(
+            f"{smallest_shard.master} has {len(smallest_shard.copies) - 1} replicas,"
+            f" too few for --copies-min {copies_min}."
             " fix: add a replica, or choose a smaller number"
         )
-    copies = [copy for shard in shards for copy in shard.copies]
+    copies = list(chain.from_iterable(shard.copies for shard in shards))
     if len(set(copies)) < len(copies):
-        raise failure("The masters share replicas. fix: wait until a failover has ended, and try again")
-    elections = elections_of(target, copies, redis_cluster=topology.cluster)
-    new = target_of(voters)
-    free = await free_voters(new)
-    state = created_before(free, [shard.copies for shard in shards])
+        raise command_error("The masters share replicas. fix: wait until a failover has ended, and try again")
+    elections = select_elections(target, copies, redis_cluster=topology.cluster)
+    voters_target = parse_voters_target(voter_settings)
+    statuses = await read_all_voters(voters_target)
+    state = find_existing_state(statuses, [shard.copies for shard in shards])
     if state is None:
         state = QuorumState(
             cluster_id=secrets.token_hex(8),
-            voters=dict(enumerate(map(str, new.seeds), 1)),
+            voters=dict(enumerate(map(str, voters_target.seeds), 1)),
             shards=tuple(shards),
             copies_min=copies_min,
             redis_cluster=topology.cluster,
             elections_by_redis=True,
-            redis_elections=await elections.settings(),
+            redis_elections=await elections.read_settings(),
         ).with_event(int(time.time() * 1000), "the cluster was created: Redis still selects the masters")
-        await join_all(new, state, free)
+        await join_all(voters_target, state, statuses)
     elif not state.elections_by_redis:
-        raise failure("The voters select the masters already. fix: to go back, add --back")
+        raise command_error("The voters select the masters already. fix: to go back, add --back")
     await elections.prepare()
-    async with reign_of(state, new.seed_access):
-        return state
+    async with hold_term_with_state(state, voters_target.seed_access):
+        return state  # winning a term has stored it at all voters
 
 
-async def finish(old: Settings, voters: Settings) -> QuorumState:
-    """Let the voters select the masters. Returns the state when all copies are in sync."""
-    async with System.open(old, voters) as system:
-        if system.state.elections_by_redis:
-            await system.wait_in_sync("Nothing was changed")
-        await system.elections.switch_off(system.state)
-        await change(voters, lambda state: _selecting(state, by_redis=False), BY_VOTERS)
-        return await system.wait_in_sync("The voters select the masters now")
+async def finish(old_settings: Settings, voter_settings: Settings) -> QuorumState:
+    """Switch the elections of Redis off, and let the voters select the masters.
+
+    Returns the state when all copies are in sync. Raises `StorageError` if one is not, before or after the change.
+    """
+    async with ObservedCluster.open(old_settings, voter_settings) as cluster:
+        if cluster.state.elections_by_redis:
+            await cluster.wait_in_sync("Nothing was changed")
+        await cluster.elections.switch_off(cluster.state)
+        await change_state(voter_settings, lambda state: _set_selector(state, by_redis=False), BY_VOTERS)
+        return await cluster.wait_in_sync("The voters select the masters now")
 
 
-async def go_back(old: Settings, voters: Settings) -> QuorumState:
-    """Let Redis or Sentinel select the masters again, as before `finish`."""
-    async with System.open(old, voters) as system:
-        if not system.state.elections_by_redis:
-            await system.wait_in_sync("Nothing was changed")
-            await change(voters, lambda state: _selecting(state, by_redis=True), BY_REDIS)
+async def go_back(old_settings: Settings, voter_settings: Settings) -> QuorumState:
+    """Let Redis or Sentinel select the masters again, as before `finish`, and return the state.
+
+    All copies must be in sync, because Redis may promote any of them. If one is not after the voters have stopped
+    selecting, they take over again, and `StorageError` is raised.
+    """
+    async with ObservedCluster.open(old_settings, voter_settings) as cluster:
+        if not cluster.state.elections_by_redis:
+            await cluster.wait_in_sync("Nothing was changed")
+            await change_state(voter_settings, lambda state: _set_selector(state, by_redis=True), BY_REDIS)
             try:
-                await system.wait_in_sync("The voters still select the masters")
+                await cluster.wait_in_sync("The voters still select the masters")
             except StorageError:
-                await change(voters, lambda state: _selecting(state, by_redis=False), BY_VOTERS)
+                await change_state(voter_settings, lambda state: _set_selector(state, by_redis=False), BY_VOTERS)
                 raise
-        await system.elections.switch_on(system.state)
-        return system.state
+        await cluster.elections.switch_on(cluster.state)
+        return cluster.state
 
 
-def _selecting(state: QuorumState, *, by_redis: bool) -> QuorumState:
-    """The state after the change. With a new epoch, late orders of a former leader have no effect."""
+def _set_selector(state: QuorumState, *, by_redis: bool) -> QuorumState:
+    """Return the state in which Redis, or else the voters, select the masters.
+
+    If that is a change, each shard gets a new epoch, so that late orders of a former leader have no effect.
+    """
     if state.elections_by_redis == by_redis:
         return state
     shards = tuple(replace(shard, epoch=shard.epoch + 1) for shard in state.shards)
     return replace(state, shards=shards, elections_by_redis=by_redis)
 
 
-class System:
-    """The voters, and all copies, while a command runs."""
+class ObservedCluster:
+    """The state of the voters, and an observer for each copy, while a command runs."""
 
-    def __init__(self, voters: Settings, access: Access, elections: RedisElections, state: QuorumState) -> None:
-        self._voters = voters
+    def __init__(self, voter_settings: Settings, access: Access, elections: RedisElections, state: QuorumState) -> None:
+        self._voter_settings = voter_settings
         self.elections = elections
         self.state = state
-        keys = {copy: list_key(state, shard) for shard in state.shards for copy in shard.copies}
-        copies = (lambda: tuple(keys)) if state.redis_cluster else None
-        self._observers = {
-            copy: Observer(copy, access, key, LATE_S, asyncio.Event(), copies) for copy, key in keys.items()
-        }
+        get_copies = (lambda: state.all_copies) if state.redis_cluster else None
+        self._observers: dict[str, Observer] = {}
+        for shard in state.shards:
+            key = copy_list_key(state, shard)
+            for copy in shard.copies:
+                self._observers[copy] = Observer(
+                    copy, access, key=key, copy_timeout_s=COPY_TIMEOUT_S, changed=asyncio.Event(), get_copies=get_copies
+                )
 
     @classmethod
     @contextlib.asynccontextmanager
-    async def open(cls, old: Settings, voters: Settings) -> AsyncIterator[System]:
-        """Look at all copies until the block ends."""
-        target = _target(old)
-        state = await newest_state(voters)
-        elections = elections_of(target, _copies(state), redis_cluster=state.redis_cluster)
-        system = cls(voters, target.access, elections, state)
-        tasks = [asyncio.create_task(observer.run()) for observer in system._observers.values()]
+    async def open(cls, old_settings: Settings, voter_settings: Settings) -> AsyncIterator[ObservedCluster]:
+        """Read the newest state, and observe all its copies until the block ends."""
+        target = _parse_old_target(old_settings)
+        state = await newest_state(voter_settings)
+        elections = select_elections(target, state.all_copies, redis_cluster=state.redis_cluster)
+        cluster = cls(voter_settings, target.access, elections, state)
+        tasks = [asyncio.create_task(observer.run()) for observer in cluster._observers.values()]
         try:
-            yield system
+            yield cluster
         finally:
             await stop(*tasks)
 
-    async def wait_in_sync(self, otherwise: str) -> QuorumState:
-        """Return when a voter leads, and every copy has what its master had when it wrote its copy list.
+    async def wait_in_sync(self, consequence: str) -> QuorumState:
+        """Wait until a voter leads, and every copy has what its master had when it wrote its copy list.
 
-        Raises `StorageError` after `IN_SYNC_S`, with the first copy that is not in sync.
+        Updates `state`, and returns it. After `IN_SYNC_S`, raises `StorageError` with the first copy that is not in
+        sync, and with the sentence `consequence`.
         """
-        ends: dict[str, int] = {}
+        end_offsets: dict[str, int] = {}
         deadline_s = time.monotonic() + IN_SYNC_S
         while True:
-            newest = await newest_status(self._voters)
+            newest = await newest_status(self._voter_settings)
             assert newest.state is not None
             self.state = newest.state
-            missing = [self._missing(shard, newest.entry.term, ends) for shard in self.state.shards]
-            if not any(missing):
+            lagging_copies = [
+                self._find_lagging_copy(shard, newest.entry.term, end_offsets) for shard in self.state.shards
+            ]
+            if not any(lagging_copies):
                 return self.state
             if time.monotonic() > deadline_s:
-                copy = next(filter(None, missing))
-                raise failure(f"{copy} is not in sync. {otherwise}. fix: start it, and try again")
-            await asyncio.sleep(LOOK_S)
+                copy = next(filter(None, lagging_copies))
+                raise command_error(f"{copy} is not in sync. {consequence}. fix: start it, and try again")
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _missing(self, shard: Shard, term: int, ends: dict[str, int]) -> str | None:
-        """A copy that is not in sync. `ends`: the offset of each master when it had the copy list of this term."""
-        master = self._observers[shard.master].seen(LATE_S)
-        if master is None or master.list_of != (shard.epoch, term) or master.listed != set(shard.copies):
+    def _find_lagging_copy(self, shard: Shard, term: int, end_offsets: dict[str, int]) -> str | None:
+        """Return a copy that is not in sync, or None. That is the master until it has this term's list of all copies.
+
+        `end_offsets` remembers, from call to call, the offset that each master had when it was first observed with this
+        list. Its replicas must reach that offset.
+        """
+        master = self._observers[shard.master].get_observation(COPY_TIMEOUT_S)
+        if master is None or master.list_version != (shard.epoch, term) or master.listed != set(shard.copies):
             return shard.master
-        end = ends.setdefault(f"{master.run_id} {shard.epoch} {term}", master.offset)
-        return next(
-            (
-                copy
-                for copy in shard.copies
-                if copy not in shard.in_sync or (copy != shard.master and master.acked.get(copy, 0) < end)
-            ),
-            None,
-        )
-
-
-def _copies(state: QuorumState) -> list[str]:
-    return [copy for shard in state.shards for copy in shard.copies]
+        end_offset = end_offsets.setdefault(f"{master.run_id} {shard.epoch} {term}", master.offset)
+        for copy in shard.copies:
+            if copy not in shard.in_sync:
+                return copy
+            if copy != shard.master and master.acked.get(copy, 0) < end_offset:
+                return copy
+        return None
 
 
 # --- before: is the system one that voters can take over? -------------------------------------------------------
 
 
-def _target(old: Settings) -> Target:
-    name = storage_name(old.storage_url)
-    if is_embedded(old.storage_url):
+def _parse_old_target(old_settings: Settings) -> Target:
+    """Return the servers of the URL that workers have had so far. Raises `StorageError` if voters cannot adopt them."""
+    name = storage_name(old_settings.storage_url)
+    if is_embedded(old_settings.storage_url):
         raise wrong(f"{name} belongs to one machine. fix: redbroker dev --copies 3")
-    target = parse_target(old)
+    target = parse_target(old_settings)
     if target.voters:
         raise wrong(f"{name} has voters already. fix: pass the URL that workers had before")
     if not target.seeds[0].port:
@@ -198,60 +224,73 @@ def _target(old: Settings) -> Target:
     return target
 
 
-async def _examine(master: Master, access: Access, *, redis_cluster: bool) -> Shard:
-    """The shard of a master. Raises `StorageError` if the voters could not lead it."""
+async def _examine_shard(master: Master, access: Access, *, redis_cluster: bool) -> Shard:
+    """Check a master and its replicas, and return them as a shard. Raises `StorageError` if voters could not lead it.
+
+    Only the master is in sync at first. The epoch is one above that of an old copy list, if the master has one.
+    """
     name = str(master.address)
-    found = await _look(name, access, redis_cluster=redis_cluster)
-    if found["role"] != "master":
-        raise failure(f"{name} is no master any more. fix: wait until the failover has ended, and try again")
-    run_ids = {name: found["run_id"]}
-    for replica in found["replicas"].split():
-        fields = await _look(replica, access, redis_cluster=redis_cluster, master=name)
-        run_ids[replica] = fields["run_id"]
-        if fields["role"] == "master" or len(set(run_ids.values())) < len(run_ids):
-            raise failure(
+    master_info = await _inspect_server(name, access, redis_cluster=redis_cluster)
+    if master_info["role"] != "master":
+        raise command_error(f"{name} is no master any more. fix: wait until the failover has ended, and try again")
+    run_ids = {name: master_info["run_id"]}
+    for replica in master_info["replicas"].split():
+        replica_info = await _inspect_server(replica, access, redis_cluster=redis_cluster, master=name)
+        run_ids[replica] = replica_info["run_id"]
+        if replica_info["role"] == "master" or len(set(run_ids.values())) < len(run_ids):
+            raise command_error(
                 f"{name} lists a replica as {replica}, but another server replies there."
                 " fix: set replica-announce-ip and replica-announce-port on the replica"
             )
-        if fields["replicas"]:
-            raise failure(f"{replica} is a replica, and has replicas of its own. fix: let these follow {name}")
-    if int(found["connected_slaves"]) >= len(run_ids):
-        raise failure(
+        if replica_info["replicas"]:
+            raise command_error(f"{replica} is a replica, and has replicas of its own. fix: let these follow {name}")
+    if int(master_info["connected_slaves"]) >= len(run_ids):
+        raise command_error(
             f"{name} lists two replicas under the same name. fix: set replica-announce-port to each replica's own port"
         )
     if master.replicas >= len(run_ids):
-        raise failure(
+        raise command_error(
             f"{name} has {master.replicas} replicas, but only {len(run_ids) - 1} are connected. fix: start the others,"
             " or remove them from Sentinel (SENTINEL RESET) or from the cluster (CLUSTER FORGET)"
         )
     slots = master.ranges if redis_cluster else ALL_SLOTS
     key = copies_key(slots[0][0] if redis_cluster else None)
     (epoch,) = await ask_all(master.address, access, ("HGET", key, "epoch"))
-    return Shard(name, tuple(run_ids), {name: found["run_id"]}, int(epoch or 0) + 1, slots)
+    return Shard(
+        master=name,
+        copies=tuple(run_ids),
+        in_sync={name: master_info["run_id"]},
+        epoch=int(epoch or 0) + 1,
+        slots=slots,
+    )
 
 
-async def _look(server: str, access: Access, *, redis_cluster: bool, master: str = "") -> dict[str, str]:
-    """What INFO reports of a copy, and its `replicas`. Raises `StorageError` if its user may not do what voters do."""
-    order = ("CLUSTER", "FAILOVER", "none") if redis_cluster else ("REPLICAOF", "127.0.0.1", "none")
-    orders = (order, ("CONFIG", "SET", "redbroker-none", "1"))  # wrong arguments: they have no effect
+async def _inspect_server(server: str, access: Access, *, redis_cluster: bool, master: str = "") -> dict[str, str]:
+    """Return the INFO fields of a server, and under `replicas` the addresses of its replicas, separated by spaces.
+
+    Raises `StorageError` if it does not reply, or if its user may not do what voters do. For a replica, `master` is the
+    server that lists it; it is only used in the message.
+    """
+    role_probe = ("CLUSTER", "FAILOVER", "none") if redis_cluster else ("REPLICAOF", "127.0.0.1", "none")
+    probes = (role_probe, ("CONFIG", "SET", "redbroker-none", "1"))  # wrong arguments: only the permission is tested
     try:
         address = read_address(server)
-        identity, info, *refusals = await replies_of(
-            address, access, ("INFO", "server"), ("INFO", "replication"), *orders
+        server_info, replication_info, *probe_replies = await replies_of(
+            address, access, ("INFO", "server"), ("INFO", "replication"), *probes
         )
     except OSError as error:
         reason = str(error) or "timeout"
         if not master:
-            raise failure(f"Redis at {server} does not reply: {reason}") from None
-        raise failure(
+            raise command_error(f"Redis at {server} does not reply: {reason}") from None
+        raise command_error(
             f"{master} lists a replica as {server}, which cannot be reached: {reason}. fix: set replica-announce-ip"
             " and replica-announce-port on it; if it is a migration tool, stop it"
         ) from None
-    for refusal in (identity, info, *refusals):
-        if str(refusal).startswith(FORBIDDEN):
-            raise failure(
-                f"Redis at {server} forbids what voters need: {refusal}. A managed Redis selects its masters itself:"
+    for reply in (server_info, replication_info, *probe_replies):
+        if str(reply).startswith(FORBIDDEN):
+            raise command_error(
+                f"Redis at {server} forbids what voters need: {reply}. A managed Redis selects its masters itself:"
                 " keep its URL. On a server of your own, change the ACL of the user"
             )
-    replicas = " ".join(f"{host.decode()}:{port.decode()}" for host, port in replication_clients(info))
-    return {**parse_info(identity), **parse_info(info), "replicas": replicas}
+    replicas = " ".join(f"{host.decode()}:{port.decode()}" for host, port in replication_clients(replication_info))
+    return {**parse_info(server_info), **parse_info(replication_info), "replicas": replicas}

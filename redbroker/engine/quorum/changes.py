@@ -1,4 +1,4 @@
-"""How `redbroker cluster` changes the state: by a short reign, which wins a term, stores the state and resigns.
+"""How `redbroker cluster` changes the state: it wins a term, stores the state and resigns.
 
 The voters then elect a leader again, and its keeper carries out what the new state needs.
 
@@ -18,7 +18,7 @@ from contextlib import asynccontextmanager, closing
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode
-from redbroker.engine.quorum.reign import Reign, VoterConnections, claim
+from redbroker.engine.quorum.won_term import VoterConnections, WonTerm, claim_term
 from redbroker.engine.redis.discovery import ask, read_status, reason
 from redbroker.engine.redis.target import Access, Target, parse_target
 from redbroker.engine.storage import Address, StorageError, read_address
@@ -32,17 +32,17 @@ if TYPE_CHECKING:
 TERMS_TRIED = 10
 
 
-def failure(sentence: str, code: ErrorCode = ErrorCode.INVALID_REQUEST) -> StorageError:
-    """An error of a command."""
+def command_error(sentence: str, code: ErrorCode = ErrorCode.INVALID_REQUEST) -> StorageError:
+    """Return the error with which a command of `redbroker cluster` fails."""
     return StorageError(code, sentence)
 
 
-def target_of(settings: Settings) -> Target:
-    """The voters of `storage_url`, and how to log in."""
+def parse_voters_target(settings: Settings) -> Target:
+    """Return the voters of `storage_url`, and how to log in. Raises `StorageError` if the URL has no voters."""
     url = settings.storage_url
     target = None if is_embedded(url) else parse_target(settings)
     if target is None or not target.voters:
-        raise failure(
+        raise command_error(
             f"{storage_name(url)} has no voters. fix: --storage redis+voters://HOST:PORT,HOST:PORT,HOST:PORT",
             ErrorCode.INVALID_CONFIG,
         )
@@ -50,104 +50,132 @@ def target_of(settings: Settings) -> Target:
 
 
 async def ask_voters(addresses: Iterable[Address], access: Access) -> dict[str, VoterStatus | Exception]:
-    """The status of each voter, or its error, by its address."""
-    asked = list(addresses)
-    calls = (read_status(address, access) for address in asked)
+    """Ask these voters at the same time, and return the status or the error of each, by its address."""
+    address_list = list(addresses)
+    calls = (read_status(address, access) for address in address_list)
     replies = await asyncio.gather(*calls, return_exceptions=True)
-    found: dict[str, VoterStatus | Exception] = {}
-    for address, reply in zip(asked, replies, strict=True):
-        if not isinstance(reply, tuple | OSError | StorageError):
+    statuses: dict[str, VoterStatus | Exception] = {}
+    for address, reply in zip(address_list, replies, strict=True):
+        if not isinstance(reply, VoterStatus | OSError | StorageError):
             raise reply
-        found[str(address)] = reply
-    return found
+        statuses[str(address)] = reply
+    return statuses
 
 
 async def newest_state(settings: Settings) -> QuorumState:
-    """The newest state that a voter has."""
+    """Ask the voters of `storage_url`, and return the newest state that one has. Raises `StorageError` if none has."""
     state = (await newest_status(settings)).state
     assert state is not None
     return state
 
 
 async def newest_status(settings: Settings) -> VoterStatus:
-    """The status of the voter that has the newest state. This can be a moment old."""
-    target = target_of(settings)
-    voters = await ask_voters(target.seeds, target.seed_access)
-    found = [status for status in voters.values() if isinstance(status, VoterStatus) and status.state]
-    clusters = {status.cluster_id for status in found}
-    if len(clusters) > 1:
-        named = ", ".join(f"{voter} of {each.cluster_id}" for voter, each in voters.items() if each in found)
-        raise failure(f"These voters belong to {len(clusters)} clusters: {named}. fix: name those of one cluster")
-    if not found:
-        for error in voters.values():
-            if isinstance(error, StorageError):
-                raise error
-        errors = "; ".join(f"{voter}: {reason(each)}" for voter, each in voters.items() if isinstance(each, Exception))
-        if errors:
-            raise failure(f"No voter with a cluster replies ({errors})", ErrorCode.BROKER_NOT_AVAILABLE)
-        raise failure("These voters belong to no cluster yet. fix: redbroker cluster init")
-    return max(found, key=lambda status: status.entry)
+    """Ask the voters of `storage_url`, and return the status of the one with the newest state. It can be a moment old.
+
+    Raises `StorageError` if no voter with a state replies, or if the voters belong to several clusters.
+    """
+    target = parse_voters_target(settings)
+    replies = await ask_voters(target.seeds, target.seed_access)
+    with_state: dict[str, VoterStatus] = {}
+    errors: dict[str, Exception] = {}
+    for voter, reply in replies.items():
+        if isinstance(reply, Exception):
+            errors[voter] = reply
+        elif reply.state:
+            with_state[voter] = reply
+    cluster_ids = {status.cluster_id for status in with_state.values()}
+    if len(cluster_ids) > 1:
+        memberships = ", ".join(f"{voter} of {status.cluster_id}" for voter, status in with_state.items())
+        raise command_error(
+            f"These voters belong to {len(cluster_ids)} clusters: {memberships}. fix: name those of one cluster"
+        )
+    if with_state:
+        return max(with_state.values(), key=lambda status: status.entry)
+    for error in errors.values():
+        if isinstance(error, StorageError):
+            raise error
+    if errors:
+        reasons = "; ".join(f"{voter}: {reason(error)}" for voter, error in errors.items())
+        raise command_error(f"No voter with a cluster replies ({reasons})", ErrorCode.BROKER_NOT_AVAILABLE)
+    raise command_error("These voters belong to no cluster yet. fix: redbroker cluster init")
 
 
-async def join(voter: str, status: VoterStatus, cluster_id: str, number: int, access: Access) -> None:
-    """Make a voter without a state a member. It may still be one since an interrupted command: it forgets that."""
+async def join_cluster(voter: str, status: VoterStatus, cluster_id: str, voter_id: int, access: Access) -> None:
+    """Make a voter that has no state a member of a cluster. It first leaves one that an interrupted command joined."""
     address = read_address(voter)
     if status.cluster_id:
         await ask(address, access, ("LEAVE", status.cluster_id, status.voter))
-    await ask(address, access, ("JOIN", cluster_id, number, ""))
+    await ask(address, access, ("JOIN", cluster_id, voter_id, ""))
 
 
 @asynccontextmanager
-async def reign(settings: Settings) -> AsyncIterator[Reign]:
-    """Win a term, also while a keeper leads, and resign at the end."""
-    async with reign_of(await newest_state(settings), target_of(settings).seed_access) as won:
-        yield won
+async def hold_term(settings: Settings) -> AsyncIterator[WonTerm]:
+    """Read the newest state, and lead its voters during the block, even if a keeper leads now. Resign at the end."""
+    state = await newest_state(settings)
+    async with hold_term_with_state(state, parse_voters_target(settings).seed_access) as won_term:
+        yield won_term
 
 
 @asynccontextmanager
-async def reign_of(state: QuorumState, access: Access) -> AsyncIterator[Reign]:
-    """The same, if the state is known."""
+async def hold_term_with_state(state: QuorumState, access: Access) -> AsyncIterator[WonTerm]:
+    """Lead the voters of `state` during the block, even if a keeper leads now. Resign at the end.
+
+    Raises `StorageError` if too few voters accept the term.
+    """
     with closing(VoterConnections(access)) as connections:
-        won = await _win(connections, state)
+        won_term = await _win_term(connections, state)
         try:
-            yield won
+            yield won_term
         finally:
-            await won.resign()
+            await won_term.resign()
 
 
-async def _win(connections: VoterConnections, state: QuorumState) -> Reign:
+async def _win_term(connections: VoterConnections, state: QuorumState) -> WonTerm:
+    """Win a term for a command. After each defeat, try one above the highest known term, `TERMS_TRIED` times.
+
+    Raises `StorageError` if too few voters accept.
+    """
     term = 1
     for _ in range(TERMS_TRIED):
-        won = await claim(connections, state.cluster_id, state.voters, candidate=0, term=term, quiet_ms=0)
-        if isinstance(won, Reign):
-            return won
-        term = won + 1
+        outcome = await claim_term(connections, state.cluster_id, state.voters, candidate=0, term=term, quiet_ms=0)
+        if isinstance(outcome, WonTerm):
+            return outcome
+        term = outcome + 1
     errors = "; ".join(f"{voter}: {error}" for voter, error in connections.errors.items())
-    raise failure(
+    raise command_error(
         f"Nothing was changed: most voters must accept a change, and too few do ({errors or 'another command runs'})."
         " fix: start them",
         ErrorCode.BROKER_NOT_AVAILABLE,
     )
 
 
-async def change(settings: Settings, changed: Callable[[QuorumState], QuorumState], event: str = "") -> QuorumState:
-    """Store a changed state, and note an event. `changed` may raise `StorageError` if the state does not allow it."""
+async def change_state(
+    settings: Settings, transform: Callable[[QuorumState], QuorumState], event: str = ""
+) -> QuorumState:
+    """Win a term, store what `transform` makes of the state, resign, and return the stored state.
+
+    `event` is added to the state's events, unless it is empty. `transform` is called twice, first only as a check: it
+    may raise `StorageError` if the state does not allow the change.
+    """
     newest = await newest_state(settings)
-    changed(newest)  # a wrong command does not replace the leader
-    async with reign_of(newest, target_of(settings).seed_access) as won:
-        await store(won, changed, event)
-        return won.state
+    transform(newest)  # a wrong command does not replace the leader
+    async with hold_term_with_state(newest, parse_voters_target(settings).seed_access) as won_term:
+        await store_change(won_term, transform, event)
+        return won_term.state
 
 
-async def store(won: Reign, changed: Callable[[QuorumState], QuorumState], event: str = "") -> None:
-    """Store a changed state in this reign."""
+async def store_change(won_term: WonTerm, transform: Callable[[QuorumState], QuorumState], event: str = "") -> None:
+    """Store what `transform` makes of the state in a term that is won, with `event` unless that is empty.
 
-    def noted(state: QuorumState) -> QuorumState:
-        new = changed(state)
-        return new.with_event(int(time.time() * 1000), event) if event else new
+    Raises `StorageError` if too few voters confirm it. The change may then be stored or not.
+    """
 
-    if not await won.change(noted):
-        raise failure(
+    def transform_with_event(state: QuorumState) -> QuorumState:
+        new_state = transform(state)
+        return new_state.with_event(int(time.time() * 1000), event) if event else new_state
+
+    if not await won_term.change(transform_with_event):
+        raise command_error(
             "It is unknown whether the change was stored, because too few voters have replied."
             " fix: look at redbroker cluster status, then repeat the command",
             ErrorCode.REQUEST_TIMED_OUT,

@@ -14,6 +14,9 @@ from redbroker.engine.storage import read_address
 from redbroker.machines.quorum.state import QuorumState, Shard
 
 Ranges = tuple[tuple[int, int], ...]
+NO_MASTER = "-"
+"""What CLUSTER NODES shows as the master of a node that is a master itself."""
+FIELDS_BEFORE_SLOTS = 8
 
 
 class ClusterNode(NamedTuple):
@@ -21,7 +24,7 @@ class ClusterNode(NamedTuple):
 
     node: str
     """Its id."""
-    master: str = "-"
+    master: str = NO_MASTER
     """The id of a replica's master."""
     follows: frozenset[str] = frozenset()
     """The addresses of a replica's master: with its IP address, and with its host name."""
@@ -30,66 +33,82 @@ class ClusterNode(NamedTuple):
     moving: frozenset[int] = frozenset()
     """Those of its slots that are moving to another master."""
 
-    def slots_from(self, slot: int) -> Ranges:
-        """Its slots, beginning with the one of the copy list: `slot`, or another one if that does not stay here."""
-        candidates = chain((slot,), *(range(first, last + 1) for first, last in self.slots))
-        begin = next((each for each in candidates if self._keeps(each)), slot)
+    def order_slots_from(self, list_slot: int) -> Ranges:
+        """Return the ranges of its slots, split and ordered so that they begin with the slot for the copy list.
+
+        That is `list_slot` if this node keeps it, or else the first slot that is not moving to another master.
+        """
+        candidates = chain((list_slot,), *(range(first, last + 1) for first, last in self.slots))
+        start = next((slot for slot in candidates if self._keeps_slot(slot)), list_slot)
         ranges: list[tuple[int, int]] = []
         for first, last in self.slots:
-            ranges += [(first, begin - 1), (begin, last)] if first < begin <= last else [(first, last)]
-        return tuple(sorted(ranges, key=lambda each: (each[0] != begin, each)))
+            if first < start <= last:
+                ranges += [(first, start - 1), (start, last)]
+            else:
+                ranges.append((first, last))
+        return tuple(sorted(ranges, key=lambda slot_range: (slot_range[0] != start, slot_range)))
 
-    def _keeps(self, slot: int) -> bool:
+    def _keeps_slot(self, slot: int) -> bool:
+        """Return whether this node serves a slot, and the slot is not moving to another master."""
         return slot not in self.moving and any(first <= slot <= last for first, last in self.slots)
 
 
 def read_myself(reply: bytes) -> ClusterNode:
-    """Read the line about the server itself in its CLUSTER NODES reply."""
-    node, _, _, master, _, _, _, _, *served = _line_with(reply, b" myself,")
-    followed = _line_with(b"\n" + reply, b"\n%b " % master.encode())
-    follows = _names(followed[1]) if followed else frozenset()
-    ranges = (word.partition("-") for word in served if word[0] != "[")
-    moving = (word[1:].partition("->-")[0] for word in served if "->-" in word)
-    slots = tuple((int(first), int(last or first)) for first, _, last in ranges)
-    return ClusterNode(node, master, follows, slots, frozenset(map(int, moving)))
+    """Return what a server says about itself in its reply to CLUSTER NODES."""
+    node_id, _, _, master_id, _, _, _, _, *slot_words = _find_line(reply, b" myself,")
+    master_line = _find_line(b"\n" + reply, b"\n%b " % master_id.encode())
+    follows = _parse_addresses(master_line[1]) if master_line else frozenset()
+    slots = []
+    moving = []
+    for word in slot_words:
+        if "->-" in word:  # [5462->-<id>]
+            moving.append(int(word[1:].partition("->-")[0]))
+        elif not word.startswith("["):  # 0-5460, or 5462
+            first, _, last = word.partition("-")
+            slots.append((int(first), int(last or first)))
+    return ClusterNode(node_id, master_id, follows, tuple(slots), frozenset(moving))
 
 
-def _line_with(reply: bytes, part: bytes) -> list[str]:
-    """The words of the line in which `part` ends, or none. A large cluster has hundreds of other lines."""
-    found = reply.find(part)
-    if found < 0:
+def _find_line(reply: bytes, part: bytes) -> list[str]:
+    """Return the words of the first line in which `part` ends, or none if the reply does not contain it.
+
+    This does not split the whole reply, because a large cluster has hundreds of other lines.
+    """
+    position = reply.find(part)
+    if position < 0:
         return []
-    start = reply.rfind(b"\n", 0, found + 1) + 1
-    end = reply.find(b"\n", found + 1)
+    start = reply.rfind(b"\n", 0, position + 1) + 1
+    end = reply.find(b"\n", position + 1)
     return reply[start : end if end > 0 else None].decode().split()
 
 
 def serves_slots(reply: bytes, node: bytes) -> bool:
-    """Whether a node serves slots, as the server that sent this CLUSTER NODES reply knows it."""
-    return any(line.startswith(node) and len(line.split(b" ")) > 8 for line in reply.splitlines())
+    """Return whether the node with this id serves any slot, according to a reply to CLUSTER NODES."""
+    return any(line.startswith(node) and len(line.split(b" ")) > FIELDS_BEFORE_SLOTS for line in reply.splitlines())
 
 
-def _names(place: str) -> frozenset[str]:
-    """The addresses in `10.0.0.7:6379@16379,host name,…`."""
-    address, _, more = place.partition("@")
+def _parse_addresses(field: str) -> frozenset[str]:
+    """Return `10.0.0.7:6379` and `name:6379` for the address field `10.0.0.7:6379@16379,name,…` of CLUSTER NODES."""
+    address, _, after_address = field.partition("@")
     ip, _, port = address.rpartition(":")
-    hosts = {ip, more.partition(",")[2].partition(",")[0]} - {""}
-    return frozenset(f"{host}:{port}" for host in hosts)
+    _, _, after_bus_port = after_address.partition(",")
+    host_name, _, _ = after_bus_port.partition(",")
+    return frozenset(f"{host}:{port}" for host in (ip, host_name) if host)
 
 
-def list_key(state: QuorumState, shard: Shard) -> bytes:
-    """The key of a shard's copy list. In a Redis Cluster, it is in the shard's first slot."""
+def copy_list_key(state: QuorumState, shard: Shard) -> bytes:
+    """Return the key of a shard's copy list. In a Redis Cluster, it is in the shard's first slot."""
     return copies_key(shard.slots[0][0] if state.redis_cluster else None)
 
 
-def settings_of(copy: str, *, redis_cluster: bool) -> dict[str, str]:
-    """What each replica needs in its configuration: its name in the copy list, and no elections by Redis."""
+def build_required_config(copy: str, *, redis_cluster: bool) -> dict[str, str]:
+    """Return the Redis settings that each replica needs: its name in the copy list, and no elections by Redis."""
     host, port = read_address(copy)
-    names = {"replica-announce-ip": host, "replica-announce-port": str(port)}
+    config = {"replica-announce-ip": host, "replica-announce-port": str(port)}
     if redis_cluster:
-        names |= {
+        config |= {
             "cluster-replica-no-failover": "yes",
             "cluster-allow-replica-migration": "no",
             "cluster-allow-reads-when-down": "yes",  # the order to lead reads the copy list first
         }
-    return names
+    return config

@@ -13,11 +13,18 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode
-from redbroker.engine.quorum.admission import check_data, check_users, examine, list_epoch
-from redbroker.engine.quorum.changes import change, failure, newest_state, reign, store, target_of
-from redbroker.engine.quorum.cluster_node import list_key
+from redbroker.engine.quorum.admission import check_data, check_users, examine, read_list_epoch
+from redbroker.engine.quorum.changes import (
+    change_state,
+    command_error,
+    hold_term,
+    newest_state,
+    parse_voters_target,
+    store_change,
+)
+from redbroker.engine.quorum.cluster_node import copy_list_key
 from redbroker.engine.quorum.orders import Orders
-from redbroker.engine.quorum.reign import Reign
+from redbroker.engine.quorum.won_term import WonTerm
 from redbroker.engine.redis.connection import CommandRejected
 from redbroker.engine.redis.discovery import ask, read_info
 from redbroker.engine.redis.target import Access
@@ -28,7 +35,7 @@ from redbroker.machines.quorum.state import QuorumState, Shard
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
-CARRIED_OUT_S = 15.0
+KEEPER_TIMEOUT_S = 15.0
 """How long a command waits until the keepers have carried out its change."""
 POLL_S = 0.01
 CATCH_UP_S = 1.0
@@ -38,59 +45,67 @@ PAUSE_MS = 5_000
 
 
 async def add_copy(settings: Settings, index: int, copy: str, *, overwrite: bool = False) -> QuorumState:
-    """Add a server to a shard. It copies the data, and is then in sync."""
-    access = target_of(settings).access
+    """Add a server to a shard, and return the stored state. A keeper then makes it a replica, and brings it in sync.
+
+    Raises `StorageError` if it is a copy already, lacks Redis users of the master, or has data of its own that
+    `overwrite` does not allow to delete.
+    """
+    access = parse_voters_target(settings).access
     newest = await newest_state(settings)
-    _check_new(newest, index, copy)
+    _check_new_copy(newest, index, copy)
     master = newest.shards[index].master
     servers = await examine([copy, master], access)
-    if servers[copy].list_of and not servers[copy].continues(servers[master]) and not overwrite:
-        raise failure(
+    if servers[copy].list_version and not servers[copy].is_contained_in(servers[master]) and not overwrite:
+        raise command_error(
             f"{copy} is a copy of another cluster, or was one. fix: if its data is not needed, add --overwrite"
         )
     check_data(servers[master], [servers[copy]], [copy] if overwrite else [])
     await check_users(master, [copy], access)
-    others = [other for shard in newest.shards for other in shard.copies]
+    others = newest.all_copies
     run_ids = await asyncio.gather(*(find_run_id(other, access) for other in others))
     if servers[copy].run_id in run_ids:
-        raise failure(f"{copy} is {others[run_ids.index(servers[copy].run_id)]}, which is a copy already")
-    foreign, _, _ = servers[copy].list_of or (0, 0, 0)
+        other_name = others[run_ids.index(servers[copy].run_id)]
+        raise command_error(f"{copy} is {other_name}, which is a copy already")
+    foreign_list = servers[copy].list_version
+    foreign_epoch = foreign_list.epoch if foreign_list else 0
 
-    def added(state: QuorumState) -> QuorumState:
-        _check_new(state, index, copy)
+    def add_to_state(state: QuorumState) -> QuorumState:
+        _check_new_copy(state, index, copy)
         shard = state.shards[index]
-        epoch = shard.epoch if foreign <= shard.epoch else foreign + 1  # a server obeys no older epoch than it knows
+        # A server obeys no older epoch than it knows.
+        epoch = shard.epoch if foreign_epoch <= shard.epoch else foreign_epoch + 1
         return state.with_shard(index, replace(shard, copies=(*shard.copies, copy), epoch=epoch))
 
-    return await change(settings, added, f"{copy} was added")
+    return await change_state(settings, add_to_state, f"{copy} was added")
 
 
-def _check_new(state: QuorumState, index: int, copy: str) -> None:
-    shard_of(state, index)
-    for number, shard in enumerate(state.shards):
+def _check_new_copy(state: QuorumState, index: int, copy: str) -> None:
+    """Raise `StorageError` if there is no shard with this index, or if any shard has this copy already."""
+    get_shard(state, index)
+    for shard_index, shard in enumerate(state.shards):
         if copy in shard.copies:
-            raise failure(f"{copy} is already a copy of shard {number}")
+            raise command_error(f"{copy} is already a copy of shard {shard_index}")
 
 
 async def remove_copy(settings: Settings, index: int, copy: str) -> QuorumState:
     """Remove a replica. Returns when acks=all no longer waits for it: then its server may be stopped."""
 
-    def removed(state: QuorumState) -> QuorumState:
-        shard = shard_of(state, index)
-        check_copy_of(shard, index, copy)
+    def remove_from_state(state: QuorumState) -> QuorumState:
+        shard = get_shard(state, index)
+        check_has_copy(shard, index, copy)
         if copy == shard.master:
-            other = next((each for each in shard.in_sync if each != copy), "COPY")
-            raise failure(f"{copy} is the master. fix: first redbroker cluster lead {index} {other}")
-        in_sync = {each: run_id for each, run_id in shard.in_sync.items() if each != copy}
+            successor = next((other for other in shard.in_sync if other != copy), "COPY")
+            raise command_error(f"{copy} is the master. fix: first redbroker cluster lead {index} {successor}")
+        in_sync = {other: run_id for other, run_id in shard.in_sync.items() if other != copy}
         if len(in_sync) < state.copies_min and copy in shard.in_sync:
-            raise failure(
+            raise command_error(
                 f"Writes with acks=all need {state.copies_min} copies in sync, and without {copy} there is"
                 f" {len(in_sync)}. fix: first add another copy, or start those that are missing"
             )
-        copies = tuple(each for each in shard.copies if each != copy)
+        copies = tuple(other for other in shard.copies if other != copy)
         return state.with_shard(index, replace(shard, copies=copies, in_sync=in_sync))
 
-    state = await change(settings, removed, f"{copy} was removed")
+    state = await change_state(settings, remove_from_state, f"{copy} was removed")
     await wait_for_master(settings, index, f"acks=all still waits for {copy}", without=copy)
     return state
 
@@ -98,80 +113,96 @@ async def remove_copy(settings: Settings, index: int, copy: str) -> QuorumState:
 async def lead(settings: Settings, index: int, copy: str) -> QuorumState:
     """Make an in-sync copy the master, without losing writes that were acknowledged with acks=1.
 
-    The old master rejects no write meanwhile: it lets them wait until the new one has everything.
+    The old master rejects no write meanwhile: it lets them wait until the new one has everything. Returns the stored
+    state when the copy is the master. Raises `StorageError`.
     """
-    access = target_of(settings).access
+    access = parse_voters_target(settings).access
     newest = await newest_state(settings)
-    shard = shard_of(newest, index)
-    check_copy_of(shard, index, copy)
+    shard = get_shard(newest, index)
+    check_has_copy(shard, index, copy)
     if copy == shard.master:
         return newest
-    if copy not in shard.in_sync:
-        raise failure(
-            f"{copy} is not in sync. fix: wait until redbroker cluster status shows that it is;"
-            " if no copy in sync will ever be back: redbroker cluster elect"
-        )
-    for each in (copy, shard.master):
-        if (run_id := await find_run_id(each, access)) != shard.in_sync.get(each):
-            raise failure(f"{each} {'was restarted' if run_id else 'does not reply'}. fix: wait a moment")
-    if (await read_info(read_address(copy), access, "replication")).get("master_link_status") != "up":
-        raise failure(f"{copy} is not connected to the master. fix: read the log of this server")
-    await check_users(shard.master, [copy], access)
-    async with reign(settings) as won:
-        now = won.state.shards[index]  # another copy may have changed meanwhile
-        if (
-            any(now.in_sync.get(each) != shard.in_sync[each] for each in (copy, shard.master))
-            or now.epoch != shard.epoch
-        ):
-            raise failure(f"Shard {index} has changed meanwhile. fix: repeat the command")
-        await _hand_over(won, index, now, copy, access)
-        state = won.state
+    await _check_can_lead(shard, copy, access)
+    async with hold_term(settings) as won_term:
+        current = won_term.state.shards[index]  # another copy may have changed meanwhile, which does no harm
+        both_in_sync = all(current.in_sync.get(server) == shard.in_sync[server] for server in (copy, shard.master))
+        if not both_in_sync or current.epoch != shard.epoch:
+            raise command_error(f"Shard {index} has changed meanwhile. fix: repeat the command")
+        await _hand_over(won_term, index, current, copy, access)
+        state = won_term.state
     await wait_for_master(settings, index, f"{copy} is not the master yet")
     return state
 
 
-async def _hand_over(won: Reign, index: int, shard: Shard, copy: str, access: Access) -> None:
-    old = read_address(shard.master)
-    new = replace(shard, master=copy, epoch=shard.epoch + 1)
+async def _check_can_lead(shard: Shard, copy: str, access: Access) -> None:
+    """Raise `StorageError` unless the copy is in sync with a running master, connected to it, and has its users."""
+    if copy not in shard.in_sync:
+        raise command_error(
+            f"{copy} is not in sync. fix: wait until redbroker cluster status shows that it is;"
+            " if no copy in sync will ever be back: redbroker cluster elect"
+        )
+    for server in (copy, shard.master):
+        run_id = await find_run_id(server, access)
+        if run_id != shard.in_sync.get(server):
+            problem = "was restarted" if run_id else "does not reply"
+            raise command_error(f"{server} {problem}. fix: wait a moment")
+    replication = await read_info(read_address(copy), access, "replication")
+    if replication.get("master_link_status") != "up":
+        raise command_error(f"{copy} is not connected to the master. fix: read the log of this server")
+    await check_users(shard.master, [copy], access)
+
+
+async def _hand_over(won_term: WonTerm, index: int, shard: Shard, copy: str, access: Access) -> None:
+    """Pause writes at the master, wait until `copy` has them all, then store and promote `copy` as the new master.
+
+    Raises `StorageError` if the copy does not catch up, or the voters do not confirm. From the moment the change may be
+    stored, the old master is unpaused only if it has become a replica. Otherwise its pause ends after `PAUSE_MS`.
+    """
+    old_master = read_address(shard.master)
+    new_shard = replace(shard, master=copy, epoch=shard.epoch + 1)
     pause = ("CLIENT", "PAUSE", PAUSE_MS, "WRITE")
-    key = list_key(won.state, shard)
-    orders = Orders(access, won.term, redis_cluster=won.state.redis_cluster)
+    key = copy_list_key(won_term.state, shard)
+    orders = Orders(access, won_term.term, redis_cluster=won_term.state.redis_cluster)
 
-    async def has_everything() -> bool:
-        return int((await read_info(read_address(copy), access, "replication")).get("slave_repl_offset", 0)) >= end
+    async def copy_has_caught_up() -> bool:
+        replication = await read_info(read_address(copy), access, "replication")
+        return int(replication.get("slave_repl_offset", 0)) >= end_offset
 
-    async def is_replica() -> bool:
-        return (await read_info(old, access, "replication"))["role"] != "master"
+    async def old_master_is_replica() -> bool:
+        replication = await read_info(old_master, access, "replication")
+        return replication["role"] != "master"
 
-    resumes = True
+    may_unpause = True
     try:
-        await ask(old, access, pause)
-        end = int((await read_info(old, access, "replication"))["master_repl_offset"])
-        if not await until(has_everything, CATCH_UP_S):
-            raise failure(
+        await ask(old_master, access, pause)
+        master_info = await read_info(old_master, access, "replication")
+        end_offset = int(master_info["master_repl_offset"])
+        if not await wait_until(copy_has_caught_up, CATCH_UP_S):
+            raise command_error(
                 f"{copy} did not catch up within {CATCH_UP_S:g} s, so {shard.master} remains the master."
                 " fix: repeat the command when there are fewer writes",
                 ErrorCode.REQUEST_TIMED_OUT,
             )
-        await ask(old, access, pause)  # the time begins again
-        resumes = False  # what the old master accepted from now on would be lost
-        await store(won, lambda state: state.with_shard(index, new), f"{copy} is the new master by command")
+        await ask(old_master, access, pause)  # the time begins again
+        may_unpause = False  # what the old master accepted from now on would be lost
+        await store_change(
+            won_term, lambda state: state.with_shard(index, new_shard), f"{copy} is the new master by command"
+        )
         with suppress(OSError, CommandRejected, StorageError):  # a keeper repeats what fails
-            await orders.lead(Lead(copy, frozenset(shard.in_sync)), shard.in_sync[copy], new, key)
-            follows = (
-                orders.follow(Follow(each, copy), run_id, new.epoch, key)
-                for each, run_id in shard.in_sync.items()
-                if each != copy
-            )
-            await asyncio.gather(*follows, return_exceptions=True)
-            resumes = await until(is_replica, CATCH_UP_S)
+            await orders.lead(Lead(copy, required=frozenset(shard.in_sync)), shard.in_sync[copy], new_shard, key)
+            follow_orders = []
+            for other, run_id in shard.in_sync.items():
+                if other != copy:
+                    follow_orders.append(orders.follow(Follow(other, master=copy), run_id, new_shard.epoch, key))
+            await asyncio.gather(*follow_orders, return_exceptions=True)
+            may_unpause = await wait_until(old_master_is_replica, CATCH_UP_S)
     finally:
-        if resumes:
+        if may_unpause:
             with suppress(OSError, StorageError):
-                await ask(old, access, ("CLIENT", "UNPAUSE"))
+                await ask(old_master, access, ("CLIENT", "UNPAUSE"))
 
 
-async def until(condition: Callable[[], Awaitable[bool]], within_s: float) -> bool:
+async def wait_until(condition: Callable[[], Awaitable[bool]], within_s: float) -> bool:
     """Wait for a condition. Returns False if it is not true in time."""
     deadline = time.monotonic() + within_s
     while not await condition():
@@ -184,99 +215,113 @@ async def until(condition: Callable[[], Awaitable[bool]], within_s: float) -> bo
 async def elect(settings: Settings, index: int, copy: str) -> QuorumState:
     """Make a copy the master that is not in sync: it may lack acknowledged writes. Returns when it is the master."""
     shard, run_id = await check_lost(settings, index, copy)
-    lists = await asyncio.gather(*(list_epoch(each, shard, target_of(settings).access) for each in shard.copies))
+    access = parse_voters_target(settings).access
+    list_epochs = await asyncio.gather(*(read_list_epoch(server, shard, access) for server in shard.copies))
 
-    def elected(state: QuorumState) -> QuorumState:
+    def elect_in_state(state: QuorumState) -> QuorumState:
         if state.shards[index] != shard:
-            raise failure(f"Shard {index} has changed meanwhile. fix: look at redbroker cluster status")
-        epoch = max(shard.epoch, *lists) + 1  # a restored backup of another cluster can have a newer list
+            raise command_error(f"Shard {index} has changed meanwhile. fix: look at redbroker cluster status")
+        epoch = max(shard.epoch, *list_epochs) + 1  # a restored backup of another cluster can have a newer list
         return state.with_shard(index, replace(shard, master=copy, epoch=epoch, in_sync={copy: run_id}))
 
     event = f"{copy} is the new master by command, and may lack acknowledged writes"
-    state = await change(settings, elected, event)
+    state = await change_state(settings, elect_in_state, event)
     await wait_for_master(settings, index, f"{copy} is not the master yet")
     return state
 
 
 async def check_lost(settings: Settings, index: int, copy: str) -> tuple[Shard, str]:
-    """Check that no copy with all acknowledged writes is running. Returns the shard, and the run id of `copy`."""
-    access = target_of(settings).access
+    """Check that `copy` may be elected by force. Returns the shard, and the run id of `copy`.
+
+    Raises `StorageError` if a copy with all acknowledged writes is running, so that nothing needs to be lost; if `copy`
+    does not reply; or if it is empty while another copy has data.
+    """
+    access = parse_voters_target(settings).access
     newest = await newest_state(settings)
-    shard = shard_of(newest, index)
-    check_copy_of(shard, index, copy)
-    found = await asyncio.gather(*(find_run_id(each, access) for each in shard.copies))
-    run_ids = dict(zip(shard.copies, found, strict=True))
-    complete = [each for each, run_id in shard.in_sync.items() if run_ids[each] == run_id]
-    if not complete and run_ids[shard.master] and copy != shard.master:
-        complete = [shard.master] if newest.redis_cluster or await list_epoch(shard.master, shard, access) else []
-    if complete:
-        first = "" if shard.master in complete else f"wait until {complete[0]} is the master, then "
-        raise failure(
-            f"{complete[0]} runs, and has all acknowledged writes, so nothing needs to be lost."
-            f" fix: {first}redbroker cluster lead {index} {copy}"
+    shard = get_shard(newest, index)
+    check_has_copy(shard, index, copy)
+    replies = await asyncio.gather(*(find_run_id(server, access) for server in shard.copies))
+    run_ids = dict(zip(shard.copies, replies, strict=True))
+    complete_copies = [server for server, run_id in shard.in_sync.items() if run_ids[server] == run_id]
+    if not complete_copies and run_ids[shard.master] and copy != shard.master:
+        # The master was restarted. It has kept its data if it still has a copy list.
+        master_has_data = newest.redis_cluster or await read_list_epoch(shard.master, shard, access) > 0
+        if master_has_data:
+            complete_copies = [shard.master]
+    if complete_copies:
+        first_step = "" if shard.master in complete_copies else f"wait until {complete_copies[0]} is the master, then "
+        raise command_error(
+            f"{complete_copies[0]} runs, and has all acknowledged writes, so nothing needs to be lost."
+            f" fix: {first_step}redbroker cluster lead {index} {copy}"
         )
     run_id = run_ids[copy]
     if run_id is None:
-        raise failure(f"{copy} does not reply. fix: start it")
+        raise command_error(f"{copy} does not reply. fix: start it")
     if not await read_info(read_address(copy), access, "keyspace"):
         for other in shard.copies:
             if run_ids[other] and await read_info(read_address(other), access, "keyspace"):
-                raise failure(f"{copy} is empty, and {other} has data. fix: redbroker cluster elect {index} {other}")
+                raise command_error(
+                    f"{copy} is empty, and {other} has data. fix: redbroker cluster elect {index} {other}"
+                )
     return shard, run_id
 
 
-async def set_copies_min(settings: Settings, number: int) -> QuorumState:
-    """Change how many copies stay in sync."""
+async def set_copies_min(settings: Settings, copies_min: int) -> QuorumState:
+    """Store how many copies must stay in sync, and return the state. Raises `StorageError` if a shard has fewer now."""
 
-    def changed(state: QuorumState) -> QuorumState:
+    def set_in_state(state: QuorumState) -> QuorumState:
         for index, shard in enumerate(state.shards):
-            if len(shard.in_sync) < number:
-                raise failure(
+            if len(shard.in_sync) < copies_min:
+                raise command_error(
                     f"Shard {index} has {len(shard.in_sync)} copies in sync, so writes with acks=all would stop."
                     f" fix: first redbroker cluster add-copy {index} HOST:PORT"
                 )
-        return replace(state, copies_min=number)
+        return replace(state, copies_min=copies_min)
 
-    return await change(settings, changed, f"writes with acks=all need {number} in sync")
+    return await change_state(settings, set_in_state, f"writes with acks=all need {copies_min} in sync")
 
 
 async def find_run_id(copy: str, access: Access) -> str | None:
-    """The run id of a server; None if it does not reply."""
+    """Ask a server for its run id, which changes with each start. Returns None if it does not reply."""
     with suppress(OSError, StorageError):
         return (await read_info(read_address(copy), access, "server"))["run_id"]
     return None
 
 
-def shard_of(state: QuorumState, index: int) -> Shard:
-    """A shard by its number. Raises `StorageError`."""
+def get_shard(state: QuorumState, index: int) -> Shard:
+    """Return the shard with this index. Raises `StorageError` if there is none."""
     if not 0 <= index < len(state.shards):
         last = len(state.shards) - 1
-        raise failure(f"There is no shard {index}. fix: use {f'a number from 0 to {last}' if last else '0'}")
+        valid_indexes = f"a number from 0 to {last}" if last else "0"
+        raise command_error(f"There is no shard {index}. fix: use {valid_indexes}")
     return state.shards[index]
 
 
-def check_copy_of(shard: Shard, index: int, copy: str) -> None:
+def check_has_copy(shard: Shard, index: int, copy: str) -> None:
     """Raise `StorageError` if the shard has no such copy."""
     if copy not in shard.copies:
-        raise failure(f"Shard {index} has no copy {copy}. Its copies: {', '.join(shard.copies)}")
+        raise command_error(f"Shard {index} has no copy {copy}. Its copies: {', '.join(shard.copies)}")
 
 
-async def wait_for_master(settings: Settings, index: int, otherwise: str, without: str = "") -> None:
-    """Wait until the master has the copy list of its present epoch, and the list does not name `without`."""
-    access = target_of(settings).access
+async def wait_for_master(settings: Settings, index: int, timeout_reason: str, without: str = "") -> None:
+    """Wait until a shard's master has the copy list of its present epoch, and the list does not name `without`.
 
-    async def is_right() -> bool:
+    After `KEEPER_TIMEOUT_S`, raise `StorageError` with `timeout_reason` in its message.
+    """
+    access = parse_voters_target(settings).access
+
+    async def is_carried_out() -> bool:
         with suppress(OSError, StorageError):
             state = await newest_state(settings)
             shard = state.shards[index]
-            asked = (("INFO", "replication"), ("HMGET", list_key(state, shard), "epoch", "required"))
-            info, (epoch, required) = await ask(read_address(shard.master), access, *asked)
-            is_master = parse_info(info)["role"] == "master" and epoch == b"%d" % shard.epoch
-            return is_master and without not in required.decode().split()
+            commands = (("INFO", "replication"), ("HMGET", copy_list_key(state, shard), "epoch", "required"))
+            info, (epoch, required) = await ask(read_address(shard.master), access, *commands)
+            has_current_list = parse_info(info)["role"] == "master" and epoch == b"%d" % shard.epoch
+            return has_current_list and without not in required.decode().split()
         return False
 
-    if not await until(is_right, CARRIED_OUT_S):
-        raise failure(
-            f"The change is stored, but {otherwise}. fix: wait, and look at redbroker cluster status",
+    if not await wait_until(is_carried_out, KEEPER_TIMEOUT_S):
+        raise command_error(
+            f"The change is stored, but {timeout_reason}. fix: wait, and look at redbroker cluster status",
             ErrorCode.REQUEST_TIMED_OUT,
         )

@@ -1,7 +1,7 @@
 """Creates a cluster: `redbroker cluster init`. Everything is checked before anything is changed.
 
     check the voters and the servers ──► each voter joins, still without a state ──► the first one receives the state
-    ──► a short reign stores it at all voters ──► a keeper makes the masters
+    ──► a short term stores it at all voters ──► a keeper makes the masters
 
 After an interruption, the same command continues: a voter without a state has promised nothing, so it may join again.
 """
@@ -14,12 +14,18 @@ import time
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import replace
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.admission import Server, check_data, check_users, examine
-from redbroker.engine.quorum.changes import ask_voters, failure, join, reign_of, target_of
+from redbroker.engine.quorum.changes import (
+    ask_voters,
+    command_error,
+    hold_term_with_state,
+    join_cluster,
+    parse_voters_target,
+)
 from redbroker.engine.quorum.copy_changes import wait_for_master
 from redbroker.engine.redis.discovery import ask, discover, reason
 from redbroker.engine.redis.target import Access, Target
@@ -54,164 +60,183 @@ async def create(
     `overwrite`: servers whose own data may be deleted. `new_voters`: the servers had other voters, which are lost.
     Raises `StorageError`.
     """
-    target = target_of(settings)
-    voters = await free_voters(target)
-    created = created_before(voters, shards)
-    if created is None:
-        plan = await _plan(target, shards, copies_min, overwrite, new_voters)
+    target = parse_voters_target(settings)
+    voters = await read_all_voters(target)
+    existing_state = find_existing_state(voters, shards)
+    if existing_state is None:
+        plan = await _build_plan(target, shards, copies_min, overwrite, new_voters=new_voters)
         await join_all(target, plan.state, voters)
     else:
-        plan = Plan(created, (), exists=True)
-    async with reign_of(plan.state, target.seed_access):
-        pass
+        plan = Plan(existing_state, findings=(), exists=True)
+    async with hold_term_with_state(plan.state, target.seed_access):
+        pass  # winning a term stores the state at all voters
     for index, shard in enumerate(plan.state.shards):
         await wait_for_master(settings, index, f"{shard.master} is not the master yet")
     return plan
 
 
-async def free_voters(target: Target) -> dict[str, VoterStatus]:
-    """The status of each voter. Raises `StorageError` if one does not reply."""
+async def read_all_voters(target: Target) -> dict[str, VoterStatus]:
+    """Return the status of each voter, by address. Raises `StorageError` if one does not reply, or is named twice."""
     voters: dict[str, VoterStatus] = {}
     for voter, status in (await ask_voters(target.seeds, target.seed_access)).items():
         if isinstance(status, StorageError):
             raise status
         if isinstance(status, Exception):
-            tls, other = ("with", "redis") if target.seed_access.tls else ("without", "rediss")
-            raise failure(
-                f"The voter {voter} does not reply {tls} TLS ({reason(status)}). fix: start it: redbroker voter; if it"
-                f" runs, try --voters {other}+voters://{','.join(map(str, target.seeds))}"
+            with_or_without = "with" if target.seed_access.tls else "without"
+            other_scheme = "redis" if target.seed_access.tls else "rediss"
+            raise command_error(
+                f"The voter {voter} does not reply {with_or_without} TLS ({reason(status)})."
+                " fix: start it: redbroker voter; if it runs,"
+                f" try --voters {other_scheme}+voters://{','.join(map(str, target.seeds))}"
             )
         voters[voter] = status
     if len(voters) < len(target.seeds):
-        raise failure("A voter is named twice. fix: name each once")
+        raise command_error("A voter is named twice. fix: name each once")
     return voters
 
 
-def created_before(voters: dict[str, VoterStatus], shards: Sequence[Sequence[str]]) -> QuorumState | None:
-    """The state of an earlier `init` with the same servers. Raises `StorageError` if there is another cluster."""
-    with_state = {voter: status for voter, status in voters.items() if status.entry.state}
+def find_existing_state(voters: dict[str, VoterStatus], shards: Sequence[Sequence[str]]) -> QuorumState | None:
+    """Return the state that an earlier command has stored for the same voters and shards, or None if no voter has one.
+
+    Raises `StorageError` if the state is that of another cluster, or if one of its voters has lost its data.
+    """
+    with_state = [voter for voter, status in voters.items() if status.entry.state]
     if not with_state:
         return None
-    voter, newest = max(with_state.items(), key=lambda each: each[1].entry)
-    state = newest.state
+    newest_voter = max(with_state, key=lambda voter: voters[voter].entry)
+    state = voters[newest_voter].state
     assert state is not None
-    same = set(state.voters.values()) == set(voters) and all(
-        status.cluster_id in ("", state.cluster_id) for status in voters.values()
-    )
-    if not same or sorted(sorted(each.copies) for each in state.shards) != sorted(map(sorted, shards)):
-        raise failure(
-            f"{voter} is a voter of another cluster ({state.cluster_id}: {', '.join(state.voters.values())})."
+    same_voters = set(state.voters.values()) == set(voters)
+    same_cluster = all(status.cluster_id in ("", state.cluster_id) for status in voters.values())
+    stored_shards = sorted(sorted(shard.copies) for shard in state.shards)
+    requested_shards = sorted(sorted(copies) for copies in shards)
+    if not (same_voters and same_cluster and stored_shards == requested_shards):
+        raise command_error(
+            f"{newest_voter} is a voter of another cluster ({state.cluster_id}: {', '.join(state.voters.values())})."
             " fix: name other voters; to give up that cluster, stop its voters and delete their folders"
         )
-    for emptied in (voter for voter, status in voters.items() if not status.cluster_id):
-        raise failure(
-            f"The cluster exists, and its voter {emptied} has lost its data."
-            f" fix: redbroker cluster remove-voter {emptied}, then add-voter {emptied}"
-        )
+    for voter, status in voters.items():
+        if not status.cluster_id:
+            raise command_error(
+                f"The cluster exists, and its voter {voter} has lost its data."
+                f" fix: redbroker cluster remove-voter {voter}, then add-voter {voter}"
+            )
     return state
 
 
-async def _plan(
+async def _build_plan(
     target: Target, shards: Sequence[Sequence[str]], copies_min: int, overwrite: Collection[str], new_voters: bool
 ) -> Plan:
-    """Check the servers, and return the first state."""
-    copies = [copy for shard in shards for copy in shard]
-    if twice := [copy for copy, count in Counter(copies).items() if count > 1]:
-        raise failure(f"{twice[0]} is named twice. fix: a server is one copy of one shard")
+    """Check the servers, and return the first state, in which only the masters are in sync. Raises `StorageError`.
+
+    A Redis Cluster keeps its own shards. Otherwise the hash slots are divided evenly among `shards`.
+    """
+    copies = list(chain.from_iterable(shards))
+    if repeated := [copy for copy, count in Counter(copies).items() if count > 1]:
+        raise command_error(f"{repeated[0]} is named twice. fix: a server is one copy of one shard")
     servers = await examine(copies, target.access)
     redis_cluster = any(server.info.get("cluster_enabled") == "1" for server in servers.values())
-    planned = (
-        await shards_of_cluster(copies[0], target.access)
-        if redis_cluster
-        else [
-            Shard(each[0], tuple(each), {}, slots=slots)
-            for each, slots in zip(shards, divide_slots(len(shards)), strict=True)
-        ]
-    )
-    for shard in planned:
-        await check_users(shard.master, (copy for copy in shard.copies if copy != shard.master), target.access)
-    epoch = 1
-    for shard in () if redis_cluster else planned:
-        epoch = max(epoch, _check_shard(shard, servers, copies_min, overwrite, new_voters))
     if redis_cluster:
-        servers |= await examine((each.master for each in planned), target.access)
-        epoch = max(await asyncio.gather(*(_first_epoch(each, target.access, new_voters) for each in planned)))
+        planned_shards = await discover_shards(copies[0], target.access)
+    else:
+        planned_shards = []
+        for addresses, slots in zip(shards, divide_slots(len(shards)), strict=True):
+            planned_shards.append(Shard(master=addresses[0], copies=tuple(addresses), in_sync={}, slots=slots))
+    for shard in planned_shards:
+        replicas = [copy for copy in shard.copies if copy != shard.master]
+        await check_users(shard.master, replicas, target.access)
+    if redis_cluster:
+        servers |= await examine((shard.master for shard in planned_shards), target.access)
+        epochs = await asyncio.gather(
+            *(_read_first_epoch(shard, target.access, new_voters) for shard in planned_shards)
+        )
+    else:
+        epochs = [_check_shard(shard, servers, copies_min, overwrite, new_voters) for shard in planned_shards]
+    epoch = max(epochs)
+    first_shards = []
+    for shard in planned_shards:
+        in_sync = {shard.master: servers[shard.master].run_id}
+        first_shards.append(replace(shard, in_sync=in_sync, epoch=epoch))
     state = QuorumState(
         cluster_id=secrets.token_hex(8),
-        voters=dict(enumerate(map(str, target.seeds), 1)),
-        shards=tuple(
-            replace(each, in_sync={each.master: servers[each.master].run_id}, epoch=epoch) for each in planned
-        ),
+        voters=dict(enumerate(map(str, target.seeds), start=1)),
+        shards=tuple(first_shards),
         copies_min=copies_min,
         redis_cluster=redis_cluster,
     ).with_event(int(time.time() * 1000), "the cluster was created")
-    return Plan(state, [finding for server in servers.values() for finding in server.findings])
+    findings: list[Finding] = []
+    for server in servers.values():
+        findings.extend(server.findings)
+    return Plan(state, findings)
 
 
 def _check_shard(
     shard: Shard, servers: dict[str, Server], copies_min: int, overwrite: Collection[str], new_voters: bool
 ) -> int:
-    """Raise `StorageError` if the copies do not fit together. Returns the first epoch."""
+    """Check that these copies can form a shard, and return its first epoch: one above that of any old copy list.
+
+    Raises `StorageError` if there are too few, if former voters may still lead them, or if data could be lost.
+    """
     if len(shard.copies) < copies_min:
-        raise failure(
+        raise command_error(
             f"A shard has {len(shard.copies)} copies, and writes with acks=all would need {copies_min} in sync."
             " fix: name more copies, or lower --copies-min"
         )
     master, *others = (servers[copy] for copy in shard.copies)
-    lists = {each.address: each.list_of for each in (master, *others) if each.list_of}
-    if not lists:
+    list_versions = {server.address: server.list_version for server in (master, *others) if server.list_version}
+    if not list_versions:
         check_data(master, others, overwrite)
         return 1
-    _check_voters(next(iter(lists)), new_voters)
-    newest = max(lists, key=lambda copy: lists[copy] or (0, 0, 0))
-    if lists[newest] != master.list_of and master.address not in overwrite:
-        raise failure(f"{newest} was in sync after {master.address}. fix: name {newest} first")
+    _require_new_voters(next(iter(list_versions)), new_voters)
+    newest = max(list_versions, key=lambda copy: list_versions[copy])
+    if list_versions[newest] != master.list_version and master.address not in overwrite:
+        raise command_error(f"{newest} was in sync after {master.address}. fix: name {newest} first")
     check_data(master, others, overwrite)
-    return max(epoch for epoch, _, _ in filter(None, lists.values())) + 1
+    return list_versions[newest].epoch + 1
 
 
-async def _first_epoch(shard: Shard, access: Access, new_voters: bool) -> int:
-    """The first epoch of a shard in a Redis Cluster. It is higher than that of former voters."""
+async def _read_first_epoch(shard: Shard, access: Access, new_voters: bool) -> int:
+    """Return the first epoch of a shard in a Redis Cluster: one above that of its master's old copy list, if any.
+
+    Raises `StorageError` if there is such a list, unless `new_voters` says that its voters are gone.
+    """
     key = copies_key(shard.slots[0][0])
     (epoch,) = await ask(read_address(shard.master), access, ("HGET", key, "epoch"))
     if epoch is not None:
-        _check_voters(shard.master, new_voters)
+        _require_new_voters(shard.master, new_voters)
     return int(epoch or 0) + 1
 
 
-def _check_voters(copy: str, new_voters: bool) -> None:
-    """Raise `StorageError` if the former voters of a copy may still run."""
+def _require_new_voters(copy: str, new_voters: bool) -> None:
+    """Raise `StorageError` for a server that has had other voters, unless `new_voters` says that these are gone."""
     if not new_voters:
-        raise failure(
+        raise command_error(
             f"{copy} is a copy of another cluster, or was one. fix: name other servers; if the voters of"
             " that cluster are lost or stopped for good, add --new-voters"
         )
 
 
 async def join_all(target: Target, state: QuorumState, voters: dict[str, VoterStatus]) -> None:
-    """Make the voters members of the new cluster. Only the first one has the state until a reign stores it."""
-    for number, voter in state.voters.items():
-        await join(voter, voters[voter], state.cluster_id, number, target.seed_access)
-    first = ("JOIN", state.cluster_id, 1, state.to_json())
-    await ask(read_address(state.voters[1]), target.seed_access, first)
+    """Make the voters members of the new cluster. Only the first one has the state until a term stores it."""
+    for voter_id, voter in state.voters.items():
+        await join_cluster(voter, voters[voter], state.cluster_id, voter_id, target.seed_access)
+    join_with_state = ("JOIN", state.cluster_id, 1, state.to_json())
+    await ask(read_address(state.voters[1]), target.seed_access, join_with_state)
 
 
-async def shards_of_cluster(server: str, access: Access) -> list[Shard]:
-    """The shards of a Redis Cluster, from any of its servers."""
-    found = await discover(Target((read_address(server),), access))
-    return [
-        Shard(
-            str(master.address),
-            tuple(map(str, (master.address, *(each.address for each in master.named_replicas if each.address)))),
-            {},
-            slots=master.ranges,
-        )
-        for master in found.masters
-    ]
+async def discover_shards(server: str, access: Access) -> list[Shard]:
+    """Ask any server of a Redis Cluster for its shards. No copy of them is in sync yet."""
+    topology = await discover(Target((read_address(server),), access))
+    shards = []
+    for master in topology.masters:
+        address = str(master.address)
+        replicas = [str(replica.address) for replica in master.named_replicas if replica.address]
+        shards.append(Shard(master=address, copies=(address, *replicas), in_sync={}, slots=master.ranges))
+    return shards
 
 
-def divide_slots(shards: int) -> list[tuple[tuple[int, int], ...]]:
-    """Equal ranges of hash slots for each shard."""
-    (first, last) = ALL_SLOTS[0]
-    bounds = [first + (last + 1) * index // shards for index in range(shards + 1)]
+def divide_slots(shard_count: int) -> list[tuple[tuple[int, int], ...]]:
+    """Divide all hash slots evenly, and return the ranges of each shard: one (first slot, last slot)."""
+    first, last = ALL_SLOTS[0]
+    bounds = [first + (last + 1) * index // shard_count for index in range(shard_count + 1)]
     return [((start, end - 1),) for start, end in pairwise(bounds)]

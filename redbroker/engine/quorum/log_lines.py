@@ -10,11 +10,11 @@ from redbroker.base.logs import printable, printable_lines
 
 
 class LogLines(logging.Formatter):
-    """`form`: text or json."""
+    """Formats the log records of a voter. `log_format` is `text` or `json`."""
 
-    def __init__(self, form: str) -> None:
+    def __init__(self, log_format: str) -> None:
         super().__init__()
-        self._form = form
+        self._log_format = log_format
 
     def format(self, record: logging.LogRecord) -> str:
         """Return one line, and the traceback of an exception."""
@@ -22,18 +22,21 @@ class LogLines(logging.Formatter):
         level = record.levelname.lower()
         time = datetime.fromtimestamp(record.created, UTC)
         trace = self.formatException(record.exc_info) if record.exc_info else ""
-        if self._form == "json":
+        if self._log_format == "json":
             fields = {"event": event, "level": level, "logger": record.name}
             fields["timestamp"] = time.isoformat().replace("+00:00", "Z")
-            return json.dumps(fields | ({"exception": trace} if trace else {}))
+            if trace:
+                fields["exception"] = trace
+            return json.dumps(fields)
         event = printable(event)  # a name that another process chose must not start a new line
-        line = f"{time.astimezone().replace(tzinfo=None).isoformat()} [{level:<9}] {event:<30} [{record.name}]"
+        local_time = time.astimezone().replace(tzinfo=None)
+        line = f"{local_time.isoformat()} [{level:<9}] {event:<30} [{record.name}]"
         return f"{line}\n{printable_lines(trace)}" if trace else line
 
 
-def configure(form: str, level: str) -> None:
+def configure(log_format: str, level: str) -> None:
     """Write all log lines to standard error."""
     handler = logging.StreamHandler()
-    handler.setFormatter(LogLines(form))
+    handler.setFormatter(LogLines(log_format))
     logging.basicConfig(level=level.upper(), handlers=[handler])
     logging.getLogger("asyncio").setLevel(logging.WARNING)

@@ -9,7 +9,8 @@ A closed connection is noticed at once, a silent server after `copy_timeout_ms`.
     WAIT               asks the replicas for their offsets; otherwise they report only once a second
     CLUSTER NODES      in a Redis Cluster: the master of a replica, and the slots of a master
 
-All observers look at the same moments, multiples of their pause: the process then wakes up once for all of them.
+All observers poll at the same moments, multiples of their interval: the process then wakes up once for all of them.
+While a shard is healthy, its observers may rest: they poll at a longer interval.
 """
 
 from __future__ import annotations
@@ -23,163 +24,205 @@ from typing import Any
 
 from redbroker.base.timeouts import timeout
 from redbroker.engine.keys import copies_key
-from redbroker.engine.quorum.cluster_node import ClusterNode, read_myself, settings_of
+from redbroker.engine.quorum.cluster_node import ClusterNode, build_required_config, read_myself
 from redbroker.engine.redis.command import ControlCommand
 from redbroker.engine.redis.connection import CommandRejected, Connection, Owner, open_connection
 from redbroker.engine.redis.discovery import read_pairs
 from redbroker.engine.redis.permissions import CHECK, voter_questions
 from redbroker.engine.redis.resp import encode
 from redbroker.engine.redis.target import Access
-from redbroker.engine.storage import StorageError, parse_info, read_address
-from redbroker.machines.quorum.shard import Seen
+from redbroker.engine.storage import Argument, StorageError, parse_info, read_address
+from redbroker.machines.quorum.shard import Observation
 
 log = logging.getLogger(__name__)
 
-LOOK_S = 0.1
+POLL_INTERVAL_S = 0.1
 RECENT_S = 0.3
 """If the master is silent, other servers must have replied so recently. Otherwise it is the keeper that is cut off."""
 RETRY_S = 0.05
-REJECTED_PAUSE_S = 0.5
-NODE_S = 0.45
+"""The delay before the next attempt to connect."""
+ERROR_BACKOFF_S = 0.5
+NODE_INTERVAL_S = 0.45
+"""How often CLUSTER NODES is read if the role of the server stays the same."""
 EARLY_S = 0.005
 """A timer may end so much too early."""
-Copies = Callable[[], Collection[str]]
-CLIENT = re.compile(r"\nslave\d+:ip=([^,]+),port=(\d+),state=online,offset=(\d+)")
-FIELD = re.compile(
+NEVER = float("-inf")
+"""A time before all others."""
+GetCopies = Callable[[], Collection[str]]
+REPLICA_LINE = re.compile(r"\nslave\d+:ip=([^,]+),port=(\d+),state=online,offset=(\d+)")
+INFO_FIELD = re.compile(
     r"\n(role|master_(?:host|port|link_status|replid|repl_offset)|slave_repl_offset|aof_rewrite_in_progress):([^\r]*)"
 )
 INFO = encode(("INFO", "replication", "persistence", "keyspace"))
-SERVE = ("CONFIG", "SET", "replica-serve-stale-data", "yes")
+SERVE_STALE_DATA = ("CONFIG", "SET", "replica-serve-stale-data", "yes")
 """Otherwise a replica without its master rejects all that is needed to make it the master."""
 WAIT = encode(("WAIT", 99, 1))
 """WAIT for more replicas than there are: it returns after its timeout of 1 ms."""
 
 
 class Observer(Owner):
-    """Watches one copy. `key` is that of the copy list. After each look at a master, `changed` is set.
+    """Polls one copy, and keeps its last `Observation`.
 
-    `copies` returns those of the shard. None: it is no Redis Cluster.
+    `key` is that of the copy list. `changed` is set when there is something new to decide on: after each poll of a
+    master, and when the server refuses connections. In a Redis Cluster, `get_copies` returns the copies of the shard.
+    Elsewhere it is None.
     """
 
     def __init__(
-        self, copy: str, access: Access, key: bytes, late_s: float, changed: asyncio.Event, copies: Copies | None
+        self,
+        copy: str,
+        access: Access,
+        key: bytes,
+        copy_timeout_s: float,
+        changed: asyncio.Event,
+        get_copies: GetCopies | None,
     ) -> None:
         self._copy = copy
         self._access = access
-        self._late_s = late_s
+        self._copy_timeout_s = copy_timeout_s
         self._changed = changed
-        self._read_list = encode(("HMGET", key, "rid", "epoch", "term", "required"))
-        self._copies = copies
+        self._read_list_command = encode(("HMGET", key, "rid", "epoch", "term", "required"))
+        self._get_copies = get_copies
         self.node: ClusterNode | None = None
         """What it has reported about itself in a Redis Cluster."""
-        self._node_of = ("", 0.0)  # the role and master for which `node` was read, and when
+        self._node_role: str | None = None  # the role and master for which `node` was read. None: read it again
+        self._node_read_s = NEVER
         self.error = "not asked yet"
-        """Why `seen` is None."""
-        self._seen: Seen | None = None
+        """Why there is no observation."""
+        self._observation: Observation | None = None
         self._loop = asyncio.get_running_loop()
         self._started_s = self._loop.time()
-        self._silent_from_s = float("-inf")  # its last reply, or the end of the rest after it
-        self._pause_s = LOOK_S
+        self._silent_from_s = NEVER  # its last reply, or the end of the rest after it
+        self._interval_s = POLL_INTERVAL_S
         self._wake = asyncio.Event()
-        self._awaited_until_s = float("-inf")  # after a rest, decisions wait for a new look
+        self._fresh_poll_due_s = NEVER  # after a rest, decisions wait for a new poll, at most until then
         self._refused = False
-        self._ends: deque[tuple[float, int]] = deque()  # a master's offset over time
+        self._offset_history: deque[tuple[float, int]] = deque()  # (time, offset) of a master, the oldest first
 
     @property
-    def ready(self) -> bool:
-        """Whether it is known if the server runs."""
+    def is_ready(self) -> bool:
+        """Whether decisions may rely on this observer.
+
+        They may if the server refuses connections, has replied, or has had `copy_timeout_ms` to do so. After a rest,
+        they first wait for a new poll.
+        """
+        if self._refused:
+            return True
         now = self._loop.time()
-        known = self._seen is not None or now - self._started_s > self._late_s
-        return self._refused or (known and now > self._awaited_until_s)
+        has_result = self._observation is not None or now - self._started_s > self._copy_timeout_s
+        return has_result and now > self._fresh_poll_due_s
 
     @property
     def keeps_up(self) -> bool:
-        """Whether a look is not overdue, and a master's replicas have what it had half of `copy_timeout_ms` ago."""
-        found = self.seen(RECENT_S)
-        since_s = self._loop.time() - self._late_s / 2
-        if found is None or not found.acked:
-            return found is not None
-        return min(found.acked.values()) >= next((end for at_s, end in reversed(self._ends) if at_s <= since_s), 0)
+        """Whether no poll is overdue and, for a master, all replicas have what it had half of `copy_timeout_ms` ago."""
+        observation = self.get_observation(RECENT_S)
+        if observation is None:
+            return False
+        if not observation.acked:
+            return True
+        cutoff_s = self._loop.time() - self._copy_timeout_s / 2
+        for time_s, offset in reversed(self._offset_history):
+            if time_s <= cutoff_s:
+                return min(observation.acked.values()) >= offset
+        return True
 
-    def seen(self, within_s: float) -> Seen | None:
-        """What the server has reported, unless it refuses connections or has been silent for longer."""
-        return self._seen if self._loop.time() - self._silent_from_s <= within_s else None
+    def get_observation(self, within_s: float) -> Observation | None:
+        """Return the last observation, or None if the server refuses connections or is silent for over `within_s`."""
+        silent_s = self._loop.time() - self._silent_from_s
+        return self._observation if silent_s <= within_s else None
 
-    def rest(self, pause_s: float) -> None:
-        """Look only once in `pause_s`. The longer pause does not count as silence of the server."""
-        self._pause_s = pause_s
+    def rest(self, interval_s: float) -> None:
+        """Poll only once in `interval_s` from now on. The longer interval does not count as silence of the server."""
+        self._interval_s = interval_s
 
     def hurry(self) -> None:
-        """End the rest, and look at once. Decisions wait for the look at a replica: an election compares offsets."""
+        """End the rest, and poll at once.
+
+        If the server is a replica, `is_ready` is False until then: an election must compare current offsets.
+        """
         now = self._loop.time()
-        if (found := self.seen(RECENT_S)) and not found.is_master:
-            self._awaited_until_s = now + RECENT_S
-        self._pause_s = LOOK_S
+        observation = self.get_observation(RECENT_S)
+        if observation and not observation.is_master:
+            self._fresh_poll_due_s = now + RECENT_S
+        self._interval_s = POLL_INTERVAL_S
         self._silent_from_s = min(self._silent_from_s, now)
         self._wake.set()
 
     def lost(self, connection: Connection, error: Exception) -> None:
-        """The connection is closed: end the pause."""
+        """React to a closed connection: wake up at once, and count the server as silent from now on at the latest."""
         super().lost(connection, error)
         self._silent_from_s = min(self._silent_from_s, self._loop.time())
         self._wake.set()
 
     async def run(self) -> None:
-        """Look again and again. Never returns."""
+        """Connect and poll, and connect again after any error. Never returns."""
         address = read_address(self._copy)
         while True:
             try:
-                connection = await open_connection(address, self._access, self, timeout_s=self._late_s)
+                connection = await open_connection(address, self._access, self, timeout_s=self._copy_timeout_s)
             except (OSError, StorageError) as error:
-                self._failed(error)
+                self._note_error(error)
                 if isinstance(error, ConnectionError):  # it refuses connections, or loads its data after a start
-                    self._seen = None
+                    self._observation = None
                     self._refused = True
                     self._changed.set()
-                await self._pause(RETRY_S if self._pause_s == LOOK_S else self._pause_s)
+                is_resting = self._interval_s != POLL_INTERVAL_S
+                await self._sleep(self._interval_s if is_resting else RETRY_S)
                 continue
             try:
                 await self._watch(connection)
             except OSError as error:
-                self._failed(error)
+                self._note_error(error)
                 await asyncio.sleep(RETRY_S / 10)
             except Exception as error:  # also an unexpected one: if this loop ended, the copy would seem to be down
-                self._failed(error)
-                await asyncio.sleep(REJECTED_PAUSE_S)
+                self._note_error(error)
+                await asyncio.sleep(ERROR_BACKOFF_S)
             finally:
                 connection.abort(ConnectionError("done"))
 
-    def _failed(self, error: Exception) -> None:
-        """Note an error, and log it if the server is there and has its data: only its settings can be wrong."""
+    def _note_error(self, error: Exception) -> None:
+        """Keep the message of an error in `error`, and log a new one if only the server's settings can be its cause."""
         message = str(error) or "no reply"
-        if not isinstance(error, OSError) and message != self.error and not message.startswith("LOADING"):
+        is_temporary = isinstance(error, OSError) or message.startswith("LOADING")
+        if not is_temporary and message != self.error:
             log.error("This voter cannot use %s: %s", self._copy, message)
         self.error = message
 
     async def _watch(self, connection: Connection) -> None:
-        """Look until the connection closes. That alone means nothing: the server may have closed it on purpose."""
-        self._ends.clear()
-        settings = settings_of(self._copy, redis_cluster=self._copies is not None)
-        asked = (("INFO", "server"), SERVE, ("CONFIG", "GET", "appendonly", "appendfsync", *settings))
-        server, _, found = await connection.request(*asked, timeout_s=self._late_s)
-        run_id = parse_info(server)["run_id"]
-        config = read_pairs(found)
-        durable = (config["appendonly"], config["appendfsync"]) == ("yes", "always")
-        prepared = settings.items() <= config.items()
-        await self._check_permissions(connection)
-        if self._copies is not None:
-            await connection.request(("READONLY",), timeout_s=self._late_s)
-        while not connection.closed.is_set():
-            await self._look(connection, run_id, durable, prepared)
-            now = self._loop.time()
-            if (self._seen and self._seen.is_master) or now < self._awaited_until_s:
-                self._changed.set()
-            pause_s = self._pause_s - (now + EARLY_S) % self._pause_s + EARLY_S
-            self._silent_from_s, self._awaited_until_s = now + max(0.0, pause_s - LOOK_S), float("-inf")
-            if not connection.closed.is_set():
-                await self._pause(pause_s)
+        """Read the server's run id and configuration, then poll it until the connection closes.
 
-    async def _pause(self, seconds: float) -> None:
+        A closed connection alone does not mean that the server has failed: it may have closed it on purpose.
+        """
+        self._offset_history.clear()
+        redis_cluster = self._get_copies is not None
+        required_config = build_required_config(self._copy, redis_cluster=redis_cluster)
+        read_config = ("CONFIG", "GET", "appendonly", "appendfsync", *required_config)
+        server_info, _, config_reply = await connection.request(
+            ("INFO", "server"), SERVE_STALE_DATA, read_config, timeout_s=self._copy_timeout_s
+        )
+        run_id = parse_info(server_info)["run_id"]
+        config = read_pairs(config_reply)
+        durable = (config["appendonly"], config["appendfsync"]) == ("yes", "always")
+        is_configured = required_config.items() <= config.items()
+        await self._check_permissions(connection)
+        if redis_cluster:
+            await connection.request(("READONLY",), timeout_s=self._copy_timeout_s)
+        while not connection.closed.is_set():
+            await self._poll(connection, run_id, durable, is_configured)
+            now = self._loop.time()
+            is_master = self._observation is not None and self._observation.is_master
+            if is_master or now < self._fresh_poll_due_s:
+                self._changed.set()
+            # Until the next multiple of the interval, so that all observers wake up together.
+            sleep_s = self._interval_s - (now + EARLY_S) % self._interval_s + EARLY_S
+            resting_s = max(0.0, sleep_s - POLL_INTERVAL_S)
+            self._silent_from_s = now + resting_s
+            self._fresh_poll_due_s = NEVER
+            if not connection.closed.is_set():
+                await self._sleep(sleep_s)
+
+    async def _sleep(self, seconds: float) -> None:
+        """Sleep for this time, or until `hurry` or a closed connection ends it."""
         self._wake.clear()
         timer = self._loop.call_later(seconds, self._wake.set)
         try:
@@ -188,10 +231,12 @@ class Observer(Owner):
             timer.cancel()
 
     async def _check_permissions(self, connection: Connection) -> None:
-        """Log a missing right now: otherwise the next failover would show it."""
-        (found,) = await connection.request(("EVAL", CHECK, 0, *voter_questions()), timeout_s=self._late_s)
-        if missing := found[0] + found[1]:
-            names = ", ".join(question.decode().partition(f" {copies_key().decode()}")[0] for question in missing)
+        """Log an error if the voter's Redis user lacks a permission. Otherwise only the next failover would show it."""
+        check: tuple[Argument, ...] = ("EVAL", CHECK, 0, *voter_questions())
+        (reply,) = await connection.request(check, timeout_s=self._copy_timeout_s)
+        if forbidden_commands := reply[0] + reply[1]:
+            key_argument = f" {copies_key().decode()}"
+            names = ", ".join(command.decode().partition(key_argument)[0] for command in forbidden_commands)
             log.error(
                 "The Redis user of this voter may not run %s on %s, so another copy may not replace its master."
                 " fix: redbroker doctor --redis-acl voter",
@@ -199,93 +244,113 @@ class Observer(Owner):
                 self._copy,
             )
 
-    async def _look(self, connection: Connection, run_id: str, durable: bool, prepared: bool) -> None:
-        text, copy_list = await self._ask(connection)
-        info = dict(FIELD.findall(text))
+    async def _poll(self, connection: Connection, run_id: str, durable: bool, is_configured: bool) -> None:
+        """Ask the server once, and replace the observation.
+
+        A replica that lacks the required configuration counts as following no master. It is then ordered to follow,
+        and this order also configures it.
+        """
+        info_reply, copy_list = await self._read_info_and_list(connection)
+        list_replication_id, list_epoch, list_term, required_replicas = copy_list
+        info = dict(INFO_FIELD.findall(info_reply))
         now = self._loop.time()
-        empty = ":keys=" not in text
-        if self._copies is not None:
-            await self._read_node(
-                connection, f"{info['role']} {info.get('master_host')} {info.get('master_port')}", now
-            )
-        list_epoch = int(copy_list[1] or 0)
+        empty = ":keys=" not in info_reply
+        if self._get_copies is not None:
+            role = f"{info['role']} {info.get('master_host')} {info.get('master_port')}"
+            await self._refresh_node(connection, role, now)
+        epoch = int(list_epoch or 0)
         if info["role"] != "master":
-            self._ends.clear()
-            rewriting = info["aof_rewrite_in_progress"] != "0"
-            self._seen = Seen(
+            self._offset_history.clear()
+            is_rewriting = info["aof_rewrite_in_progress"] != "0"
+            self._observation = Observation(
                 run_id,
                 is_master=False,
                 durable=durable,
                 offset=int(info.get("slave_repl_offset", 0)),
-                follows=self._master(info) if prepared else "",  # the order to follow also sets the names
-                connected=info["master_link_status"] == "up" and not rewriting,
-                epoch=list_epoch,
+                follows=self._find_followed_copy(info) if is_configured else "",
+                connected=info["master_link_status"] == "up" and not is_rewriting,
+                epoch=epoch,
                 empty=empty,
             )
         else:
-            acked = {f"{host}:{port}": int(offset) for host, port, offset in CLIENT.findall(text)}
+            acked = {f"{host}:{port}": int(offset) for host, port, offset in REPLICA_LINE.findall(info_reply)}
             replication_id = info["master_replid"]
-            end = int(info["master_repl_offset"])
-            rid, epoch, term, required = copy_list
-            valid = rid == replication_id.encode()
-            self._seen = Seen(
+            end_offset = int(info["master_repl_offset"])
+            on_time = self._track_replicas(acked, now, end_offset)
+            oldest_poll_s, _ = self._offset_history[0]
+            has_valid_list = list_replication_id == replication_id.encode()
+            self._observation = Observation(
                 run_id,
                 is_master=True,
                 durable=durable,
-                offset=end,
+                offset=end_offset,
                 replication_id=replication_id,
                 acked=acked,
-                on_time=self._on_time(acked, now, end),
-                settled=now - self._ends[0][0] >= self._late_s,
-                epoch=list_epoch,
+                on_time=on_time,
+                settled=now - oldest_poll_s >= self._copy_timeout_s,
+                epoch=epoch,
                 empty=empty,
-                list_of=(int(epoch), int(term)) if valid else None,
-                listed=frozenset((self._copy, *required.decode().split())) if valid else frozenset(),
+                list_version=(epoch, int(list_term)) if has_valid_list else None,
+                listed=frozenset((self._copy, *required_replicas.decode().split())) if has_valid_list else frozenset(),
             )
         self._refused = False
         self.error = ""
 
-    async def _ask(self, connection: Connection) -> tuple[str, Sequence[Any]]:
-        """Read INFO and the copy list in one round trip.
+    async def _read_info_and_list(self, connection: Connection) -> tuple[str, Sequence[Any]]:
+        """Return the reply to INFO and the four fields of the copy list, read in one round trip.
 
-        In a Redis Cluster, the slot of the list can have moved, and most masters can be unreachable.
+        In a Redis Cluster, the slot of the list can have moved, and most masters can be unreachable. Then all fields
+        are None. Any other error reply is raised.
         """
-        if self._seen and self._seen.acked:  # if it is a replica now, the reply is an error
+        if self._observation and self._observation.acked:
+            # This makes the replicas report their offsets. If the server is a replica now, the reply is an error.
             connection.submit(ControlCommand(self._loop, payload=WAIT))
-        connection.submit(info := ControlCommand(self._loop, payload=INFO))
-        connection.submit(listed := ControlCommand(self._loop, payload=self._read_list))
-        async with timeout(self._late_s):
-            copy_list = await listed
-            text = await info
+        info_command = ControlCommand(self._loop, payload=INFO)
+        connection.submit(info_command)
+        list_command = ControlCommand(self._loop, payload=self._read_list_command)
+        connection.submit(list_command)
+        async with timeout(self._copy_timeout_s):
+            copy_list = await list_command
+            info_reply = await info_command
         if isinstance(copy_list, Exception) and str(copy_list).startswith(("MOVED", "ASK", "CLUSTERDOWN")):
-            copy_list = (None,) * 4
-            self._node_of = ("", 0.0)
-        for reply in (text, copy_list):
+            copy_list = (None, None, None, None)
+            self._node_role = None
+        for reply in (info_reply, copy_list):
+            if isinstance(reply, OSError):
+                raise reply
             if isinstance(reply, Exception):
-                raise reply if isinstance(reply, OSError) else CommandRejected(str(reply))
-        return text.decode(errors="replace"), copy_list
+                raise CommandRejected(str(reply))
+        return info_reply.decode(errors="replace"), copy_list
 
-    async def _read_node(self, connection: Connection, role: str, now: float) -> None:
-        """Read CLUSTER NODES if the role has changed, or after `NODE_S`."""
-        last, read_s = self._node_of
-        if role != last or now - read_s >= NODE_S:
-            (reply,) = await connection.request(("CLUSTER", "NODES"), timeout_s=self._late_s)
+    async def _refresh_node(self, connection: Connection, role: str, now: float) -> None:
+        """Update `node` from CLUSTER NODES if the server's role or master has changed, or after `NODE_INTERVAL_S`."""
+        if role != self._node_role or now - self._node_read_s >= NODE_INTERVAL_S:
+            (reply,) = await connection.request(("CLUSTER", "NODES"), timeout_s=self._copy_timeout_s)
             self.node = read_myself(reply)
-            self._node_of = (role, now)
+            self._node_role = role
+            self._node_read_s = now
 
-    def _master(self, info: dict[str, str]) -> str:
-        """The copy that a replica follows."""
-        if self._copies is None or self.node is None:
+    def _find_followed_copy(self, info: dict[str, str]) -> str:
+        """Return the address of a replica's master. In a Redis Cluster, it is "" if that is no copy of the shard."""
+        if self._get_copies is None or self.node is None:
             return f"{info['master_host']}:{info['master_port']}"
-        return next((copy for copy in self._copies() if copy in self.node.follows), "")
+        return next((copy for copy in self._get_copies() if copy in self.node.follows), "")
 
-    def _on_time(self, acked: dict[str, int], now: float, end: int) -> frozenset[str]:
-        """The replicas that have what the master had `copy_timeout_ms` ago."""
-        if self._ends:  # replicas are not asked during a rest, so it does not count as their lag
-            self._ends[-1] = (min(self._silent_from_s, now), self._ends[-1][1])
-        self._ends.append((now, end))
-        while len(self._ends) > 1 and now - self._ends[1][0] >= self._late_s:
-            self._ends.popleft()
-        first_s, offset = self._ends[0]
-        least = offset if now - first_s >= self._late_s else -1
-        return frozenset(copy for copy, has in acked.items() if has >= least)
+    def _track_replicas(self, acked: dict[str, int], now: float, end_offset: int) -> frozenset[str]:
+        """Add the master's offset to its history, and return the replicas that have what it had `copy_timeout_ms` ago.
+
+        While the history is shorter than that, all replicas are on time.
+        """
+        history = self._offset_history
+        if history:
+            # Replicas are not asked during a rest, so it must not count as their lag: date the last poll to its end.
+            _, last_offset = history[-1]
+            history[-1] = (min(self._silent_from_s, now), last_offset)
+        history.append((now, end_offset))
+        # Of the entries that are at least `copy_timeout_ms` old, keep only the newest.
+        while len(history) > 1 and now - history[1][0] >= self._copy_timeout_s:
+            history.popleft()
+        oldest_poll_s, oldest_offset = history[0]
+        if now - oldest_poll_s < self._copy_timeout_s:
+            return frozenset(acked)
+        return frozenset(copy for copy, offset in acked.items() if offset >= oldest_offset)

@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-from redbroker.engine.quorum.cluster_node import read_myself, serves_slots, settings_of
+from redbroker.engine.quorum.cluster_node import NO_MASTER, build_required_config, read_myself, serves_slots
 from redbroker.engine.redis.connection import CommandRejected, Connection, connected
 from redbroker.engine.redis.discovery import ask, replies_of
 from redbroker.engine.redis.target import Access
@@ -41,7 +41,7 @@ class Fenced(Exception):
 
 
 class Orders:
-    """Sends the orders of one term. `step` numbers them."""
+    """Sends the orders of one term. Each copy list gets a higher step number, so a late one cannot replace a newer."""
 
     def __init__(self, access: Access, term: int, *, redis_cluster: bool) -> None:
         self._access = access
@@ -57,39 +57,52 @@ class Orders:
 
         Raises `Fenced`, or OSError if it is unknown whether the order was carried out.
         """
-        async with self._connected(order.copy, run_id) as connection:
+        async with self._connect_to_run(order.copy, run_id) as connection:
             self._step += 1
             others = " ".join(sorted(order.required - {order.copy}))
             name_copies = script("name_copies").source
-            write = ("EVAL", name_copies, 1, key, shard.epoch, self._term, self._step, others)
-            info = parse_info((await self._ask(connection, ("INFO", "replication")))[0])
-            if info["role"] == "master" or not order.promote:  # a replica rejects it
-                (named,) = await self._ask(connection, write)
+            write_list = ("EVAL", name_copies, 1, key, shard.epoch, self._term, self._step, others)
+            (info,) = await self._ask(connection, ("INFO", "replication"))
+            if parse_info(info)["role"] == "master" or not order.promote:  # a replica rejects the write
+                (list_reply,) = await self._ask(connection, write_list)
             else:
                 if self._redis_cluster:
                     (nodes,) = await self._ask(connection, ("CLUSTER", "NODES"))
                     if read_myself(nodes).follows.isdisjoint(shard.copies):
                         raise ConnectionError(f"{order.copy} is a replica of another shard")
                 promote = ("CLUSTER", "FAILOVER", "TAKEOVER") if self._redis_cluster else ("REPLICAOF", "NO", "ONE")
-                _, named, _ = await self._transaction(connection, key, shard.epoch, promote, write, KILL_CLIENTS)
-            return named[0].decode(), named[1]
+                _, list_reply, _ = await self._run_transaction(
+                    connection, key, shard.epoch, promote, write_list, KILL_CLIENTS
+                )
+            replication_id = list_reply[0].decode()
+            offset = list_reply[1]
+            return replication_id, offset
 
     async def follow(self, order: Follow, run_id: str, epoch: int, key: bytes) -> None:
-        """Make a server a replica. It announces the name under which the copy list names it."""
-        async with self._connected(order.copy, run_id) as connection:
-            await self._ask(connection, self._settings(order.copy), KILL_LINK)
+        """Make a server a replica of the order's master, under the name that the copy list has for it.
+
+        Raises `Fenced` if its copy list has a newer epoch, or OSError if it was restarted or does not reply.
+        """
+        async with self._connect_to_run(order.copy, run_id) as connection:
+            await self._ask(connection, self._build_config_command(order.copy), KILL_LINK)
             if self._redis_cluster:
                 await self._follow_in_cluster(connection, order.master)
             else:
                 follow = ("REPLICAOF", *read_address(order.master))
-                await self._transaction(connection, key, epoch, follow, KILL_CLIENTS)
+                await self._run_transaction(connection, key, epoch, follow, KILL_CLIENTS)
 
-    def _settings(self, copy: str) -> list[str]:
-        settings = settings_of(copy, redis_cluster=self._redis_cluster)
-        return ["CONFIG", "SET", *(word for setting in settings.items() for word in setting)]
+    def _build_config_command(self, copy: str) -> list[str]:
+        """Return the CONFIG SET command with the settings that this copy needs as a replica."""
+        command = ["CONFIG", "SET"]
+        for name, value in build_required_config(copy, redis_cluster=self._redis_cluster).items():
+            command += [name, value]
+        return command
 
     async def delete_list(self, master: str, key: bytes) -> None:
-        """Delete a copy list whose slot moves from a master to another one. It may be at either of them."""
+        """Delete a copy list whose slot moves from `master` to another one. Raises ConnectionError if that fails.
+
+        The key may be at either of them, so this follows redirections.
+        """
         delete = ("DEL", key)
         address = read_address(master)
         asking = False
@@ -100,51 +113,63 @@ class Orders:
                 return
             if not str(reply).startswith(("MOVED", "ASK ")):
                 break
-            address = read_redirect(str(reply), address)[1] or address
+            _, redirected_address = read_redirect(str(reply), address)
+            address = redirected_address or address
             asking = str(reply).startswith("ASK ")
         raise ConnectionError(f"the old copy list cannot be deleted: {reply}")
 
     async def _follow_in_cluster(self, connection: Connection, master: str) -> None:
-        """A former master becomes a replica when it notices that its slots have another master.
+        """Attach a replica in a Redis Cluster to `master` if it follows another node, and disconnect its clients.
+
+        A former master needs no order: it becomes a replica when it notices that its slots have another master.
 
         An order of a former leader of the voters must not attach a copy to a former master, which may lack writes. That
-        one serves no slots any more.
+        one serves no slots any more, so nothing is attached to a node without slots.
         """
         (nodes,) = await self._ask(connection, ("CLUSTER", "NODES"))
-        (leading,) = await ask(read_address(master), self._access, ("CLUSTER", "MYID"), timeout_s=ORDER_S)
-        if read_myself(nodes).master not in ("-", leading.decode()) and serves_slots(nodes, leading):
-            await self._ask(connection, ("CLUSTER", "REPLICATE", leading))
+        (master_id,) = await ask(read_address(master), self._access, ("CLUSTER", "MYID"), timeout_s=ORDER_S)
+        follows_another = read_myself(nodes).master not in (NO_MASTER, master_id.decode())
+        if follows_another and serves_slots(nodes, master_id):
+            await self._ask(connection, ("CLUSTER", "REPLICATE", master_id))
         await self._ask(connection, KILL_CLIENTS)
 
     @asynccontextmanager
-    async def _connected(self, copy: str, run_id: str) -> AsyncIterator[Connection]:
+    async def _connect_to_run(self, copy: str, run_id: str) -> AsyncIterator[Connection]:
+        """Connect to a copy for the block. Raises ConnectionError if it has another run id: it was restarted."""
         async with connected(read_address(copy), self._access, ORDER_S) as connection:
             (server,) = await self._ask(connection, ("INFO", "server"))
             if parse_info(server)["run_id"] != run_id:
                 raise ConnectionError(f"{copy} was restarted")
             yield connection
 
-    async def _transaction(self, connection: Connection, key: bytes, epoch: int, *commands: Sequence[Any]) -> list[Any]:
-        """Run the commands as one, unless the copy list has a newer epoch or changes meanwhile."""
+    async def _run_transaction(
+        self, connection: Connection, key: bytes, epoch: int, *commands: Sequence[Any]
+    ) -> list[Any]:
+        """Run the commands atomically, and return their results.
+
+        Raises `Fenced` if the copy list has a newer epoch, and ConnectionError if the list changes meanwhile.
+        """
         if self._redis_cluster:
             await self._ask(connection, ("READONLY",))
-        _, stored = await self._ask(connection, ("WATCH", key), ("HGET", key, "epoch"))
-        if int(stored or 0) > epoch:
-            raise Fenced(f"the copy list has epoch {int(stored)}, not {epoch}")
+        _, stored_epoch = await self._ask(connection, ("WATCH", key), ("HGET", key, "epoch"))
+        if int(stored_epoch or 0) > epoch:
+            raise Fenced(f"the copy list has epoch {int(stored_epoch)}, not {epoch}")
         *_, results = await self._ask(connection, ("MULTI",), *commands, ("EXEC",))
         if results is None:
             raise ConnectionError("the copy list has changed meanwhile")
         for result in results:
             if isinstance(result, Exception):
-                raise _fenced(CommandRejected(str(result)))
+                raise _translate_rejection(CommandRejected(str(result)))
         return results  # type: ignore[no-any-return]
 
     async def _ask(self, connection: Connection, *commands: Sequence[Any]) -> list[Any]:
+        """Send commands, and return their replies. An error reply raises `Fenced` or `CommandRejected`."""
         try:
             return await connection.request(*commands, timeout_s=ORDER_S)
         except CommandRejected as error:
-            raise _fenced(error) from None
+            raise _translate_rejection(error) from None
 
 
-def _fenced(error: CommandRejected) -> Exception:
+def _translate_rejection(error: CommandRejected) -> Exception:
+    """Return `Fenced` for the FENCED error of `name_copies.lua`, and any other error unchanged."""
     return Fenced(str(error)) if str(error).startswith("FENCED") else error

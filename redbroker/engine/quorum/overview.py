@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from redbroker.engine.quorum.admission import list_epoch
-from redbroker.engine.quorum.changes import newest_state, target_of
+from redbroker.engine.quorum.admission import read_list_epoch
+from redbroker.engine.quorum.changes import newest_state, parse_voters_target
 from redbroker.engine.redis.discovery import ask, read_report, reason
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import StorageError, parse_info, read_address
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 TIMEOUT_S = 1.0
-CLIENT = re.compile(r"^slave\d+:ip=([^,]+),port=(\d+),state=online,offset=(\d+),lag=(\d+)", re.M)
+REPLICA_LINE = re.compile(r"^slave\d+:ip=([^,]+),port=(\d+),state=online,offset=(\d+),lag=(\d+)", re.M)
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,58 +54,83 @@ class Overview:
 
 async def overview(settings: Settings) -> Overview:
     """Ask all voters and all copies. Raises `StorageError` if no voter replies."""
-    target = target_of(settings)
-    report = await read_report(await newest_state(settings), target.seed_access, TIMEOUT_S)
-    copies = [copy for shard in report.state.shards for copy in shard.copies]
-    infos = dict(zip(copies, await asyncio.gather(*(_info(copy, target.access) for copy in copies)), strict=True))
+    target = parse_voters_target(settings)
+    state = await newest_state(settings)
+    report = await read_report(state, target.seed_access, TIMEOUT_S)
+    addresses = report.state.all_copies
+    replies = await asyncio.gather(*(_read_info(address, target.access) for address in addresses))
+    infos = dict(zip(addresses, replies, strict=True))
     shards = []
     for index, shard in enumerate(report.state.shards):
-        master = infos[shard.master]
-        found = []
-        for copy in shard.copies:
-            in_sync = copy in shard.in_sync
-            info = infos[copy]
-            if isinstance(info, str):
-                found.append(Copy(copy, copy == shard.master, in_sync, info, replies=False))
-            elif copy == shard.master:
-                right = parse_info(info)["role"] == "master"
-                found.append(Copy(copy, True, in_sync and right, "master" if right else "becomes the master"))
-            else:
-                found.append(_replica(copy, in_sync, info, b"" if isinstance(master, str) else master))
-            if not isinstance(info, str) and b":keys=" not in info:
-                found[-1] = replace(found[-1], empty=True, state=f"{found[-1].state}, and is empty")
-        if not any(copy.is_master and copy.in_sync for copy in found):
-            found = await _mark_restored(found, shard, index, settings)
-        shards.append(tuple(found))
+        copies = [_describe_copy(address, shard, infos) for address in shard.copies]
+        has_working_master = any(copy.is_master and copy.in_sync for copy in copies)
+        if not has_working_master:
+            copies = await _mark_restored(copies, shard, index, settings)
+        shards.append(tuple(copies))
     return Overview(report, tuple(shards))
 
 
 async def _mark_restored(copies: list[Copy], shard: Shard, index: int, settings: Settings) -> list[Copy]:
-    access = target_of(settings).access
-    lists = await asyncio.gather(*(list_epoch(copy.address, shard, access) for copy in copies))
-    epoch = (await newest_state(settings)).shards[index].epoch  # read last: a master may just have been elected
-    return [replace(copy, restored=found > epoch) for copy, found in zip(copies, lists, strict=True)]
+    """Return the copies, with `restored` set for those whose copy list has a newer epoch than the voters know."""
+    access = parse_voters_target(settings).access
+    list_epochs = await asyncio.gather(*(read_list_epoch(copy.address, shard, access) for copy in copies))
+    state = await newest_state(settings)  # read last: a master may just have been elected
+    epoch = state.shards[index].epoch
+    return [replace(copy, restored=list_epoch > epoch) for copy, list_epoch in zip(copies, list_epochs, strict=True)]
 
 
-async def _info(copy: str, access: Access) -> bytes | str:
-    """INFO replication and keyspace, or why there is none."""
-    asked = (("INFO", "replication"), ("INFO", "keyspace"))
+async def _read_info(copy: str, access: Access) -> bytes | str:
+    """Return a server's INFO replication and keyspace as bytes, or a string that says why it does not reply."""
+    commands = (("INFO", "replication"), ("INFO", "keyspace"))
     try:
-        info = b"".join(await ask(read_address(copy), access, *asked, timeout_s=TIMEOUT_S))
+        info = b"".join(await ask(read_address(copy), access, *commands, timeout_s=TIMEOUT_S))
     except (OSError, StorageError) as error:
         return "loads its data" if str(error).startswith("LOADING") else reason(error)
     return info
 
 
-def _replica(copy: str, in_sync: bool, info: bytes, master: bytes) -> Copy:
+def _describe_copy(address: str, shard: Shard, infos: Mapping[str, bytes | str]) -> Copy:
+    """Describe one copy of a shard. `infos` has the INFO of each server, or a string that says why there is none."""
+    info = infos[address]
+    is_master = address == shard.master
+    in_sync = address in shard.in_sync
+    if isinstance(info, str):
+        return Copy(address, is_master, in_sync, state=info, replies=False)
+    if not is_master:
+        master_info = infos[shard.master]
+        copy = _describe_replica(address, in_sync, info, master_info if isinstance(master_info, bytes) else b"")
+    elif parse_info(info)["role"] == "master":
+        copy = Copy(address, is_master=True, in_sync=in_sync, state="master")
+    else:
+        copy = Copy(address, is_master=True, in_sync=False, state="becomes the master")
+    if b":keys=" not in info:
+        copy = replace(copy, empty=True, state=f"{copy.state}, and is empty")
+    return copy
+
+
+def _describe_replica(address: str, in_sync: bool, info: bytes, master_info: bytes) -> Copy:
+    """Describe a replica by its own INFO and that of its master, which is empty if the master does not reply.
+
+    It is shown as in sync only if the voters count it (`in_sync`), and the master lists it as connected.
+    """
     fields = parse_info(info)
-    end = int(parse_info(master).get("master_repl_offset", 0))
-    for host, port, offset, lag_s in CLIENT.findall(master.decode(errors="replace").replace("\r", "")):
-        if f"{host}:{port}" == copy and int(offset):
-            lag = max(0, end - max(int(offset), int(fields.get("slave_repl_offset", 0))))
-            return Copy(copy, False, in_sync, "in sync" if in_sync else "catches up", True, lag, float(lag and lag_s))
+    end_offset = int(parse_info(master_info).get("master_repl_offset", 0))
+    master_lines = master_info.decode(errors="replace").replace("\r", "")
+    for host, port, acked_offset, lag_s in REPLICA_LINE.findall(master_lines):
+        if f"{host}:{port}" == address and int(acked_offset):
+            offset = max(int(acked_offset), int(fields.get("slave_repl_offset", 0)))
+            lag_bytes = max(0, end_offset - offset)
+            return Copy(
+                address,
+                is_master=False,
+                in_sync=in_sync,
+                state="in sync" if in_sync else "catches up",
+                lag_bytes=lag_bytes,
+                lag_s=float(lag_s) if lag_bytes else 0.0,
+            )
     if fields.get("master_sync_in_progress") == "1":
-        read, total = (int(fields.get(f"master_sync_{name}_bytes", 0)) for name in ("read", "total"))
-        share = f", {read / total:.0%}" if total else ""
-        return Copy(copy, False, False, f"receives all data{share}")
-    return Copy(copy, False, False, "is not connected to the master")
+        read_bytes = int(fields.get("master_sync_read_bytes", 0))
+        total_bytes = int(fields.get("master_sync_total_bytes", 0))
+        progress = f", {read_bytes / total_bytes:.0%}" if total_bytes else ""
+        return Copy(address, is_master=False, in_sync=False, state=f"receives all data{progress}")
+    return Copy(address, is_master=False, in_sync=False, state="is not connected to the master")

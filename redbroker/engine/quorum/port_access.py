@@ -1,4 +1,4 @@
-"""What a client of a voter's port needs: trust in its certificate, and the password of the voters.
+"""What protects a voter's port: its certificate, and the password of the voters.
 
 Changed files are used for the next connection, so new certificates and passwords need no restart.
 """
@@ -41,11 +41,13 @@ class PortAccess:
                 log.error("The last password and certificate stay in use. %s", error.message)
 
     def _load(self) -> None:
+        """Load the certificate and the password. If either raises `StorageError`, neither changes."""
         tls = self._load_certificate() if self._access.tls else None
         self._password = self._access.read_password()
         self.tls = tls
 
     def _load_certificate(self) -> ssl.SSLContext:
+        """Return the TLS context of the port. Raises `StorageError` if the certificate is missing or unusable."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.options |= ssl.OP_NO_RENEGOTIATION
         if self._cert_file is None:
@@ -62,5 +64,5 @@ class PortAccess:
         return not self._password
 
     def accepts(self, password: bytes) -> bool:
-        """Compare a password, in constant time."""
+        """Return whether this is the password of the voters. The comparison takes constant time."""
         return hmac.compare_digest(password, self._password)

@@ -11,37 +11,37 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-from redbroker.engine.quorum.changes import failure
+from redbroker.engine.quorum.changes import command_error
 from redbroker.engine.redis.discovery import read_pairs, replies_of
 from redbroker.engine.redis.target import Access, Target
 from redbroker.engine.storage import Address, Argument, read_address
 from redbroker.machines.quorum.state import QuorumState
 
-KNOWS_REPLICAS_S = 20.0
+REPLICA_DISCOVERY_S = 20.0
 """Sentinel reads the replicas of a master every 10 s."""
-LOOK_S = 0.2
+POLL_INTERVAL_S = 0.2
 SENTINELS_MAX = 64
 SENTINEL_SETTINGS = ("down-after-milliseconds", "failover-timeout", "parallel-syncs")
 NO_MIGRATION = {"cluster-allow-replica-migration": "no"}
 NO_FAILOVER = {"cluster-replica-no-failover": "yes"}
-NO_FILE = "without a config file"
+NO_CONFIG_FILE = "without a config file"
 
-Before = dict[str, dict[str, str]]
+SettingsByServer = dict[str, dict[str, str]]
 """The settings of each Sentinel or node while it selects masters."""
 
 
 class RedisElections:
-    """Those of a master without Sentinel: people select it."""
+    """Switches the elections by Redis off and on. This base class does nothing: it is for a master without Sentinel."""
 
-    async def settings(self) -> Before:
-        """What `switch_on` needs later."""
+    async def read_settings(self) -> SettingsByServer:
+        """Return the present election settings of each server, which `switch_on` restores later."""
         return {}
 
     async def prepare(self) -> None:
-        """Before the voters note anything: fix which replicas a master has."""
+        """Ensure that replicas stay with their master. Call it before the voters note anything."""
 
     async def switch_off(self, state: QuorumState) -> None:
         """Return when no server selects a master any more. Raises `StorageError`; it can be repeated."""
@@ -51,140 +51,173 @@ class RedisElections:
 
 
 class SentinelElections(RedisElections):
-    """Those of Sentinel."""
+    """Switches the elections of Sentinel off and on."""
 
     def __init__(self, target: Target) -> None:
         self._target = target
 
-    async def settings(self) -> Before:
-        """Raises `StorageError` if a Sentinel does not reply, or if two name different masters."""
-        found = await self._monitoring(map(str, self._target.seeds))
-        masters = {address: f"{fields['ip']}:{fields['port']}" for address, fields in found.items() if fields}
-        if len(masters) < len(found):
-            missing = next(address for address, fields in found.items() if not fields)
-            raise failure(f"The Sentinel at {missing} does not know the master {self._target.sentinel}.")
+    async def read_settings(self) -> SettingsByServer:
+        """Return the settings with which each Sentinel monitors the master.
+
+        Raises `StorageError` if a Sentinel does not reply or does not know the master, or if two name different ones.
+        """
+        reports = await self._read_master_reports(map(str, self._target.seeds))
+        for address, fields in reports.items():
+            if not fields:
+                raise command_error(f"The Sentinel at {address} does not know the master {self._target.sentinel}.")
+        masters = {address: f"{fields['ip']}:{fields['port']}" for address, fields in reports.items()}
         if len(set(masters.values())) > 1:
-            named = ", ".join(f"{address} names {master}" for address, master in sorted(masters.items()))
-            raise failure(f"The Sentinels disagree: {named}. fix: wait until a failover has ended, and try again")
-        kept = ("quorum", *SENTINEL_SETTINGS)
-        return {address: {name: fields[name] for name in kept} for address, fields in found.items()}
+            opinions = ", ".join(f"{address} names {master}" for address, master in sorted(masters.items()))
+            raise command_error(
+                f"The Sentinels disagree: {opinions}. fix: wait until a failover has ended, and try again"
+            )
+        settings = {}
+        for address, fields in reports.items():
+            settings[address] = {name: fields[name] for name in ("quorum", *SENTINEL_SETTINGS)}
+        return settings
 
     async def switch_off(self, state: QuorumState) -> None:
-        """Remove the master from all Sentinels. Those of `storage_url` are the last: they know the others."""
+        """Remove the master from all Sentinels. Raises `StorageError` if one still monitors a copy under another name.
+
+        The Sentinels of `storage_url` are the last: they know the others, which a repeated command must find again.
+        """
         seeds = [str(seed) for seed in self._target.seeds]
-        found = await self._monitoring([*state.redis_elections, *seeds])
-        for address in sorted(found, key=seeds.__contains__):
-            if found[address]:
+        reports = await self._read_master_reports([*state.redis_elections, *seeds])
+        for address in sorted(reports, key=lambda address: address in seeds):
+            if reports[address]:
                 await self._ask(address, ("SENTINEL", "REMOVE", self._target.sentinel))
-        copies = {copy for shard in state.shards for copy in shard.copies}
-        for address in found:
+        copies = set(state.all_copies)
+        for address in reports:
             (masters,) = await self._ask(address, ("SENTINEL", "MASTERS"))
             for fields in map(read_pairs, masters):
                 if f"{fields['ip']}:{fields['port']}" in copies:
                     name = fields["name"]
-                    raise failure(f"The Sentinel at {address} still monitors {name}. fix: name it in the URL: …/{name}")
+                    raise command_error(
+                        f"The Sentinel at {address} still monitors {name}. fix: name it in the URL: …/{name}"
+                    )
 
     async def switch_on(self, state: QuorumState) -> None:
-        """Let all Sentinels monitor the present master."""
+        """Let all Sentinels monitor the present master with their old settings, and wait until they know its copies."""
         name = self._target.sentinel
         master = read_address(state.shards[0].master)
         access = self._target.access
         password = access.read_password()
         for address, settings in state.redis_elections.items():
-            changes: list[tuple[str, str | bytes]] = [(each, settings[each]) for each in SENTINEL_SETTINGS]
-            changes += [("auth-user", access.username)] if access.username else []
-            changes += [("auth-pass", password)] if password else []
+            changes: list[tuple[str, str | bytes]] = [(setting, settings[setting]) for setting in SENTINEL_SETTINGS]
+            if access.username:
+                changes.append(("auth-user", access.username))
+            if password:
+                changes.append(("auth-pass", password))
             monitor = ("SENTINEL", "MONITOR", name, *master, settings["quorum"])
             await self._ask(address, monitor, ignored="Duplicate")
             await self._ask(address, *(("SENTINEL", "SET", name, *change) for change in changes))
-        replicas = len(state.shards[0].copies) - 1
-        deadline_s = time.monotonic() + KNOWS_REPLICAS_S
+        await self._wait_for_discovery(state.redis_elections, master, replica_count=len(state.shards[0].copies) - 1)
+
+    async def _wait_for_discovery(self, sentinels: Collection[str], master: Address, replica_count: int) -> None:
+        """Wait until all Sentinels know the master and so many replicas. Raises `StorageError` if it takes too long."""
+
+        def knows_all(fields: dict[str, str]) -> bool:
+            if not fields:
+                return False
+            return (fields["ip"], int(fields["port"])) == master and int(fields["num-slaves"]) >= replica_count
+
+        deadline_s = time.monotonic() + REPLICA_DISCOVERY_S
         while True:
-            found = await self._monitoring(state.redis_elections)
-            wrong = [
-                address
-                for address, fields in found.items()
-                if not fields or (fields["ip"], int(fields["port"])) != master or int(fields["num-slaves"]) < replicas
-            ]
-            if not wrong:
+            reports = await self._read_master_reports(sentinels)
+            behind = [address for address, fields in reports.items() if not knows_all(fields)]
+            if not behind:
                 return
             if time.monotonic() > deadline_s:
-                raise failure(f"The Sentinel at {wrong[0]} does not know {master} and all its replicas. fix: try again")
-            await asyncio.sleep(LOOK_S)
+                raise command_error(
+                    f"The Sentinel at {behind[0]} does not know {master} and all its replicas. fix: try again"
+                )
+            await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def _monitoring(self, addresses: Iterable[str]) -> dict[str, dict[str, str]]:
-        """What each Sentinel reports about the master, also those that only other Sentinels know. Empty: nothing."""
+    async def _read_master_reports(self, addresses: Iterable[str]) -> dict[str, dict[str, str]]:
+        """Return what each Sentinel reports about the master, by address; an empty dict if it does not monitor it.
+
+        This asks these Sentinels, and also all that they know, up to `SENTINELS_MAX`.
+        """
         name = self._target.sentinel
-        found = dict[str, dict[str, str]]()
-        asked = list(addresses)
-        while asked and len(found) < SENTINELS_MAX:
-            address = asked.pop(0)
-            if address in found:
+        reports: dict[str, dict[str, str]] = {}
+        to_ask = list(addresses)
+        while to_ask and len(reports) < SENTINELS_MAX:
+            address = to_ask.pop(0)
+            if address in reports:
                 continue
             replies = await self._ask(
                 address, ("SENTINEL", "MASTER", name), ("SENTINEL", "SENTINELS", name), ignored="No such master"
             )
             master, others = replies
-            found[address] = {} if master is None else read_pairs(master)
-            asked += [f"{other['ip']}:{other['port']}" for other in map(read_pairs, others or ())]
-        return found
+            reports[address] = {} if master is None else read_pairs(master)
+            to_ask += [f"{other['ip']}:{other['port']}" for other in map(read_pairs, others or ())]
+        return reports
 
     async def _ask(self, address: str, *commands: Sequence[Argument], ignored: str = "") -> list[Any]:
+        """Send commands to a Sentinel, and return the replies. An error reply that contains `ignored` becomes None.
+
+        Raises `StorageError` for any other error reply, or if the Sentinel does not reply.
+        """
         try:
             return await ask_all(read_address(address), self._target.seed_access, *commands, ignored=ignored)
         except OSError as error:
-            raise failure(
+            raise command_error(
                 f"The Sentinel at {address} does not reply: {error or 'timeout'}. It could select a master later."
                 f" fix: start it, or run SENTINEL RESET {self._target.sentinel} at the others"
             ) from None
 
 
 class ClusterElections(RedisElections):
-    """Those of a Redis Cluster."""
+    """Switches the elections of a Redis Cluster off and on."""
 
     def __init__(self, access: Access, nodes: Sequence[str]) -> None:
         self._access = access
         self._nodes = nodes
 
-    async def settings(self) -> Before:
-        """The present settings of all nodes."""
-        found = {}
+    async def read_settings(self) -> SettingsByServer:
+        """Return the present settings of each node for failovers and for the migration of replicas."""
+        settings = {}
         for node in self._nodes:
             pairs = await self._ask(node, *(("CONFIG", "GET", name) for name in NO_MIGRATION | NO_FAILOVER))
-            found[node] = {name.decode(): value.decode() for name, value in pairs}
-        return found
+            settings[node] = {name.decode(): value.decode() for name, value in pairs}
+        return settings
 
     async def prepare(self) -> None:
-        """A replica must not move to another master: the copy lists would not name it."""
-        await self._set(dict.fromkeys(self._nodes, NO_MIGRATION))
+        """Forbid replicas to move to another master: its copy list would not name them."""
+        await self._apply_settings(dict.fromkeys(self._nodes, NO_MIGRATION))
 
     async def switch_off(self, state: QuorumState) -> None:
-        """No replica becomes a master by itself."""
-        await self._set(dict.fromkeys(self._nodes, NO_MIGRATION | NO_FAILOVER))
+        """Forbid replicas to become a master by themselves, and to move to another master."""
+        await self._apply_settings(dict.fromkeys(self._nodes, NO_MIGRATION | NO_FAILOVER))
 
     async def switch_on(self, state: QuorumState) -> None:
-        """Replicas become masters by themselves, if they did before."""
-        await self._set(state.redis_elections)
+        """Restore the settings that each node had before `cluster adopt`."""
+        await self._apply_settings(state.redis_elections)
 
-    async def _set(self, wanted: Mapping[str, Mapping[str, str]]) -> None:
-        for node, settings in wanted.items():
-            await self._ask(node, *(("CONFIG", "SET", *each) for each in settings.items()))
-            await self._ask(node, ("CONFIG", "REWRITE"), ignored=NO_FILE)
-        present = await self.settings()
-        for node, settings in wanted.items():
+    async def _apply_settings(self, settings_by_node: Mapping[str, Mapping[str, str]]) -> None:
+        """Set the settings of each node, also in its config file if it has one. Raises `StorageError` if one fails."""
+        for node, settings in settings_by_node.items():
+            await self._ask(node, *(("CONFIG", "SET", *setting) for setting in settings.items()))
+            await self._ask(node, ("CONFIG", "REWRITE"), ignored=NO_CONFIG_FILE)
+        present = await self.read_settings()
+        for node, settings in settings_by_node.items():
             for name, value in settings.items():
                 if present[node][name] != value:
-                    raise failure(f"{node} has {name} {present[node][name]}, not {value}. fix: try again")
+                    raise command_error(f"{node} has {name} {present[node][name]}, not {value}. fix: try again")
 
     async def _ask(self, node: str, *commands: Sequence[Argument], ignored: str = "") -> list[Any]:
+        """Send commands to a node, and return the replies. An error reply that contains `ignored` becomes None.
+
+        Raises `StorageError` for any other error reply, or if the node does not reply.
+        """
         try:
             return await ask_all(read_address(node), self._access, *commands, ignored=ignored)
         except OSError as error:
-            raise failure(f"Redis at {node} does not reply: {error or 'timeout'}. fix: start it") from None
+            raise command_error(f"Redis at {node} does not reply: {error or 'timeout'}. fix: start it") from None
 
 
-def elections_of(target: Target, nodes: Sequence[str], *, redis_cluster: bool) -> RedisElections:
-    """What selects the masters of `storage_url` without voters."""
+def select_elections(target: Target, nodes: Sequence[str], *, redis_cluster: bool) -> RedisElections:
+    """Return the switch for what selects masters without voters: Redis Cluster, Sentinel, or nothing."""
     if redis_cluster:
         return ClusterElections(target.access, nodes)
     return SentinelElections(target) if target.sentinel else RedisElections()
@@ -199,6 +232,6 @@ async def ask_all(address: Address, access: Access, *commands: Sequence[Argument
     for index, (command, reply) in enumerate(zip(commands, replies, strict=True)):
         if isinstance(reply, Exception):
             if not ignored or ignored not in str(reply):
-                raise failure(f"{address} rejects {command[0]!s} {command[1]!s}: {reply}")
+                raise command_error(f"{address} rejects {command[0]!s} {command[1]!s}: {reply}")
             replies[index] = None
     return replies

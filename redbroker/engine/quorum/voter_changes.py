@@ -5,7 +5,16 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from redbroker.engine.quorum.changes import ask_voters, change, failure, join, newest_state, reign, store, target_of
+from redbroker.engine.quorum.changes import (
+    ask_voters,
+    change_state,
+    command_error,
+    hold_term,
+    join_cluster,
+    newest_state,
+    parse_voters_target,
+    store_change,
+)
 from redbroker.engine.redis.discovery import ask, read_report, reason
 from redbroker.engine.storage import StorageError, read_address
 from redbroker.machines.quorum.leader import is_majority
@@ -16,52 +25,58 @@ if TYPE_CHECKING:
 
 
 async def add_voter(settings: Settings, voter: str) -> QuorumState:
-    """Add a running voter. It receives a new number, even if it was a voter before."""
-    access = target_of(settings).seed_access
-    status = (await ask_voters([read_address(voter)], access))[voter]
+    """Add a running voter. It receives a new id, even if it was a voter before."""
+    access = parse_voters_target(settings).seed_access
+    statuses = await ask_voters([read_address(voter)], access)
+    status = statuses[voter]
     if isinstance(status, StorageError):
         raise status
     if isinstance(status, Exception):
-        raise failure(f"The voter {voter} does not reply ({reason(status)}). fix: start it: redbroker voter")
-    async with reign(settings) as won:
-        state = won.state
+        raise command_error(f"The voter {voter} does not reply ({reason(status)}). fix: start it: redbroker voter")
+    async with hold_term(settings) as won_term:
+        state = won_term.state
         if voter in state.voters.values():
-            lost = f", and has lost its data. fix: first redbroker cluster remove-voter {voter}"
-            raise failure(f"{voter} is already a voter of this cluster{'' if status.cluster_id else lost}")
+            message = f"{voter} is already a voter of this cluster"
+            if not status.cluster_id:
+                message += f", and has lost its data. fix: first redbroker cluster remove-voter {voter}"
+            raise command_error(message)
         if status.cluster_id == state.cluster_id and status.voter in state.voters:
-            raise failure(f"{voter} is already a voter of this cluster, as {state.voters[status.voter]}")
+            raise command_error(f"{voter} is already a voter of this cluster, as {state.voters[status.voter]}")
         if status.cluster_id not in ("", state.cluster_id) or status.entry.state:
-            raise failure(
+            raise command_error(
                 f"{voter} is a voter of another cluster, or was removed while it was stopped."
                 " fix: stop it, delete its folder, and start it again"
             )
-        await join(voter, status, state.cluster_id, state.next_voter, access)
-        await store(won, lambda now: now.with_voter(voter), f"{voter} is a voter")
-        return won.state
+        await join_cluster(voter, status, state.cluster_id, state.next_voter, access)
+        await store_change(won_term, lambda current: current.with_voter(voter), f"{voter} is a voter")
+        return won_term.state
 
 
 async def remove_voter(settings: Settings, voter: str) -> QuorumState:
-    """Remove a voter, also one that does not reply. It forgets the cluster."""
-    access = target_of(settings).seed_access
+    """Remove the voter at this address, also one that does not reply, and ask it to forget the cluster.
+
+    Returns the stored state. Raises `StorageError` if most of the remaining voters would not reply.
+    """
+    access = parse_voters_target(settings).seed_access
     newest = await newest_state(settings)
     report = await read_report(newest, access)
     voters = report.state.voters
-    number = next((number for number, address in voters.items() if address == voter), None)
-    if number is None:
-        raise failure(f"{voter} is no voter of this cluster. Its voters: {', '.join(voters.values())}")
-    others = voters.keys() - {number}
+    voter_id = next((voter_id for voter_id, address in voters.items() if address == voter), None)
+    if voter_id is None:
+        raise command_error(f"{voter} is no voter of this cluster. Its voters: {', '.join(voters.values())}")
+    others = voters.keys() - {voter_id}
     if not others:
-        raise failure(f"{voter} is the last voter. fix: first redbroker cluster add-voter HOST:PORT")
+        raise command_error(f"{voter} is the last voter. fix: first redbroker cluster add-voter HOST:PORT")
     if not is_majority(report.voters, others):
         missing = ", ".join(voters[other] for other in sorted(others & report.errors.keys()))
-        raise failure(f"Without {voter}, most voters would not reply. fix: first start or remove {missing}")
+        raise command_error(f"Without {voter}, most voters would not reply. fix: first start or remove {missing}")
 
-    def removed(state: QuorumState) -> QuorumState:
+    def remove_from_state(state: QuorumState) -> QuorumState:
         if state.voters != voters:
-            raise failure("Another command has changed the voters meanwhile. fix: repeat this one")
-        return state.without_voter(number)
+            raise command_error("Another command has changed the voters meanwhile. fix: repeat this one")
+        return state.without_voter(voter_id)
 
-    state = await change(settings, removed, f"{voter} is no longer a voter")
+    state = await change_state(settings, remove_from_state, f"{voter} is no longer a voter")
     with suppress(OSError, StorageError):  # it may be lost
-        await ask(read_address(voter), access, ("LEAVE", state.cluster_id, number))
+        await ask(read_address(voter), access, ("LEAVE", state.cluster_id, voter_id))
     return state

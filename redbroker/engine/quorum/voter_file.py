@@ -42,19 +42,24 @@ class VoterFile:
             self._lock = os.open(directory / "voter.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise _failure(
+            raise _storage_error(
                 f"Another voter uses the folder {directory}. fix: give each voter its own --data-dir"
             ) from None
         except OSError as error:
-            raise _failure(f"The folder {directory} cannot be used: {error.strerror}. fix: set --data-dir") from None
+            raise _storage_error(
+                f"The folder {directory} cannot be used: {error.strerror}. fix: set --data-dir"
+            ) from None
 
     def load(self) -> tuple[Member | None, Voter]:
-        """Return what was saved; no member if the voter belongs to no cluster yet."""
+        """Return the saved membership and voter: None and a new voter if it belongs to no cluster yet.
+
+        Raises `StorageError` if the file is unreadable or damaged.
+        """
         try:
-            text, _, checksum = self._path.read_bytes().partition(b"\n")
-            if checksum != _checksum(text):
+            content, _, checksum = self._path.read_bytes().partition(b"\n")
+            if checksum != _format_checksum(content):
                 raise ValueError("it is damaged")
-            fields = json.loads(text)
+            fields = json.loads(content)
             member = Member(fields["cluster_id"], fields["voter"])
             self._extra = later_fields(fields, FIELDS)
             return member, Voter(fields["term"], fields["leader"], Entry(*fields["entry"][:3]))
@@ -62,31 +67,32 @@ class VoterFile:
             return None, Voter()
         except (OSError, ValueError, KeyError, TypeError) as error:
             reason = error.strerror if isinstance(error, OSError) else error
-            raise _failure(
+            raise _storage_error(
                 f"The file {self._path} cannot be read: {reason}. The voter has lost its promises and may not vote."
                 " fix: delete the file, then run `redbroker cluster remove-voter` and `add-voter`"
             ) from None
 
     def save(self, member: Member, voter: Voter) -> None:
         """Write the file, and wait until it is on disk. Raises OSError."""
-        text = json.dumps(
+        content = json.dumps(
             {**member._asdict(), "term": voter.term, "leader": voter.leader, "entry": voter.entry, **self._extra}
         ).encode()
-        new = self._path.with_suffix(".new")
-        with new.open("wb") as file:
-            file.write(text + b"\n" + _checksum(text))
+        new_path = self._path.with_suffix(".new")
+        with new_path.open("wb") as file:
+            file.write(content + b"\n" + _format_checksum(content))
             file.flush()
             os.fsync(file.fileno())
-        new.replace(self._path)
+        new_path.replace(self._path)
         self._sync_folder()
 
     def delete(self) -> None:
-        """The voter has left its cluster."""
+        """Delete the file, because the voter has left its cluster, and wait until that is on disk."""
         self._path.unlink(missing_ok=True)
         self._extra = {}
         self._sync_folder()
 
     def _sync_folder(self) -> None:
+        """Wait until the folder is on disk. Only then, a renamed or deleted file survives a crash."""
         descriptor = os.open(self._path.parent, os.O_RDONLY)
         try:
             os.fsync(descriptor)
@@ -98,9 +104,9 @@ class VoterFile:
         os.close(self._lock)
 
 
-def _checksum(text: bytes) -> bytes:
-    return b"%08x\n" % zlib.crc32(text)
+def _format_checksum(content: bytes) -> bytes:
+    return b"%08x\n" % zlib.crc32(content)
 
 
-def _failure(sentence: str) -> StorageError:
+def _storage_error(sentence: str) -> StorageError:
     return StorageError(ErrorCode.KAFKA_STORAGE_ERROR, sentence)

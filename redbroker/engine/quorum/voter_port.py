@@ -24,7 +24,7 @@ BYTES_MAX = 1_048_576
 LARGE_BYTES = 65_536
 LARGE_MAX = 8
 """So many clients may send a large argument at the same time."""
-UNKNOWN_BYTES_MAX = 1_024
+ANONYMOUS_BYTES_MAX = 1_024
 """Most bytes of one argument before the client has logged in."""
 LINE_BYTES_MAX = 32
 """Most bytes of a length, such as `$1048576`."""
@@ -32,8 +32,8 @@ CONNECTIONS_MAX = 256
 LOGIN_S = 5.0
 """Most time for a TLS handshake, for a login, and for the rest of a command that has begun."""
 IDLE_S = 60.0
-ACCEPT_PAUSE_S = 0.1
-HANDSHAKE_PAUSE_S = 0.002
+ACCEPT_BACKOFF_S = 0.1
+HANDSHAKE_GAP_S = 0.002
 """A TLS handshake takes about half of this time, and must not delay the heartbeats."""
 
 
@@ -42,19 +42,20 @@ class CommandError(Exception):
 
 
 class Deadline:
-    """Cancels the present task at `at_s`. A timer for each wait would cost more than the command.
+    """Cancels the present task at `expires_s`. A timer for each wait would cost more than the command.
 
-    One timer checks it every `LOGIN_S` or at `at_s`, so an earlier time than that is noticed late.
+    One timer checks it every `LOGIN_S` or at `expires_s`, so an earlier time than that is noticed late.
     """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._task: Any = asyncio.current_task()
-        self.at_s = self._loop.time() + LOGIN_S
-        self.timer = self._loop.call_at(self.at_s, self._check)
+        self.expires_s = self._loop.time() + LOGIN_S
+        self.timer = self._loop.call_at(self.expires_s, self._check)
 
     def _check(self) -> None:
-        left_s = self.at_s - self._loop.time()
+        """Cancel the task if the deadline has passed. Otherwise check again at the deadline, or after `LOGIN_S`."""
+        left_s = self.expires_s - self._loop.time()
         if left_s > 0:
             self.timer = self._loop.call_later(min(left_s, LOGIN_S), self._check)
         else:
@@ -69,54 +70,55 @@ class VoterPort:
         self._run = run
         self._connections: dict[asyncio.Task[None], None] = {}  # the one that was idle for longest is the first
         self._sockets: list[socket.socket] = []
-        self._large = asyncio.Semaphore(LARGE_MAX)
+        self._large_argument_slots = asyncio.Semaphore(LARGE_MAX)
 
     def listen(self, host: str, port: int) -> tuple[str, int]:
         """Open the port at all addresses of a host, and return the first. Raises OSError."""
-        found = socket.getaddrinfo(host or "::", port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        for *_, address in found:
+        address_infos = socket.getaddrinfo(host or "::", port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        for *_, address in address_infos:
             try:
-                opened = open_port(str(address[0]), port, backlog=1_024)
+                listening = open_port(str(address[0]), port, backlog=1_024)
             except OSError as error:
-                if error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT) and len(found) > 1:
+                if error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT) and len(address_infos) > 1:
                     continue  # `localhost` has an IPv6 address also on machines without IPv6
                 raise
-            opened.setblocking(False)
-            self._sockets.append(opened)
+            listening.setblocking(False)
+            self._sockets.append(listening)
         return self._sockets[0].getsockname()[:2]  # type: ignore[no-any-return]
 
     async def accept(self) -> None:
-        """Accept connections. Never returns."""
+        """Accept connections until this is cancelled. Then close the port and all connections."""
         try:
             await asyncio.gather(*map(self._accept, self._sockets))
         finally:
-            for each in self._sockets:
-                each.close()
+            for listening in self._sockets:
+                listening.close()
             for task in self._connections:
                 task.cancel()
 
     async def _accept(self, listening: socket.socket) -> None:
+        """Start a task for each connection to one socket. At `CONNECTIONS_MAX`, close the one idle for longest."""
         while True:
             try:
                 client, _ = await asyncio.get_running_loop().sock_accept(listening)
             except OSError as error:  # too many open files
                 log.warning("The voter cannot accept a connection: %s", error.strerror)
-                await asyncio.sleep(ACCEPT_PAUSE_S)
+                await asyncio.sleep(ACCEPT_BACKOFF_S)
                 continue
             if len(self._connections) >= CONNECTIONS_MAX:
-                idle = next(iter(self._connections))
-                del self._connections[idle]
-                idle.cancel()
+                longest_idle = next(iter(self._connections))
+                del self._connections[longest_idle]
+                longest_idle.cancel()
             task = asyncio.create_task(self._serve(client))
             self._connections[task] = None
             task.add_done_callback(lambda ended: self._connections.pop(ended, None))
             if self._access.tls:
-                await asyncio.sleep(HANDSHAKE_PAUSE_S)
+                await asyncio.sleep(HANDSHAKE_GAP_S)
 
     async def _serve(self, client: socket.socket) -> None:
-        """Answer the commands of one client until it closes, is idle, or sends something else."""
+        """Serve one client, after a TLS handshake if the port needs one, and close its connection at the end."""
         loop = asyncio.get_running_loop()
-        reader = asyncio.StreamReader(limit=UNKNOWN_BYTES_MAX)
+        reader = asyncio.StreamReader(limit=ANONYMOUS_BYTES_MAX)
         protocol = asyncio.StreamReaderProtocol(reader)
         transport: asyncio.Transport | None = None
         deadline: Deadline | None = None
@@ -127,7 +129,8 @@ class VoterPort:
                 lambda: protocol, client, ssl=tls, ssl_handshake_timeout=LOGIN_S if tls else None
             )
             deadline = Deadline()
-            await self._answer(reader, asyncio.StreamWriter(transport, protocol, reader, loop), deadline)
+            writer = asyncio.StreamWriter(transport, protocol, reader, loop)
+            await self._serve_commands(reader, writer, deadline)
         except (OSError, EOFError, ValueError, TimeoutError, asyncio.LimitOverrunError):
             pass  # it has closed the connection, is silent, or sends something else than commands
         finally:
@@ -138,39 +141,49 @@ class VoterPort:
             else:
                 transport.abort()
 
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, deadline: Deadline) -> None:
-        known = self._access.open_to_anyone
-        own: Any = asyncio.current_task()
-        clock = asyncio.get_running_loop().time
-        login_ends_s = deadline.at_s
+    async def _serve_commands(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, deadline: Deadline
+    ) -> None:
+        """Read commands and write their replies, until the connection closes or `deadline` cancels this task.
 
-        def allow(seconds: float) -> None:
-            deadline.at_s = clock() + seconds if known else login_ends_s
+        Until the client has logged in, only AUTH is allowed, arguments must be small, and the deadline does not move.
+        """
+        logged_in = self._access.open_to_anyone
+        task: Any = asyncio.current_task()
+        clock = asyncio.get_running_loop().time
+        login_ends_s = deadline.expires_s
+
+        def set_timeout(seconds: float) -> None:
+            deadline.expires_s = clock() + seconds if logged_in else login_ends_s
 
         while True:
-            allow(IDLE_S)
+            set_timeout(IDLE_S)
             line = await reader.readuntil(b"\r\n")
-            allow(LOGIN_S)
-            name, *arguments = await self._read_command(line, reader, BYTES_MAX if known else UNKNOWN_BYTES_MAX)
+            set_timeout(LOGIN_S)
+            bytes_max = BYTES_MAX if logged_in else ANONYMOUS_BYTES_MAX
+            name, *arguments = await self._read_command(line, reader, bytes_max)
             command = name.decode(errors="replace").upper()
             if command == "AUTH":
-                known = self._access.open_to_anyone or self._access.accepts(arguments[-1] if arguments else b"")
-                reply: Any = b"OK" if known else CommandError("WRONGPASS this is not the password of the voters")
-            elif not known:
+                password = arguments[-1] if arguments else b""
+                logged_in = self._access.open_to_anyone or self._access.accepts(password)
+                reply: Any = b"OK" if logged_in else CommandError("WRONGPASS this is not the password of the voters")
+            elif not logged_in:
                 reply = CommandError("NOAUTH this voter needs a password")
             else:
-                allow(IDLE_S)
-                reply = await self._reply(command, arguments)
-                if self._connections.pop(own, 0) is None:
-                    self._connections[own] = None  # the last one that is closed
+                set_timeout(IDLE_S)
+                reply = await self._run_command(command, arguments)
+                if task in self._connections:  # move it to the end: it is the last to be closed for being idle
+                    del self._connections[task]
+                    self._connections[task] = None
             if writer.is_closing():
                 return
             writer.write(encode_reply(reply))
-            allow(LOGIN_S)
+            set_timeout(LOGIN_S)
             await writer.drain()
             await asyncio.sleep(0)  # a client that sends many commands at once must not keep out the others
 
-    async def _reply(self, command: str, arguments: list[bytes]) -> Any:
+    async def _run_command(self, command: str, arguments: list[bytes]) -> Any:
+        """Run a command, and return its reply. An error is returned as a `CommandError`, not raised."""
         try:
             return await self._run(command, arguments)
         except CommandError as error:
@@ -179,34 +192,39 @@ class VoterPort:
             return CommandError(f"ERR {command} has a wrong argument")
 
     async def _read_command(self, line: bytes, reader: asyncio.StreamReader, bytes_max: int) -> list[bytes]:
-        """Read one command: `*2`, `$4`, `AUTH`, `$6`, `secret`, each with CRLF. Raises ValueError if it is none.
+        """Read the rest of a command, and return its name and arguments. Raises ValueError if it is invalid or too big.
 
-        `line` is the first of these.
+        A command is `*2`, `$4`, `AUTH`, `$6`, `secret`, each with CRLF. `line` is the first of these, already read.
         """
         command = []
-        for _ in range(_length(line, b"*", ARGUMENTS_MAX)):
-            length = _length(await reader.readuntil(b"\r\n"), b"$", bytes_max)
+        argument_count = _parse_length(line, prefix=b"*", maximum=ARGUMENTS_MAX)
+        for _ in range(argument_count):
+            length_line = await reader.readuntil(b"\r\n")
+            length = _parse_length(length_line, prefix=b"$", maximum=bytes_max)
             if length > LARGE_BYTES:
-                async with self._large:
+                async with self._large_argument_slots:
                     argument = await reader.readexactly(length + 2)
             else:
                 argument = await reader.readexactly(length + 2)
-            command.append(argument[:-2])
+            command.append(argument[:-2])  # without CRLF
         if not command:
             raise ValueError("an empty command")
         return command
 
 
-def _length(line: bytes, mark: bytes, most: int) -> int:
-    if line[:1] != mark or len(line) > LINE_BYTES_MAX or not line[1:-2].isdigit() or int(line[1:-2]) > most:
+def _parse_length(line: bytes, prefix: bytes, maximum: int) -> int:
+    """Return the number in a line such as `$6` with CRLF. Raises ValueError for another line, or above `maximum`."""
+    digits = line[1:-2]
+    if line[:1] != prefix or len(line) > LINE_BYTES_MAX or not digits.isdigit() or int(digits) > maximum:
         raise ValueError("not a command of Redis")
-    return int(line[1:-2])
+    return int(digits)
 
 
 def encode_reply(reply: Any) -> bytes:
-    """Encode a reply: a list, a number, text, or an error."""
+    """Encode a reply in RESP2: a list, a number, a string, bytes, or a `CommandError`."""
     if isinstance(reply, CommandError):
-        return b"-%b\r\n" % " ".join(str(reply).split()).encode()
+        single_line = " ".join(str(reply).split())
+        return b"-%b\r\n" % single_line.encode()
     if isinstance(reply, list):
         return b"*%d\r\n" % len(reply) + b"".join(map(encode_reply, reply))
     if isinstance(reply, int):

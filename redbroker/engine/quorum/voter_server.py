@@ -71,46 +71,59 @@ class VoterServer:
             case "CLIENT", _:
                 return b"OK"
             case "STATUS", []:
-                return self._status()
+                return self._build_status()
             case "STATUS", [digest]:
-                *fields, text = self._status()
-                return [*fields, 0 if digest == digest_of(text) else text, self._clock_ms() < self._current_until_ms]
+                *fields, state_json = self._build_status()
+                client_has_state = digest == digest_of(state_json)
+                is_current = self._clock_ms() < self._current_until_ms
+                return [*fields, 0 if client_has_state else state_json, is_current]
             case "JOIN", [cluster_id, voter, state]:
-                return await self._alone(self._join(_member(cluster_id, voter), state))
+                return await self._run_exclusively(self._join(_parse_member(cluster_id, voter), state))
             case "LEAVE", [cluster_id, voter]:
-                return await self._alone(self._leave(_member(cluster_id, voter)))
+                return await self._run_exclusively(self._leave(_parse_member(cluster_id, voter)))
             case "VOTE", [cluster_id, voter, term, candidate, quiet_ms]:
                 vote = partial(self._vote, term, candidate, quiet_ms)
-                return await self._alone(self._change(_member(cluster_id, voter), vote))
+                return await self._run_exclusively(self._change_voter(_parse_member(cluster_id, voter), vote))
             case "STORE", [cluster_id, voter, term, leader, version, state]:
                 store = partial(self._store, term, leader, version, state)
-                reply = await self._alone(self._change(_member(cluster_id, voter), store))
-                if reply[0]:
+                reply = await self._run_exclusively(self._change_voter(_parse_member(cluster_id, voter), store))
+                if reply[0]:  # it was accepted
                     self._current_until_ms = self._clock_ms() + CURRENT_MS
                 return reply
             case "RESIGN", [cluster_id, voter, term, leader]:
-                resign = partial(Voter.resign, term=_number(term, self.voter.term), leader=_name(leader))
-                return await self._alone(self._change(_member(cluster_id, voter), resign))
+                resign = partial(Voter.resign, term=_parse_number(term, self.voter.term), leader=_parse_name(leader))
+                return await self._run_exclusively(self._change_voter(_parse_member(cluster_id, voter), resign))
         raise CommandError("ERR this is a voter of RedBroker, no Redis server. fix: use redis+voters:// as storage_url")
 
-    def _status(self) -> list[Any]:
-        cluster_id, number = self.member or ("", 0)
+    def _build_status(self) -> list[Any]:
+        """Return the reply to STATUS: cluster id, voter id, term, leader, silence, and the three parts of the entry."""
+        cluster_id, voter_id = self.member or Member(cluster_id="", voter=0)
         voter = self.voter
-        return [cluster_id, number, voter.term, voter.leader, round(min(self.silent_ms, SILENT_MS_MAX)), *voter.entry]
+        silent_ms = round(min(self.silent_ms, SILENT_MS_MAX))
+        return [cluster_id, voter_id, voter.term, voter.leader, silent_ms, *voter.entry]
 
     def _vote(self, term: bytes, candidate: bytes, quiet_ms: bytes, voter: Voter) -> Entry | Rejected:
-        number = _number(term, voter.term + STEP_MAX)
-        return voter.vote(number, _name(candidate), self._clock_ms(), _number(quiet_ms, QUIET_MS_MAX))
+        """Parse the arguments of VOTE, and apply it to `voter`. Raises ValueError for a wrong argument."""
+        requested_term = _parse_number(term, voter.term + STEP_MAX)
+        return voter.vote(
+            requested_term, _parse_name(candidate), self._clock_ms(), _parse_number(quiet_ms, QUIET_MS_MAX)
+        )
 
     def _store(self, term: bytes, leader: bytes, version: bytes, state: bytes, voter: Voter) -> Rejected | None:
-        entry = _number(term, voter.term + STEP_MAX), _number(version, voter.entry.version + STEP_MAX)
-        text = _state(state) if entry > voter.entry[:2] else ""  # a heartbeat: the voter has this state
-        return voter.store(entry[0], _name(leader), entry[1], text, self._clock_ms())
+        """Parse the arguments of STORE, and apply it to `voter`. Raises ValueError for a wrong argument."""
+        entry_term = _parse_number(term, maximum=voter.term + STEP_MAX)
+        entry_version = _parse_number(version, maximum=voter.entry.version + STEP_MAX)
+        is_newer = (entry_term, entry_version) > (voter.entry.term, voter.entry.version)
+        state_json = _parse_state(state) if is_newer else ""  # otherwise it is a heartbeat: the voter has this state
+        return voter.store(entry_term, _parse_name(leader), entry_version, state_json, self._clock_ms())
 
     # --- changes: one at a time, and on disk before the reply ------------------------------------------------------
 
-    async def _alone(self, change: Coroutine[Any, Any, T]) -> T:
-        """Run a change to its end, even if the client disconnects: a thread may be writing the file."""
+    async def _run_exclusively(self, change: Coroutine[Any, Any, T]) -> T:
+        """Run a change while no other one runs, and return its result. Raises BUSY if it cannot begin within `BUSY_S`.
+
+        It runs to its end even if the client disconnects, because a thread may be writing the file.
+        """
         try:
             async with timeout(BUSY_S):
                 await self._changing.acquire()
@@ -122,22 +135,34 @@ class VoterServer:
         return await shielded(running)
 
     async def _join(self, member: Member, state: bytes) -> bytes:
+        """Become this voter of this cluster, with the first state if `state` is not empty, and save that.
+
+        It can be repeated until the voter has promised a term. After that, or for other ids, it raises `CommandError`.
+        """
         if self.member is not None and (self.member != member or self.voter.term):
             raise CommandError(f"OTHER this is voter {self.member.voter} of the cluster {self.member.cluster_id}")
         voter = Voter()
-        voter.store(0, "", 1 if state else 0, _state(state) if state else "", self._clock_ms())
+        state_json = _parse_state(state) if state else ""
+        voter.store(term=0, leader="", version=1 if state else 0, state=state_json, now_ms=self._clock_ms())
         await self._save(member, voter)
         self.member = member
         self.voter = voter
         return b"OK"
 
     async def _leave(self, member: Member) -> bytes:
+        """Delete the file and forget the cluster, if this is that voter of that cluster. Otherwise do nothing."""
         if self.member == member:
             await asyncio.to_thread(self._file.delete)
-            self.member, self.voter = None, Voter(renewed_ms=self._clock_ms())
+            self.member = None
+            self.voter = Voter(renewed_ms=self._clock_ms())
         return b"OK"
 
-    async def _change(self, member: Member, change: Callable[[Voter], Any]) -> list[Any]:
+    async def _change_voter(self, member: Member, change: Callable[[Voter], Any]) -> list[Any]:
+        """Apply `change` to a copy of the voter, save it if its promises have changed, and only then use the copy.
+
+        Returns the reply: `[0, term, leader]` if the voter rejects it, or else `[1]` and what `change` has returned.
+        Raises `CommandError` if `member` is not this voter, or if the file cannot be written.
+        """
         if self.member is None:
             raise CommandError(
                 "EMPTY this voter belongs to no cluster. If it did, its disk was emptied."
@@ -148,7 +173,8 @@ class VoterServer:
         old = self.voter
         new = replace(old)
         result = change(new)
-        if (new.term, new.leader, new.entry[:2]) != (old.term, old.leader, old.entry[:2]):
+        has_new_entry = (new.entry.term, new.entry.version) != (old.entry.term, old.entry.version)
+        if has_new_entry or new.term != old.term or new.leader != old.leader:
             old.renewed_ms = new.renewed_ms  # also if the disk is full: the leader is active
             await self._save(member, new)
         self.voter = new
@@ -157,6 +183,7 @@ class VoterServer:
         return [1, *(result or ())]
 
     async def _save(self, member: Member, voter: Voter) -> None:
+        """Write the file in a thread. If that fails, raise `CommandError`, and log the error unless it is repeated."""
         self._current_until_ms = float("-inf")  # other voters may store it earlier
         try:
             await asyncio.to_thread(self._file.save, member, voter)
@@ -169,31 +196,31 @@ class VoterServer:
         self._disk_error = ""
 
 
-def _member(cluster_id: bytes, voter: bytes) -> Member:
-    return Member(_name(cluster_id), _number(voter, VOTER_MAX))
+def _parse_member(cluster_id: bytes, voter: bytes) -> Member:
+    return Member(_parse_name(cluster_id), _parse_number(voter, VOTER_MAX))
 
 
-def _number(text: bytes, most: int) -> int:
-    """Read a number from 0 to `most`. Raises ValueError."""
-    if not text.isdigit() or len(text) > DIGITS_MAX or int(text) > most:
+def _parse_number(argument: bytes, maximum: int) -> int:
+    """Parse a number from 0 to `maximum`. Raises ValueError."""
+    if not argument.isdigit() or len(argument) > DIGITS_MAX or int(argument) > maximum:
         raise ValueError("not a number, or too large")
-    return int(text)
+    return int(argument)
 
 
-def _name(text: bytes) -> str:
-    """Read an id of a cluster or of a candidate. Raises ValueError."""
-    if len(text) > NAME_BYTES_MAX:
+def _parse_name(argument: bytes) -> str:
+    """Decode the id of a cluster or of a candidate. Raises ValueError if it is too long, or is not UTF-8."""
+    if len(argument) > NAME_BYTES_MAX:
         raise ValueError("too long")
-    return text.decode()
+    return argument.decode()
 
 
-def _state(text: bytes) -> str:
-    """Check a state before it replaces a good one. Raises ValueError."""
+def _parse_state(argument: bytes) -> str:
+    """Return the JSON of a state as a string. Raises ValueError if it is unusable, and must not replace a good one."""
     try:
-        state = QuorumState.from_json(text)
-        complete = state.voters and all(shard.master in shard.copies and shard.slots for shard in state.shards)
+        state = QuorumState.from_json(argument)
+        is_usable = state.voters and all(shard.master in shard.copies and shard.slots for shard in state.shards)
     except (KeyError, TypeError, AttributeError, RecursionError):
-        complete = False
-    if not complete:
+        is_usable = False
+    if not is_usable:
         raise ValueError("not a state")
-    return text.decode()
+    return argument.decode()

@@ -23,9 +23,9 @@ from redbroker.machines.quorum.state import QuorumState
 from redbroker.machines.quorum.voter import Entry
 
 
-def is_majority(some: Iterable[int], voters: Collection[int]) -> bool:
-    """Whether `some` are more than half of the voters."""
-    return 2 * len(set(some) & set(voters)) > len(voters)
+def is_majority(supporters: Iterable[int], voters: Collection[int]) -> bool:
+    """Return whether `supporters` include more than half of `voters`. Supporters that are no voters do not count."""
+    return 2 * len(set(supporters) & set(voters)) > len(voters)
 
 
 class Leadership:
@@ -37,35 +37,36 @@ class Leadership:
         """The newest state that is known; its voters decide."""
         self.elected = False
         self.version = 0
-        self._newest = Entry()
-        self._entry = Entry()
+        self._newest_entry = Entry()
+        self._cached_entry = Entry()
         self._votes: set[int] = set()
         self._stored: set[int] = set()  # the voters that have `version`
 
     def accept_vote(self, voter: int, entry: Entry) -> None:
-        """A voter has promised the term and returned its entry. `elected` becomes True with a majority.
+        """Count the vote of a voter, and adopt its entry if it is the newest. `elected` becomes True with a majority.
 
         The entry can name more voters than the candidate knew: it must ask these, too.
         """
         if self.elected:
             return
         self._votes.add(voter)
-        if entry.state and entry > self._newest:
-            self._newest, self.state = entry, QuorumState.from_json(entry.state)
+        if entry.state and entry > self._newest_entry:
+            self.state = QuorumState.from_json(entry.state)
+            self._newest_entry = entry
         if self.state is not None and is_majority(self._votes, self.state.voters):
             self.elected = True
-            self.version = self._newest.version + 1
+            self.version = self._newest_entry.version + 1
 
     @property
     def entry(self) -> Entry:
         """The entry that all voters must store now."""
         assert self.state is not None
-        if self._entry.version != self.version or not self._entry.state:
-            self._entry = Entry(self.term, self.version, self.state.to_json())
-        return self._entry
+        if self._cached_entry.version != self.version or not self._cached_entry.state:
+            self._cached_entry = Entry(self.term, self.version, self.state.to_json())
+        return self._cached_entry
 
     def has_entry(self, voter: int) -> bool:
-        """Whether a voter has confirmed the present entry. Its heartbeats then need no state."""
+        """Return whether a voter has confirmed the present entry. Its heartbeats then need no state."""
         return voter in self._stored
 
     @property
@@ -74,17 +75,22 @@ class Leadership:
         return self.state is not None and is_majority(self._stored, self.state.voters)
 
     def accept_store(self, voter: int, version: int) -> None:
-        """A voter has stored this version."""
+        """Note that a voter has stored this version, unless the state has changed since."""
         if version == self.version:
             self._stored.add(voter)
 
     def change(self, state: QuorumState) -> None:
-        """Replace the state. The one before must be stored, and at most one voter may be new or removed."""
+        """Replace the state by a new version, which no voter has stored yet.
+
+        Raises ValueError if the present one is not stored yet, if more than one voter is added or removed, or if a new
+        voter has an id that was used before.
+        """
         if not self.stored or self.state is None:
             raise ValueError("the state before is not stored yet")
         if len(self.state.voters.keys() ^ state.voters.keys()) > 1:
             raise ValueError("add or remove one voter at a time")
-        if any(voter < self.state.next_voter for voter in state.voters.keys() - self.state.voters.keys()):
+        new_voters = state.voters.keys() - self.state.voters.keys()
+        if any(voter < self.state.next_voter for voter in new_voters):
             raise ValueError("a new voter needs a new id")
         self.state = state
         self.version = self.version + 1

@@ -14,57 +14,67 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from redbroker.machines.quorum.shard import Joining, Lead, Seen, Step, Store
+from redbroker.machines.quorum.shard import Joining, Lead, Observations, Step, Store
 from redbroker.machines.quorum.state import Shard
 
 
-def mirror(shard: Shard, term: int, seen: Mapping[str, Seen | None], joining: Mapping[str, Joining]) -> list[Step]:
-    """Return the next step, if any. The arguments are those of `decide`.
+def mirror(shard: Shard, term: int, observations: Observations, joining: Mapping[str, Joining]) -> list[Step]:
+    """Return the next step, if any, for a shard whose master Redis or Sentinel selects.
 
-    `seen` can have more servers than the shard has copies: those that replicate from its master.
+    In this order: note a new or restarted master, note a new replica, note that a copy has left or reached `in_sync`,
+    and give the master a copy list with all copies.
+
+    `term` is that of the leader of the voters. `observations` can have more servers than the shard has copies: those
+    that replicate from its master. `joining` has the copies that the copy list names for certain.
     """
-    new = selected_master(shard, seen)
-    master = seen[new] if new else None
-    if new is None or master is None:
+    selected = find_selected_master(shard, observations)
+    if selected is None:
         return []
+    master = observations[selected]
+    assert master is not None
+    if selected != shard.master or shard.in_sync.get(selected) != master.run_id:
+        if selected == shard.master:
+            reason = f"{selected} was restarted, and is still the master"
+        else:
+            reason = f"{selected} is the new master: Redis has selected it"
+        return [
+            Store(replace(shard, epoch=shard.epoch + 1, master=selected, in_sync={selected: master.run_id}), reason)
+        ]
+
+    for server, observation in observations.items():
+        if server not in shard.copies and observation and observation.connected and server in master.acked:
+            return [Store(replace(shard, copies=(*shard.copies, server)), f"{server} is a new copy")]
+
     in_sync = dict(shard.in_sync)
-    if new != shard.master or in_sync.get(new) != master.run_id:
-        reason = f"{new} is the new master: Redis has selected it"
-        if new == shard.master:
-            reason = f"{new} was restarted, and is still the master"
-        return [Store(replace(shard, epoch=shard.epoch + 1, master=new, in_sync={new: master.run_id}), reason)]
-    for copy, found in seen.items():
-        if copy not in shard.copies and found and found.connected and copy in master.acked:
-            return [Store(replace(shard, copies=(*shard.copies, copy)), f"{copy} is a new copy")]
     required = frozenset(shard.copies)
-    unlisted = master.list_of != (shard.epoch, term) or master.listed != required
+    must_write_list = master.list_version != (shard.epoch, term) or master.listed != required
     for copy in shard.copies:
-        found = seen[copy]
-        if copy == new:
+        if copy == selected:
             continue
-        if found is None or found.is_master or not found.connected or copy not in master.on_time:
-            if in_sync.pop(copy, None):
+        replica = observations[copy]
+        if replica is None or replica.is_master or not replica.connected or copy not in master.on_time:
+            removed_run_id = in_sync.pop(copy, None)
+            if removed_run_id:
                 return [Store(replace(shard, in_sync=in_sync), f"{copy} is no longer in sync")]
-        elif in_sync.get(copy) != found.run_id:
-            joins = joining.get(copy)
-            if joins is None or joins[:2] != (found.run_id, master.replication_id):
-                unlisted = True
-            elif not unlisted and master.acked[copy] > joins.offset:
-                return [Store(replace(shard, in_sync={**in_sync, copy: found.run_id}), f"{copy} is in sync")]
-    return [Lead(new, required, promote=False)] if unlisted else []
+        elif in_sync.get(copy) != replica.run_id:
+            join = joining.get(copy)
+            if join is None or not join.is_valid_for(replica.run_id, master.replication_id):
+                must_write_list = True
+            elif not must_write_list and master.acked[copy] > join.offset:
+                return [Store(replace(shard, in_sync={**in_sync, copy: replica.run_id}), f"{copy} is in sync")]
+    return [Lead(selected, required, promote=False)] if must_write_list else []
 
 
-def selected_master(shard: Shard, seen: Mapping[str, Seen | None]) -> str | None:
-    """The copy that Redis has selected; None if there is none now.
+def find_selected_master(shard: Shard, observations: Observations) -> str | None:
+    """Return the copy that Redis has selected as the master, or None if no copy reports to be one.
 
-    For some seconds after a failover, the former master can be one, too. The right one has more replicas, or it was an
-    in-sync replica until now.
+    For some seconds after a failover, the former master can report it, too. Then the one with more replicas wins, then
+    one that was an in-sync replica until now, then the stored master.
     """
-
-    def rank(copy: str) -> tuple[int, bool, bool]:
-        found = seen[copy]
-        assert found is not None
-        promoted = copy != shard.master and shard.in_sync.get(copy) == found.run_id
-        return len(found.acked), promoted, copy == shard.master
-
-    return max((copy for copy in shard.copies if (found := seen[copy]) and found.is_master), key=rank, default=None)
+    ranks: dict[str, tuple[int, bool, bool]] = {}
+    for copy in shard.copies:
+        observation = observations[copy]
+        if observation and observation.is_master:
+            was_promoted = copy != shard.master and shard.in_sync.get(copy) == observation.run_id
+            ranks[copy] = (len(observation.acked), was_promoted, copy == shard.master)
+    return max(ranks, key=lambda copy: ranks[copy], default=None)

@@ -48,17 +48,21 @@ class QuorumReport:
     @property
     def term(self) -> int:
         """The highest term that a voter has promised."""
-        return max((each.term for each in self.voters.values()), default=0)
+        return max((status.term for status in self.voters.values()), default=0)
 
     @property
     def leader(self) -> int | None:
-        """The id of the voter that leads; 0 while a command of `redbroker cluster` does. None: nothing leads."""
+        """The id of the voter that leads; 0 while a command of `redbroker cluster` does, and None if nothing leads.
+
+        A candidate leads if a majority has promised it the highest term, and has had its heartbeat lately.
+        """
         term = self.term
-        accept: dict[str, list[int]] = {}
-        for voter, each in self.voters.items():
-            if each.term == term and each.silent_ms < SILENT_MS_MAX:
-                accept.setdefault(each.leader, []).append(voter)
-        for name, voters in accept.items():
-            if name and is_majority(voters, self.state.voters):
-                return int(name.partition(":")[0])
+        supporters: dict[str, list[int]] = {}
+        for voter, status in self.voters.items():
+            if status.term == term and status.silent_ms < SILENT_MS_MAX:
+                supporters.setdefault(status.leader, []).append(voter)
+        for candidate, voters in supporters.items():
+            if candidate and is_majority(voters, self.state.voters):
+                voter_id, _, _ = candidate.partition(":")
+                return int(voter_id)
         return None

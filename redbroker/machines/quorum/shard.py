@@ -32,7 +32,7 @@ from redbroker.machines.quorum.state import Shard
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class Observation:
     """What a server has reported just now."""
 
     run_id: str
@@ -49,21 +49,21 @@ class Seen:
     acked: Mapping[str, int] = field(default_factory=dict)
     """A master's replicas, with the offset that each has acknowledged."""
     on_time: frozenset[str] = frozenset()
-    """Those that have what the master had `copy_timeout_ms` ago."""
+    """A master's replicas that have what it had `copy_timeout_ms` ago."""
     settled: bool = False
     """It has been a master for `copy_timeout_ms`, so its replicas have had the time to connect."""
     epoch: int = 0
     """The epoch of the copy list in its data. 0: it has none, because it is new or its disk was lost."""
     empty: bool = False
     """It has no data at all."""
-    list_of: tuple[int, int] | None = None
+    list_version: tuple[int, int] | None = None
     """Epoch and term of a master's copy list. None: it has none for its present replication id."""
     listed: frozenset[str] = frozenset()
     """The copies in this list, with the master."""
 
 
 class Joining(NamedTuple):
-    """A copy that the copy list names, but that may lack what was written before."""
+    """A copy that the copy list names, but that may lack what was written before it did."""
 
     run_id: str
     replication_id: str
@@ -72,6 +72,10 @@ class Joining(NamedTuple):
 
     Not when it has as much: the master may still list an old connection of a copy that was restarted.
     """
+
+    def is_valid_for(self, run_id: str, replication_id: str) -> bool:
+        """Return whether `offset` still applies: the copy was not restarted, and the master has the same history."""
+        return self.run_id == run_id and self.replication_id == replication_id
 
 
 class Store(NamedTuple):
@@ -99,16 +103,20 @@ class JoiningCopies(dict[str, Joining]):
     """
 
     def order_sent(self, order: Lead) -> None:
-        """The order may be carried out from now on."""
+        """Forget the copies that an order leaves out of the copy list: from now on, it may be carried out."""
         for copy in self.keys() - order.required:
             del self[copy]
 
     def list_written(self, order: Lead, run_ids: Mapping[str, str], replication_id: str, offset: int) -> None:
-        """The order was carried out. `run_ids` are those that were seen before it was sent."""
+        """Note that the master has written the copy list of an order, at this offset of its replication stream.
+
+        A copy that was already named keeps its earlier offset, unless it was restarted or the master has another
+        history. `run_ids` are those that were observed before the order was sent.
+        """
         for copy in order.required & run_ids.keys():
-            joins = Joining(run_ids[copy], replication_id, offset)
-            if copy not in self or self[copy][:2] != joins[:2]:
-                self[copy] = joins
+            run_id = run_ids[copy]
+            if copy not in self or not self[copy].is_valid_for(run_id, replication_id):
+                self[copy] = Joining(run_id, replication_id, offset)
 
 
 class Follow(NamedTuple):
@@ -119,71 +127,104 @@ class Follow(NamedTuple):
 
 
 Step = Store | Lead | Follow
+Observations = Mapping[str, Observation | None]
+"""What each copy has reported. None: it refuses connections, or has been silent for longer than `copy_timeout_ms`."""
 
 
 def decide(
-    shard: Shard, copies_min: int, term: int, seen: Mapping[str, Seen | None], joining: Mapping[str, Joining]
+    shard: Shard, copies_min: int, term: int, observations: Observations, joining: Mapping[str, Joining]
 ) -> list[Step]:
-    """Return the next steps, the most urgent first.
+    """Return the next steps for a shard, the most urgent first; none if there is nothing to do now.
 
-    `seen` has None for a copy that refuses connections or has been silent for longer than `copy_timeout_ms`.
+    In this order: replace a master that has failed, give the master the copy list of this epoch and term, remove one
+    faulty replica from `in_sync` if more than `copies_min` are in it, and bring other copies in sync.
+
+    `term` is that of the leader of the voters. `joining` has the copies that the copy list names for certain.
     """
-    master = seen[shard.master]
-    in_sync = shard.in_sync
-    running = _running(shard, seen)
-    if master is None or shard.master not in running:
-        return _elect(shard, copies_min, seen, [copy for copy in running if copy != shard.master])
-    if not master.is_master or master.list_of != (shard.epoch, term):
-        return [Lead(shard.master, frozenset(in_sync))]
-    if len(in_sync) > copies_min:
-        for copy in in_sync:
-            if copy != shard.master and (reason := _fault(copy, shard, master, seen[copy])):
-                kept = {other: run_id for other, run_id in in_sync.items() if other != copy}
-                return [Store(replace(shard, in_sync=kept), f"{copy} is no longer in sync: it {reason}")]
-    return _join(shard, master, seen, joining)
+    master = observations[shard.master]
+    intact_copies = _find_intact_copies(shard, observations)
+    if master is None or shard.master not in intact_copies:
+        candidates = [copy for copy in intact_copies if copy != shard.master]
+        if candidates:
+            return _elect(shard, copies_min, observations, candidates)
+        return _recover_from_disk(shard, observations)
+    if not master.is_master or master.list_version != (shard.epoch, term):
+        return [Lead(shard.master, required=frozenset(shard.in_sync))]
+    if len(shard.in_sync) > copies_min:
+        for copy in shard.in_sync:
+            if copy == shard.master:
+                continue
+            if fault := _find_fault(copy, shard, master, observations[copy]):
+                in_sync = {other: run_id for other, run_id in shard.in_sync.items() if other != copy}
+                return [Store(replace(shard, in_sync=in_sync), f"{copy} is no longer in sync: it {fault}")]
+    return _bring_copies_in_sync(shard, master, observations, joining)
 
 
-def _running(shard: Shard, seen: Mapping[str, Seen | None]) -> list[str]:
-    """The in-sync copies that were not restarted since, and still have their data.
+def _find_intact_copies(shard: Shard, observations: Observations) -> list[str]:
+    """Return the in-sync copies that respond, were not restarted, and still have their data.
 
     A copy has lost it if it has followed a foreign server for a moment: `REPLICAOF` by hand, or another server that has
-    its master's old IP address. Then it has no copy list any more, and others have one.
+    its master's old IP address. Then it has no copy list any more, and others have one. If none has a list and the
+    master is not among them, all that run count.
     """
-    running = {copy: found for copy in shard.in_sync if (found := seen[copy]) and found.run_id == shard.in_sync[copy]}
-    complete = [copy for copy, found in running.items() if found.epoch or (found.is_master and copy == shard.master)]
-    return complete or list(running)
+    running = []
+    with_data = []
+    for copy, run_id in shard.in_sync.items():
+        observation = observations[copy]
+        if observation is None or observation.run_id != run_id:
+            continue
+        running.append(copy)
+        has_copy_list = observation.epoch != 0
+        if has_copy_list or (observation.is_master and copy == shard.master):
+            with_data.append(copy)
+    return with_data or running
 
 
-def _fault(copy: str, shard: Shard, master: Seen, found: Seen | None) -> str:
-    """Why a replica cannot stay in sync; empty if it can."""
-    if found is None:
+def _find_fault(copy: str, shard: Shard, master: Observation, replica: Observation | None) -> str | None:
+    """Return why a replica cannot stay in sync, as the end of a sentence, or None if it can."""
+    if replica is None:
         return "does not respond"
     if copy in master.on_time:
-        return ""
-    if found.run_id != shard.in_sync[copy]:
+        return None
+    if replica.run_id != shard.in_sync[copy]:
         return "was restarted"
-    return "lags" if master.settled else ""
+    if master.settled:  # the replicas of a new master first get the time to connect
+        return "lags"
+    return None
 
 
-def _elect(shard: Shard, copies_min: int, seen: Mapping[str, Seen | None], running: list[str]) -> list[Step]:
-    """The master has stopped, is silent, was restarted, or has lost its data."""
-    master = seen[shard.master]
-    lost = master is not None and master.run_id == shard.in_sync.get(shard.master)
-    reason = f"{shard.master} {'has lost its data' if lost else 'was restarted' if master else 'does not respond'}"
-    if running:
-        offsets = {copy: found.offset for copy in running if (found := seen[copy])}
-        new = max(running, key=lambda copy: (offsets[copy], copy))
-        dropped = len(shard.in_sync) > copies_min
-        kept = {copy: run_id for copy, run_id in shard.in_sync.items() if copy != shard.master or not dropped}
-        if lost and not dropped:
-            kept[shard.master] = ""  # as after a restart, it must copy all data first
-        elected = replace(shard, epoch=shard.epoch + 1, master=new, in_sync=kept)
-        return [Store(elected, f"{new} is the new master: {reason}")]
-    return _continue(shard, seen)
+def _elect(shard: Shard, copies_min: int, observations: Observations, candidates: list[str]) -> list[Step]:
+    """Return the step that replaces a failed master by the candidate with the highest offset, in a new epoch.
+
+    `candidates` are the intact in-sync replicas. The old master leaves `in_sync` only if `copies_min` copies remain.
+    """
+    old_master = observations[shard.master]
+    has_lost_data = old_master is not None and old_master.run_id == shard.in_sync.get(shard.master)
+    if old_master is None:
+        fault = "does not respond"
+    elif has_lost_data:
+        fault = "has lost its data"
+    else:
+        fault = "was restarted"
+
+    def rank(copy: str) -> tuple[int, str]:
+        observation = observations[copy]
+        assert observation is not None
+        return observation.offset, copy
+
+    new_master = max(candidates, key=rank)
+    in_sync = dict(shard.in_sync)
+    if len(in_sync) > copies_min:
+        in_sync.pop(shard.master, None)
+    elif has_lost_data:
+        in_sync[shard.master] = ""  # no run id matches: as after a restart, it must copy all data first
+    elected = replace(shard, epoch=shard.epoch + 1, master=new_master, in_sync=in_sync)
+    return [Store(elected, f"{new_master} is the new master: {shard.master} {fault}")]
 
 
-def _continue(shard: Shard, seen: Mapping[str, Seen | None]) -> list[Step]:
-    """All in-sync copies were restarted, or do not respond: continue with the data of a file.
+def _recover_from_disk(shard: Shard, observations: Observations) -> list[Step]:
+    """Return the step that selects a master by the data on its disk, or no step if that is not safe.
+    This is for a shard whose in-sync copies were all restarted, or do not respond.
 
     If each write was on disk at once (`durable`), the files of all in-sync copies have every acknowledged write, unless
     a disk was lost. Such a copy has no copy list, or an old one. So the last master continues if its list is of this
@@ -192,44 +233,68 @@ def _continue(shard: Shard, seen: Mapping[str, Seen | None]) -> list[Step]:
     elect`): an empty master would delete a backup that is restored later. The same if a list is newer than this state:
     then the data, or the voters, are restored from a backup.
     """
-    found = {copy: each for copy in shard.copies if (each := seen[copy])}
-    durable = all(each.durable for each in found.values())
-    epochs = {copy: each.epoch for copy, each in found.items() if copy in shard.in_sync or not durable}
-    if not epochs or max(epochs.values()) > shard.epoch:
+    responding: dict[str, Observation] = {}
+    for copy in shard.copies:
+        if observation := observations[copy]:
+            responding[copy] = observation
+    all_durable = all(observation.durable for observation in responding.values())
+    candidates = [copy for copy in responding if copy in shard.in_sync or not all_durable]
+    if not candidates:
         return []
-    rank = {copy: (epochs[copy], not found[copy].empty, copy in shard.in_sync, copy == shard.master) for copy in epochs}
-    new = max(epochs, key=lambda copy: (rank[copy], copy))
-    complete = epochs[new] == shard.epoch and new in shard.in_sync
-    if not (complete and durable and new == shard.master):
-        needed = shard.in_sync if complete or (durable and epochs[new]) else shard.copies
-        lost = not epochs[new] and any(each.epoch for each in found.values())
-        if lost or found[new].empty or set(needed) - found.keys():
+
+    def rank(copy: str) -> tuple[int, bool, bool, bool, str]:
+        """Prefer the newest copy list, then a copy with data, then one in sync, then the last master."""
+        return responding[copy].epoch, not responding[copy].empty, copy in shard.in_sync, copy == shard.master, copy
+
+    new_master = max(candidates, key=rank)
+    best = responding[new_master]
+    if best.epoch > shard.epoch:
+        return []
+    is_current = best.epoch == shard.epoch and new_master in shard.in_sync
+    last_master_continues = is_current and all_durable and new_master == shard.master
+    if not last_master_continues:
+        has_copy_list = best.epoch != 0
+        must_respond = shard.in_sync if is_current or (all_durable and has_copy_list) else shard.copies
+        only_others_have_list = not has_copy_list and any(observation.epoch for observation in responding.values())
+        if only_others_have_list or best.empty or any(copy not in responding for copy in must_respond):
             return []
-    stays = "stays the master" if new == shard.master else "is the new master"
-    risk = "" if durable else ". Writes that were not on disk may be lost: set appendonly yes and appendfsync always"
-    again = replace(shard, epoch=shard.epoch + 1, master=new, in_sync={**shard.in_sync, new: found[new].run_id})
-    return [Store(again, f"{new} {stays}: all copies were restarted{risk}")]
+    outcome = "stays the master" if new_master == shard.master else "is the new master"
+    reason = f"{new_master} {outcome}: all copies were restarted"
+    if not all_durable:
+        reason += ". Writes that were not on disk may be lost: set appendonly yes and appendfsync always"
+    in_sync = {**shard.in_sync, new_master: best.run_id}
+    return [Store(replace(shard, epoch=shard.epoch + 1, master=new_master, in_sync=in_sync), reason)]
 
 
-def _join(shard: Shard, master: Seen, seen: Mapping[str, Seen | None], joining: Mapping[str, Joining]) -> list[Step]:
-    """The master is right: add the copies that are not in sync."""
+def _bring_copies_in_sync(
+    shard: Shard, master: Observation, observations: Observations, joining: Mapping[str, Joining]
+) -> list[Step]:
+    """Return the steps that bring the other copies of a healthy master in sync, and keep its copy list correct.
+
+    A copy is first ordered to follow the master. When it keeps up, the copy list names it, so that acks=all waits for
+    it. Only when it also has all that was written before that, it is stored as in sync.
+    """
     steps: list[Step] = []
     required = set(shard.in_sync)
-    unlisted = False
+    must_write_list = False
     for copy in shard.copies:
-        found = seen[copy]
-        if copy == shard.master or found is None:
+        replica = observations[copy]
+        if copy == shard.master or replica is None:
             continue
-        if found.is_master or found.follows != shard.master:
+        if replica.is_master or replica.follows != shard.master:
             steps.append(Follow(copy, shard.master))
-        elif shard.in_sync.get(copy) != found.run_id and found.connected and copy in master.on_time:
-            required.add(copy)
-            joins = joining.get(copy)
-            if copy not in master.listed or joins is None or joins[:2] != (found.run_id, master.replication_id):
-                unlisted = True
-            elif master.acked[copy] > joins.offset:
-                in_sync = {**shard.in_sync, copy: found.run_id}
-                return [Store(replace(shard, in_sync=in_sync), f"{copy} is in sync")]
-    if unlisted or master.listed != required:
+            continue
+        is_in_sync = shard.in_sync.get(copy) == replica.run_id
+        keeps_up = replica.connected and copy in master.on_time
+        if is_in_sync or not keeps_up:
+            continue
+        required.add(copy)
+        join = joining.get(copy)
+        if copy not in master.listed or join is None or not join.is_valid_for(replica.run_id, master.replication_id):
+            must_write_list = True
+        elif master.acked[copy] > join.offset:
+            in_sync = {**shard.in_sync, copy: replica.run_id}
+            return [Store(replace(shard, in_sync=in_sync), f"{copy} is in sync")]
+    if must_write_list or master.listed != required:
         steps.append(Lead(shard.master, frozenset(required)))
     return steps

@@ -20,7 +20,7 @@ from redbroker.base.later_fields import later_fields
 EVENTS_MAX = 50
 
 ALL_SLOTS = ((0, 16_383),)
-PLAIN = ("copies_min", "redis_cluster", "elections_by_redis", "last_voter", "redis_elections")
+VERBATIM_FIELDS = ("copies_min", "redis_cluster", "elections_by_redis", "last_voter", "redis_elections")
 """Fields of the state that are stored as they are."""
 
 
@@ -37,7 +37,7 @@ class Shard:
     slots: tuple[tuple[int, int], ...] = ALL_SLOTS
     """The first and last hash slot of each range. In a Redis Cluster, the first of all has the copy list."""
     extra: Mapping[str, Any] = field(default_factory=dict)
-    """See later_fields.py."""
+    """The fields that a later version has added; see later_fields.py."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,15 +70,27 @@ class QuorumState:
     """Settings of each Sentinel or node before `cluster adopt`, to switch their elections on again."""
     events: tuple[Event, ...] = field(default=(), repr=False)
     extra: Mapping[str, Any] = field(default_factory=dict)
-    """See later_fields.py."""
+    """The fields that a later version has added; see later_fields.py."""
+
+    @property
+    def all_copies(self) -> list[str]:
+        """The copies of all shards, in order."""
+        copies: list[str] = []
+        for shard in self.shards:
+            copies.extend(shard.copies)
+        return copies
 
     def copies_needed(self, shard: Shard) -> int:
-        """With fewer copies in sync, writes with acks=all to the shard wait. Redis may promote any copy."""
+        """Return how many copies of a shard must be in sync for writes with acks=all to succeed.
+
+        While Redis selects the masters, that is all of them, because it may promote any copy.
+        """
         return len(shard.copies) if self.elections_by_redis else self.copies_min
 
     def with_event(self, time_ms: int, text: str) -> QuorumState:
-        """The same state with one more event."""
-        return replace(self, events=(*self.events, Event(time_ms, text))[-EVENTS_MAX:])
+        """Return a copy of the state with this event appended. Only the last `EVENTS_MAX` events are kept."""
+        events = (*self.events, Event(time_ms, text))
+        return replace(self, events=events[-EVENTS_MAX:])
 
     @property
     def next_voter(self) -> int:
@@ -86,7 +98,7 @@ class QuorumState:
         return max(self.last_voter, *self.voters) + 1
 
     def with_voter(self, address: str) -> QuorumState:
-        """The same state with one more voter. It must be empty.
+        """Return a copy of the state with a voter at this address, under a new id. That voter must be empty.
 
         An emptied voter that is added again also has a new id. It has forgotten its promises, and a late candidate may
         still have its old vote (Kafka has directory ids for this, KIP-853).
@@ -94,37 +106,37 @@ class QuorumState:
         return replace(self, voters={**self.voters, self.next_voter: address})
 
     def without_voter(self, voter: int) -> QuorumState:
-        """The same state without a voter."""
-        left = {other: address for other, address in self.voters.items() if other != voter}
-        return replace(self, voters=left, last_voter=self.next_voter - 1)
+        """Return a copy of the state without this voter. `last_voter` ensures that its id is not used again."""
+        remaining = {other: address for other, address in self.voters.items() if other != voter}
+        return replace(self, voters=remaining, last_voter=self.next_voter - 1)
 
     def with_shard(self, index: int, shard: Shard) -> QuorumState:
-        """The same state with another `shards[index]`."""
+        """Return a copy of the state in which `shard` replaces `shards[index]`."""
         return replace(self, shards=(*self.shards[:index], shard, *self.shards[index + 1 :]))
 
     def to_json(self) -> str:
-        """The text that voters store."""
+        """Return the JSON string that voters store."""
         return json.dumps(
             {
                 "cluster_id": self.cluster_id,
-                "voters": {str(number): address for number, address in self.voters.items()},
+                "voters": {str(voter): address for voter, address in self.voters.items()},
                 "shards": [
                     {
-                        "master": each.master,
-                        "epoch": each.epoch,
-                        "copies": each.copies,
-                        "in_sync": dict(each.in_sync),
-                        "slots": each.slots,
-                        **each.extra,
+                        "master": shard.master,
+                        "epoch": shard.epoch,
+                        "copies": shard.copies,
+                        "in_sync": dict(shard.in_sync),
+                        "slots": shard.slots,
+                        **shard.extra,
                     }
-                    for each in self.shards
+                    for shard in self.shards
                 ],
                 "copies_min": self.copies_min,
                 "redis_cluster": self.redis_cluster,
                 "elections_by_redis": self.elections_by_redis,
                 "last_voter": self.last_voter,
                 "redis_elections": {server: dict(settings) for server, settings in self.redis_elections.items()},
-                "events": [[each.time_ms, each.text, *each.rest] for each in self.events],
+                "events": [[event.time_ms, event.text, *event.rest] for event in self.events],
                 **self.extra,
             },
             separators=(",", ":"),
@@ -132,29 +144,27 @@ class QuorumState:
 
     @classmethod
     def from_json(cls, text: str | bytes) -> QuorumState:
-        """Read what `to_json` has written.
-
-        Fields that an older version did not write have their defaults.
-        """
+        """Build a state from the JSON that `to_json` has returned. Fields that an older version lacks get defaults."""
         fields: dict[str, Any] = json.loads(text)
         return cls(
             cluster_id=fields["cluster_id"],
-            voters={int(number): address for number, address in fields["voters"].items()},
-            shards=tuple(
-                Shard(
-                    master=each["master"],
-                    copies=tuple(each["copies"]),
-                    in_sync=each["in_sync"],
-                    epoch=each["epoch"],
-                    slots=tuple((first, last) for first, last, *_ in each["slots"]),
-                    extra=later_fields(each, SHARD_FIELDS),
-                )
-                for each in fields["shards"]
-            ),
-            events=tuple(Event(time_ms, event, tuple(rest)) for time_ms, event, *rest in fields["events"]),
+            voters={int(voter): address for voter, address in fields["voters"].items()},
+            shards=tuple(map(_shard_from_json, fields["shards"])),
+            events=tuple(Event(time_ms, sentence, tuple(rest)) for time_ms, sentence, *rest in fields["events"]),
             extra=later_fields(fields, FIELDS),
-            **{name: fields[name] for name in PLAIN if name in fields},
+            **{name: fields[name] for name in VERBATIM_FIELDS if name in fields},
         )
+
+
+def _shard_from_json(stored: Mapping[str, Any]) -> Shard:
+    return Shard(
+        master=stored["master"],
+        copies=tuple(stored["copies"]),
+        in_sync=stored["in_sync"],
+        epoch=stored["epoch"],
+        slots=tuple((first, last) for first, last, *_ in stored["slots"]),
+        extra=later_fields(stored, SHARD_FIELDS),
+    )
 
 
 FIELDS = frozenset(QuorumState.__slots__) - {"extra"}

@@ -34,7 +34,7 @@ NOTHING = Entry()
 
 @lru_cache(8)
 def digest_of(state: str) -> bytes:
-    """Identifies the text of a state, so that a process which has it need not receive it again."""
+    """Return the SHA-256 of a state's JSON, in hex. A process that has this state need not receive it again."""
     return hashlib.sha256(state.encode()).hexdigest().encode()
 
 
@@ -59,12 +59,14 @@ class Voter:
     def vote(self, term: int, candidate: str, now_ms: float, quiet_ms: float) -> Entry | Rejected:
         """Promise `term` to a candidate, and return the newest entry.
 
-        While another leader is active, the vote is rejected: a candidate that is cut off would replace it in vain. An
-        operator's command passes `quiet_ms=0`.
+        The vote is rejected if this term is promised to another candidate, or a newer one is. It is also rejected if
+        another leader has stored something within `quiet_ms`: a candidate that is cut off would replace it in vain.
+        An operator's command does not wait for any silence, and passes `quiet_ms=0`.
         """
         if term < self.term or (term == self.term and candidate != self.leader):
             return Rejected(self.term, self.leader)
-        if term > self.term and candidate != self.leader and now_ms - self.renewed_ms < quiet_ms:
+        leader_is_active = now_ms - self.renewed_ms < quiet_ms
+        if term > self.term and candidate != self.leader and leader_is_active:
             return Rejected(self.term, self.leader)
         self.term = term
         self.leader = candidate
@@ -80,11 +82,14 @@ class Voter:
         self.term = term
         self.leader = leader
         self.renewed_ms = now_ms
-        if (term, version) > self.entry[:2]:
+        if (term, version) > (self.entry.term, self.entry.version):
             self.entry = Entry(term, version, state)
         return None
 
     def resign(self, term: int, leader: str) -> None:
-        """The leader ends its term: others need not wait until it is quiet (KRaft: EndQuorumEpoch)."""
+        """End the term of this leader, so that other candidates need not wait for its silence (KRaft: EndQuorumEpoch).
+
+        Nothing happens if the voter has another term or leader.
+        """
         if (term, leader) == (self.term, self.leader):
             self.renewed_ms = float("-inf")

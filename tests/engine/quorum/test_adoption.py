@@ -13,7 +13,7 @@ import pytest
 from redbroker import Consumer, Producer
 from redbroker.base.errors import KafkaError
 from redbroker.engine.quorum.adoption import adopt, finish
-from redbroker.engine.quorum.reign import VoterConnections
+from redbroker.engine.quorum.won_term import VoterConnections
 from redbroker.engine.redis.target import Access
 from redbroker.engine.slots import key_slot
 from redbroker.engine.storage import StorageError

@@ -28,11 +28,11 @@ def test_a_server_reports_its_slots_or_its_master() -> None:
 
 def test_the_copy_list_keeps_its_slot_while_the_master_has_it() -> None:
     node = ClusterNode(MASTER, slots=((0, 9), (20, 29)), moving=frozenset({0, 1, 25}))
-    assert node.slots_from(20) == ((20, 29), (0, 9))
-    assert node.slots_from(22) == ((22, 29), (0, 9), (20, 21))
+    assert node.order_slots_from(20) == ((20, 29), (0, 9))
+    assert node.order_slots_from(22) == ((22, 29), (0, 9), (20, 21))
     for gone in (0, 15, 25):
-        assert node.slots_from(gone) == ((2, 9), (0, 1), (20, 29))
-    assert ClusterNode(OTHER).slots_from(3) == ()
+        assert node.order_slots_from(gone) == ((2, 9), (0, 1), (20, 29))
+    assert ClusterNode(OTHER).order_slots_from(3) == ()
 
 
 def test_a_former_master_serves_no_slots() -> None:

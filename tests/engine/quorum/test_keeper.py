@@ -18,9 +18,9 @@ from examples.clients import create_topic
 from redbroker import Producer
 from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.changes import newest_status
-from redbroker.engine.quorum.keeper import ShardKeeper, rest_s
 from redbroker.engine.quorum.observer import EARLY_S, Observer
 from redbroker.engine.quorum.orders import Orders
+from redbroker.engine.quorum.shard_keeper import ShardKeeper, compute_rest_interval_s
 from redbroker.engine.redis.target import Access
 from redbroker.engine.slots import key_slot
 from redbroker.machines.quorum.shard import Step
@@ -66,7 +66,7 @@ class Writer:
             self.longest_s = max(self.longest_s, time.monotonic() - started)
 
 
-def written(quorum: Quorum, failure: Callable[[], Awaitable[object]]) -> Writer:
+def written(quorum: Quorum, command_error: Callable[[], Awaitable[object]]) -> Writer:
     """Write before, during and after a failure. Every record must be there, once."""
     before = stored(quorum)
 
@@ -75,7 +75,7 @@ def written(quorum: Quorum, failure: Callable[[], Awaitable[object]]) -> Writer:
             writer = Writer(producer)
             await writer.write(5)
             writer.longest_s = 0.0
-            failing = asyncio.ensure_future(failure())
+            failing = asyncio.ensure_future(command_error())
             while not failing.done():
                 await writer.write(1)
             await writer.write(AFTERWARDS)
@@ -214,13 +214,13 @@ class StoredAtOnce:
 
 
 async def test_a_slow_look_at_a_server_does_not_repeat_the_order_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    look = Observer._look
+    look = Observer._poll
 
     async def slow(*arguments: Any) -> None:
         await asyncio.sleep(0.2)  # each order closes the connection of the observer
         await look(*arguments)
 
-    monkeypatch.setattr(Observer, "_look", slow)
+    monkeypatch.setattr(Observer, "_poll", slow)
     follow = Orders.follow
     orders = []
 
@@ -232,9 +232,9 @@ async def test_a_slow_look_at_a_server_does_not_repeat_the_order_to_it(monkeypat
     with started([Server(*COPY_OPTIONS), Server(*COPY_OPTIONS)]) as servers:
         names = tuple(server.address for server in servers)
         shard = Shard(names[0], names, {names[0]: servers[0].info("run_id")})
-        reign = StoredAtOnce(QuorumState("c", {}, (shard,)))
-        async with running(ShardKeeper(reign, 0, Access(), 1.0).run):  # type: ignore[arg-type]
-            await until(lambda: len(reign.state.shards[0].in_sync) == 2)
+        won_term = StoredAtOnce(QuorumState("c", {}, (shard,)))
+        async with running(ShardKeeper(won_term, 0, Access(), 1.0).run):  # type: ignore[arg-type]
+            await until(lambda: len(won_term.state.shards[0].in_sync) == 2)
             assert len(orders) <= 2
 
 
@@ -250,35 +250,35 @@ async def test_a_shard_is_led_after_an_unexpected_error(monkeypatch: pytest.Monk
             raise RuntimeError("unexpected")
         return []
 
-    monkeypatch.setattr("redbroker.engine.quorum.keeper.decide", decide)
-    reign = StoredAtOnce(QuorumState("c", {}, (Shard(down, (down,), {}),)))
-    async with running(ShardKeeper(reign, 0, Access(), 0.1).run):  # type: ignore[arg-type]
+    monkeypatch.setattr("redbroker.engine.quorum.shard_keeper.decide", decide)
+    won_term = StoredAtOnce(QuorumState("c", {}, (Shard(down, (down,), {}),)))
+    async with running(ShardKeeper(won_term, 0, Access(), 0.1).run):  # type: ignore[arg-type]
         await until(lambda: calls > 1)
 
 
 def test_only_more_than_ten_shards_rest_and_not_longer_than_the_timeout_allows() -> None:
-    assert [rest_s(shards, 2.0) for shards in (1, 10, 20, 50, 100)] == [0.1, 0.1, 0.2, 0.5, 0.5]
-    assert [rest_s(100, late_s) for late_s in (0.2, 1.0, 10.0)] == [0.1, 0.25, 1.0]
+    assert [compute_rest_interval_s(shards, 2.0) for shards in (1, 10, 20, 50, 100)] == [0.1, 0.1, 0.2, 0.5, 0.5]
+    assert [compute_rest_interval_s(100, copy_timeout_s) for copy_timeout_s in (0.2, 1.0, 10.0)] == [0.1, 0.25, 1.0]
 
 
 @contextlib.asynccontextmanager
-async def a_resting_shard(late_s: float) -> AsyncIterator[tuple[list[Server], ShardKeeper]]:
-    """Three copies in sync, the master first, and their keeper. It rests for a quarter of `late_s`."""
+async def a_resting_shard(copy_timeout_s: float) -> AsyncIterator[tuple[list[Server], ShardKeeper]]:
+    """Three copies in sync, the master first, and their keeper. It rests for a quarter of `copy_timeout_s`."""
     with started([Server(*COPY_OPTIONS) for _ in range(3)]) as servers:
         names = tuple(server.address for server in servers)
         shard = Shard(names[0], names, {names[0]: servers[0].info("run_id")})
-        reign = StoredAtOnce(QuorumState("c", {}, (shard,)))
-        with mock.patch("redbroker.engine.quorum.keeper.BUSY_SHARDS", 1e-9):
-            keeper = ShardKeeper(reign, 0, Access(), late_s)  # type: ignore[arg-type]
+        won_term = StoredAtOnce(QuorumState("c", {}, (shard,)))
+        with mock.patch("redbroker.engine.quorum.shard_keeper.BUSY_SHARDS", 1e-9):
+            keeper = ShardKeeper(won_term, 0, Access(), copy_timeout_s)  # type: ignore[arg-type]
         async with running(keeper.run):
-            await until(lambda: len(keeper._shard.in_sync) == 3 and keeper._rests)
+            await until(lambda: len(keeper._shard.in_sync) == 3 and keeper._is_resting)
             await asyncio.sleep(0.3)  # the last short pause
             yield servers, keeper
 
 
 async def test_a_resting_shard_is_left_alone_until_its_master_is_killed() -> None:
     """Then the new master is the replica that has the most data now, not at the last look."""
-    async with a_resting_shard(late_s=4e6) as ((master, *replicas), keeper):
+    async with a_resting_shard(copy_timeout_s=4e6) as ((master, *replicas), keeper):
         ahead, behind = sorted(replicas, key=lambda server: server.address)  # of equal ones, the last is elected
         looks = master.info("cmdstat_hmget")
         await asyncio.sleep(0.5)
@@ -288,23 +288,23 @@ async def test_a_resting_shard_is_left_alone_until_its_master_is_killed() -> Non
         master.kill()
         await until(lambda: keeper._shard.epoch == 2)
         assert keeper._shard.master == ahead.address
-        await until(lambda: keeper._rests)  # also while the old master is down
+        await until(lambda: keeper._is_resting)  # also while the old master is down
         assert behind.command("ROLE")[2] == ahead.port
 
 
 @pytest.mark.parametrize("hanging", [0, 1], ids=["master", "replica"])
 async def test_a_rest_does_not_count_as_silence(hanging: int) -> None:
-    async with a_resting_shard(late_s=2.0) as (servers, keeper):
+    async with a_resting_shard(copy_timeout_s=2.0) as (servers, keeper):
         observer = keeper._observers[servers[hanging].address]
         clock = asyncio.get_running_loop().time
         async with asyncio.timeout(60):
             while True:  # until the server hangs soon after a look, with all that the master had at this look
-                before, looked_s = observer.seen(2.0), ((clock() + EARLY_S) // 0.5 + 1) * 0.5
-                await until(lambda before=before: observer.seen(2.0) is not before)
+                before, looked_s = observer.get_observation(2.0), ((clock() + EARLY_S) // 0.5 + 1) * 0.5
+                await until(lambda before=before: observer.get_observation(2.0) is not before)
                 servers[0].commands(("SET", "new", 1), ("WAIT", 2, 4_000))
-                if keeper._rests and looked_s - EARLY_S <= clock() < looked_s + 0.2:
+                if keeper._is_resting and looked_s - EARLY_S <= clock() < looked_s + 0.2:
                     break
         servers[hanging].stop()
-        await until(lambda: not keeper._rests)
+        await until(lambda: not keeper._is_resting)
         await until(lambda: servers[hanging].address not in keeper._shard.in_sync)
         assert 2.15 < clock() - looked_s < 2.5 + SLOWER_S

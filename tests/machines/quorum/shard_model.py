@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
-from redbroker.machines.quorum.shard import Follow, JoiningCopies, Lead, Seen, Step, Store, decide
+from redbroker.machines.quorum.shard import Follow, JoiningCopies, Lead, Observation, Step, Store, decide
 from redbroker.machines.quorum.state import Shard
 from tests.machines.quorum.replication_model import CopyList, Server
 from tests.machines.quorum.voters_model import Violation
@@ -27,7 +27,7 @@ PENDING_MAX = 12
 LEADERS_MAX = 3
 LOST_WRITES_MAX = 8
 
-Decide = Callable[[Shard, int, int, Mapping[str, Seen | None], JoiningCopies], list[Step]]
+Decide = Callable[[Shard, int, int, Mapping[str, Observation | None], JoiningCopies], list[Step]]
 
 
 @dataclass(frozen=True)
@@ -75,7 +75,7 @@ class Leader:
         world.term += 1
         self.term = world.term
         self.shard = world.shard
-        self.seen: dict[str, Seen | None] = dict.fromkeys(COPIES)
+        self.seen: dict[str, Observation | None] = dict.fromkeys(COPIES)
         self.joining = world.rules.joining()
         self.steps = 0
         self.waits_for: Order | Store | None = None
@@ -147,7 +147,7 @@ class World:
 
     # --- servers -------------------------------------------------------------------------------------------------
 
-    def look(self, server: Server) -> Seen | None:
+    def look(self, server: Server) -> Observation | None:
         """What the observer sees (`redbroker/engine/quorum/observer.py`). 1 %: it takes the server for dead."""
         if not server.responds or self.random.random() < self.lag / 5:
             return None
@@ -155,7 +155,7 @@ class World:
         copy_list = server.copy_list
         if not server.is_master:
             connected = server.link is not None and server.link.copying is None
-            return Seen(
+            return Observation(
                 server.run_id,
                 False,
                 self.durable,
@@ -166,7 +166,7 @@ class World:
                 empty=not offset,
             )
         valid = copy_list.replication_id == server.replication_id
-        return Seen(
+        return Observation(
             server.run_id,
             is_master=True,
             durable=self.durable,
@@ -177,7 +177,7 @@ class World:
             settled=self.random.random() < 0.5,
             epoch=copy_list.epoch,
             empty=not offset,
-            list_of=copy_list[:2] if valid else None,
+            list_version=copy_list[:2] if valid else None,
             listed=copy_list.required if valid else frozenset(),
         )
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from redbroker.machines.quorum.shard import JoiningCopies, Lead, Seen, Step, Store, decide
+from redbroker.machines.quorum.shard import JoiningCopies, Lead, Observation, Step, Store, decide
 from redbroker.machines.quorum.state import Shard
 from tests.machines.quorum.shard_model import Rules
 
-Pictures = Mapping[str, Seen | None]
+Pictures = Mapping[str, Observation | None]
 
 
 def shrinks_the_copy_list_first(

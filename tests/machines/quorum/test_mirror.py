@@ -7,28 +7,28 @@ from dataclasses import replace
 import pytest
 
 from redbroker.machines.quorum.mirror import mirror
-from redbroker.machines.quorum.shard import Joining, Lead, Seen, Store
+from redbroker.machines.quorum.shard import Joining, Lead, Observation, Store
 from redbroker.machines.quorum.state import Shard
 
 TERM = 3
 SHARD = Shard("a", ("a", "b", "c"), {"a": "a1", "b": "b1", "c": "c1"}, epoch=5)
 
 
-def a_master(copy: str = "a", *replicas: str, run: int = 1, listed: str = "abc", epoch: int = 5) -> Seen:
-    return Seen(
+def a_master(copy: str = "a", *replicas: str, run: int = 1, listed: str = "abc", epoch: int = 5) -> Observation:
+    return Observation(
         f"{copy}{run}",
         is_master=True,
         offset=100,
         replication_id=f"of {copy}{run}",
         on_time=frozenset(replicas),
         acked=dict.fromkeys(replicas, 100),
-        list_of=(epoch, TERM),
+        list_version=(epoch, TERM),
         listed=frozenset(listed),
     )
 
 
-def a_replica(copy: str, run: int = 1, master: str = "a") -> Seen:
-    return Seen(f"{copy}{run}", is_master=False, offset=100, follows=master, connected=True)
+def a_replica(copy: str, run: int = 1, master: str = "a") -> Observation:
+    return Observation(f"{copy}{run}", is_master=False, offset=100, follows=master, connected=True)
 
 
 REPLICAS = {"b": a_replica("b"), "c": a_replica("c")}
@@ -39,8 +39,8 @@ def test_nothing_happens_while_all_copies_are_in_sync() -> None:
 
 
 @pytest.mark.parametrize("replica", [None, a_replica("c")])
-def test_the_list_names_all_copies_even_one_that_has_stopped(replica: Seen | None) -> None:
-    master = replace(a_master("a", "b"), list_of=None, listed=frozenset())
+def test_the_list_names_all_copies_even_one_that_has_stopped(replica: Observation | None) -> None:
+    master = replace(a_master("a", "b"), list_version=None, listed=frozenset())
     shard = replace(SHARD, in_sync={"a": "a1", "b": "b1"})
     steps = mirror(shard, TERM, {"a": master, "b": a_replica("b"), "c": replica}, {})
     assert steps == [Lead("a", frozenset("abc"), promote=False)]
@@ -51,7 +51,7 @@ def test_a_master_that_has_stopped_is_not_replaced() -> None:
 
 
 @pytest.mark.parametrize("former", [None, a_master("a"), a_master("a", run=2), a_replica("a", master="b")])
-def test_the_master_that_redis_has_selected_is_noted(former: Seen | None) -> None:
+def test_the_master_that_redis_has_selected_is_noted(former: Observation | None) -> None:
     seen = {"a": former, "b": a_master("b", epoch=4), "c": a_replica("c")}
     [step] = mirror(SHARD, TERM, seen, {})
     assert isinstance(step, Store)

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from redbroker.machines.quorum.report import SILENT_MS_MAX, QuorumReport, VoterStatus
-from redbroker.machines.quorum.state import PLAIN, QuorumState, Shard
+from redbroker.machines.quorum.state import VERBATIM_FIELDS, QuorumState, Shard
 from redbroker.machines.quorum.voter import Entry
 from tests.support.later_version import VALUE, add_fields, lost_fields
 
@@ -35,7 +35,7 @@ def test_a_leader_is_accepted_by_a_majority(replies: list[tuple[int, int, str, i
 
 def test_a_newer_process_reads_the_state_of_an_older_one() -> None:
     fields = json.loads(STATE.to_json())
-    for name in PLAIN:
+    for name in VERBATIM_FIELDS:
         del fields[name]
     assert QuorumState.from_json(json.dumps(fields)) == STATE
 

@@ -10,7 +10,7 @@ from itertools import product
 
 import pytest
 
-from redbroker.machines.quorum.shard import Follow, Joining, JoiningCopies, Lead, Seen, Store, decide
+from redbroker.machines.quorum.shard import Follow, Joining, JoiningCopies, Lead, Observation, Store, decide
 from redbroker.machines.quorum.state import Shard
 from tests.machines.quorum.replication_model import Server
 from tests.machines.quorum.shard_model import Rules, run
@@ -40,9 +40,9 @@ SHARD = Shard("a", ("a", "b", "c"), {"a": "a1", "b": "b1", "c": "c1"}, epoch=4)
 TERM = 7
 
 
-def a_master(*listed: str, acked: int = 100, offset: int = 100) -> Seen:
+def a_master(*listed: str, acked: int = 100, offset: int = 100) -> Observation:
     """Copy a, with connected replicas b and c."""
-    return Seen(
+    return Observation(
         "a1",
         is_master=True,
         offset=offset,
@@ -51,13 +51,13 @@ def a_master(*listed: str, acked: int = 100, offset: int = 100) -> Seen:
         on_time=frozenset("bc"),
         settled=True,
         epoch=SHARD.epoch,
-        list_of=(SHARD.epoch, TERM),
+        list_version=(SHARD.epoch, TERM),
         listed=frozenset(listed),
     )
 
 
-def a_replica(run_id: str, offset: int = 100) -> Seen:
-    return Seen(run_id, is_master=False, offset=offset, follows="a", connected=True)
+def a_replica(run_id: str, offset: int = 100) -> Observation:
+    return Observation(run_id, is_master=False, offset=offset, follows="a", connected=True)
 
 
 def test_nothing_happens_while_all_copies_are_in_sync() -> None:
@@ -133,7 +133,7 @@ def test_an_order_without_a_reply_can_still_be_carried_out() -> None:
 
 def test_the_former_master_becomes_a_replica() -> None:
     shard = Shard("a", SHARD.copies, {"a": "a1", "b": "b1"}, epoch=4)
-    seen = {"a": a_master(*"ab"), "b": a_replica("b1"), "c": Seen("c1", is_master=True)}
+    seen = {"a": a_master(*"ab"), "b": a_replica("b1"), "c": Observation("c1", is_master=True)}
     assert decide(shard, 2, TERM, seen, JoiningCopies()) == [Follow("c", "a")]
 
 
@@ -172,7 +172,7 @@ def test_a_new_master_waits_until_its_replicas_have_connected() -> None:
 def restarted(*epochs: int | None, durable: bool = True) -> str:
     """Copies a, b and c have copy lists of these epochs in their files; None: it does not respond. Who continues?"""
     seen = {
-        copy: None if epoch is None else Seen(f"{copy}9", is_master=False, durable=durable, epoch=epoch)
+        copy: None if epoch is None else Observation(f"{copy}9", is_master=False, durable=durable, epoch=epoch)
         for copy, epoch in zip("abc", epochs, strict=True)
     }
     shard = Shard("a", SHARD.copies, {"a": "a1", "b": "b1"}, epoch=4)
@@ -204,7 +204,8 @@ def test_without_durable_files_the_newest_one_continues() -> None:
 def test_a_restarted_empty_copy_never_becomes_the_master() -> None:
     """It would delete a backup that was restored on another copy, or that is restored later."""
     copies = [
-        Seen("new", is_master=False, epoch=epoch, empty=empty) for epoch, empty in ((0, True), (0, False), (3, False))
+        Observation("new", is_master=False, epoch=epoch, empty=empty)
+        for epoch, empty in ((0, True), (0, False), (3, False))
     ]
     masters = Counter()
     for durable, *found in product((True, False), *[[None, *copies]] * 3):
@@ -219,8 +220,8 @@ def test_a_restarted_empty_copy_never_becomes_the_master() -> None:
 
 
 def test_the_copy_with_a_backup_continues_when_all_others_are_there() -> None:
-    empty = Seen("new", is_master=False, empty=True)
-    backup = Seen("new", is_master=False)
+    empty = Observation("new", is_master=False, empty=True)
+    backup = Observation("new", is_master=False)
     assert decide(SHARD, 2, TERM, {"a": empty, "b": backup, "c": None}, JoiningCopies()) == []
     [step] = decide(SHARD, 2, TERM, {"a": empty, "b": backup, "c": empty}, JoiningCopies())
     assert isinstance(step, Store)

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from redbroker.engine.quorum.reign import Reign, VoterConnections, _running, claim
 from redbroker.engine.quorum.voter_file import VoterFile
 from redbroker.engine.quorum.voter_server import VoterServer
+from redbroker.engine.quorum.won_term import VoterConnections, WonTerm, _background_tasks, claim_term
 from redbroker.engine.redis.connection import Connection, open_connection
 from redbroker.engine.redis.target import Access
 from redbroker.machines.quorum.state import QuorumState, Shard
@@ -51,9 +51,9 @@ def voters(tmp_path: Path) -> Iterator[Local]:
         file.close()
 
 
-async def leader(voters: Local, term: int) -> Reign:
-    won = await claim(voters, "c1", STATE.voters, candidate=1, term=term, quiet_ms=0)
-    assert isinstance(won, Reign)
+async def leader(voters: Local, term: int) -> WonTerm:
+    won = await claim_term(voters, "c1", STATE.voters, candidate=1, term=term, quiet_ms=0)
+    assert isinstance(won, WonTerm)
     return won
 
 
@@ -75,12 +75,12 @@ async def test_late_replies_do_not_end_a_reign_but_a_newer_one_does(voters: Loca
 async def test_a_heartbeat_has_the_state_only_for_a_voter_that_may_lack_it(voters: Local) -> None:
     for number, address in STATE.voters.items():
         await voters.ask(address, "JOIN", "c1", number, STATE.to_json())
-    reign = await leader(voters, 1)
+    won_term = await leader(voters, 1)
 
     async def heartbeat() -> list[str]:
-        await until(lambda: not _running)  # a majority does not wait for the third voter
+        await until(lambda: not _background_tasks)  # a majority does not wait for the third voter
         voters.states.clear()
-        assert await reign.renew()
+        assert await won_term.renew()
         return sorted(voters.states)
 
     assert await heartbeat() == ["", "", ""]
@@ -90,8 +90,8 @@ async def test_a_heartbeat_has_the_state_only_for_a_voter_that_may_lack_it(voter
     assert max(voters.states) is first, "it is encoded once"
     voters.errors.clear()
     voters.late = 1
-    assert await reign.change(lambda state: state.with_event(1, "one more"))
-    assert await heartbeat() == ["", "", reign.state.to_json()]
+    assert await won_term.change(lambda state: state.with_event(1, "one more"))
+    assert await heartbeat() == ["", "", won_term.state.to_json()]
 
 
 @pytest.mark.parametrize("closes_early", [False, True])
@@ -105,8 +105,8 @@ async def test_calls_that_connect_at_the_same_time_leave_no_connection(
         opened.append(connection := await open_connection(*arguments, **options))
         return connection
 
-    monkeypatch.setattr("redbroker.engine.quorum.reign.open_connection", noted)
-    monkeypatch.setattr("redbroker.engine.quorum.reign.REPLY_S", 30)
+    monkeypatch.setattr("redbroker.engine.quorum.won_term.open_connection", noted)
+    monkeypatch.setattr("redbroker.engine.quorum.won_term.REPLY_S", 30)
     voters = VoterConnections(Access())
     calls = asyncio.gather(*(voters.ask(valkey.address, "PING") for _ in range(2)))
     await asyncio.sleep(0)
