@@ -37,6 +37,7 @@ class HeartbeatResponse:
 @dataclass(frozen=True, slots=True)
 class AssignedGroup:
     """What consumer groups and share groups have in common.
+
     `topics` are the existing topics that members read. `matches` are the names that each pattern matches, by
     `Member.search_key`.
 

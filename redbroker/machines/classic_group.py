@@ -91,6 +91,7 @@ def step(group: ClassicGroup | None, event: Event, now_ms: int, settings: Settin
 
 class _Transition:
     """A group while one event changes it. It has the fields of `ClassicGroup`, but mutable.
+
     `changed`: the group must be stored. `wake`: delayed requests may have a response now. `touched`: the ids of the
     members whose sessions are renewed.
 

@@ -40,6 +40,7 @@ Visible = Callable[[str, tuple[str, ...]], tuple[str, ...]]
 
 PRINCIPAL_END = "\0"
 """Separates a principal from a pattern in a search key.
+
 A search key is a pattern alone, or a principal, this character and a pattern. The second form matches only the topics
 that the principal may see.
 """

@@ -54,6 +54,7 @@ FORBIDDEN = ("NOPERM", "ERR unknown")
 
 async def adopt(old_settings: Settings, voter_settings: Settings, copies_min: int) -> QuorumState:
     """Let the voters note the masters of `old_settings`, and return the stored state.
+
     Redis or Sentinel still selects the masters afterwards. Raises `StorageError` if voters could not lead the servers.
     """
     target = _parse_old_target(old_settings)

@@ -224,6 +224,7 @@ def _elect(shard: Shard, copies_min: int, observations: Observations, candidates
 
 def _recover_from_disk(shard: Shard, observations: Observations) -> list[Step]:
     """Return the step that selects a master by the data on its disk, or no step if that is not safe.
+
     This is for a shard whose in-sync copies were all restarted, or do not respond.
 
     If each write was on disk at once (`durable`), the files of all in-sync copies have every acknowledged write, unless

@@ -200,7 +200,7 @@ def test_a_group_and_its_transactions_continue_when_masters_are_killed(quorum: Q
 
 
 class StoredAtOnce:
-    """A reign whose voters store each change at once."""
+    """A won term whose voters store each change at once."""
 
     term = 1
     ended = False

@@ -48,7 +48,7 @@ class Rules:
 
 
 class Candidate:
-    """One term of one process. It does what `claim` and `WonTerm` do (`redbroker/engine/quorum/reign.py`)."""
+    """One term of one process. It acts as `claim_term` and `WonTerm` do (`redbroker/engine/quorum/won_term.py`)."""
 
     def __init__(self, world: World, name: str, term: int, known: Iterable[int]) -> None:
         self.world = world
