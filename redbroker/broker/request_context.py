@@ -103,7 +103,7 @@ class Broker:
         self.failed_log = FoldedLog(logging.getLogger("redbroker.broker.dispatch"))
         self.budget = FrameBudget(settings.frame_bytes_in_flight_max, receivers=())  # the server sets its own
         self.reading = 0  # Fetch requests that read from Redis now
-        self.turns = WeakValueDictionary[tuple[str, str], asyncio.Semaphore]()  # see `queue_quotas.turn`
+        self.turns = WeakValueDictionary[tuple[str, str], asyncio.Semaphore]()  # see `queue_quotas.take_turn`
         self.leaving = False
         self.draining = asyncio.Event()
         self.followers: set[Follower] = set()

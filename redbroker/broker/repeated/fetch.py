@@ -40,9 +40,8 @@ if TYPE_CHECKING:
 __all__ = ["FETCH", "try_follow"]
 
 HEAD_WITHOUT_ERROR = bytes(10)  # throttle time, error code, session id
-PARTITION_HEAD = Struct(
-    ">ihqqqBi"
-)  # number, error code, offsets, aborted transactions (null or none), preferred replica
+PARTITION_HEAD = Struct(">ihqqqBi")
+"""Number, error code, offsets, aborted transactions (null or none), preferred replica."""
 NO_TAGS = b"\0"
 NO_RECORDS = b"\1\0"  # records of length 0, then no tags
 NO_PREFERRED_REPLICA = -1

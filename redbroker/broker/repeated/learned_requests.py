@@ -26,13 +26,6 @@ REPEATS_PER_LEARNED_REQUEST = 8
 class Repetition(Protocol):
     """Requests that run on the fast path, without a task. If `pipelined`, later Produce requests need not wait."""
 
-    (
-        """Requests that run on the fast path, without a task. If `pipelined`, later Produce requests need not wait."""[
-            :0
-        ]
-        + """"""
-    )
-
     request_count: int
     pipelined: bool
 
