@@ -6,7 +6,7 @@ The process must never harm the worker:
 - It ends when standard input does, so it never outlives the worker.
 - It has a low priority, and limited memory. If a page needs more, this page fails. If the whole container has too
   little, the kernel ends this process first.
-- If one page keeps it busy for too long, it writes a traceback to the log and ends. The next visitor starts it again.
+- If one page keeps it busy for too long, it writes a traceback to the log and ends. The next user starts it again.
 """
 
 from __future__ import annotations
@@ -36,22 +36,28 @@ HANG_S = 20
 
 async def main() -> None:
     """Serve until the worker ends, or until no request has come for an hour."""
-    given = orjson.loads(sys.stdin.buffer.readline() or b"null")
-    if given is None:  # the worker has ended already
+    start_message = orjson.loads(sys.stdin.buffer.readline() or b"null")
+    if start_message is None:  # the worker has ended already
         return
-    settings = Settings(**given["settings"])
+    settings = Settings(**start_message["settings"])
     configure(settings.log_format, settings.log_level)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(_cancel_after_input, tasks.cancel_scope)
         tasks.start_soon(_end_if_busy)
         listener = socket.socket(fileno=int(sys.argv[1]))
         await serve(
-            listener, settings, may_change=given["may_change"], secret=given["secret"], idle_s=IDLE_S, of_worker=True
+            listener,
+            settings,
+            may_change=start_message["may_change"],
+            secret=start_message["secret"],
+            idle_s=IDLE_S,
+            of_worker=True,
         )
         tasks.cancel_scope.cancel()
 
 
 async def _cancel_after_input(scope: anyio.CancelScope) -> None:
+    """Cancel the scope when standard input ends, which means that the worker has ended or stops the console."""
     reader = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin.buffer)
     await reader.read()
@@ -59,14 +65,17 @@ async def _cancel_after_input(scope: anyio.CancelScope) -> None:
 
 
 async def _end_if_busy() -> None:
-    """End the process if the event loop does not continue for HANG_S."""
+    """End the process with a traceback if the event loop is blocked for `HANG_S`.
+
+    The timer runs outside the event loop, and this task restarts it for as long as the loop turns.
+    """
     while True:
         faulthandler.dump_traceback_later(HANG_S, exit=True)
         await asyncio.sleep(HANG_S / 4)
 
 
 def yield_to_worker() -> None:
-    """Make this process less important than the worker."""
+    """Lower the CPU priority of this process, limit its memory, and make it the first that the kernel kills."""
     os.nice(NICENESS)
     threading.stack_size(1 << 20)  # the limit includes the unused part of stacks
     resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))

@@ -14,7 +14,7 @@ from redbroker.base.errors import KafkaError, UsageError
 from redbroker.broker.http.prefix import Prefixed
 from redbroker.broker.http.unknown import is_browser
 from redbroker.console.entrance import Entrance
-from redbroker.console.faults import sentence_of, status_of
+from redbroker.console.faults import format_error, get_http_status
 from redbroker.console.files import Files
 from redbroker.console.pages import (
     acls,
@@ -40,11 +40,12 @@ from redbroker.console.pages import (
     transactions,
     users,
 )
-from redbroker.console.rendering import page
+from redbroker.console.rendering import render_page
 
 if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
+    from starlette.routing import BaseRoute
     from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
     from redbroker.console.context import Console
@@ -52,7 +53,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-HEADERS = [
+SECURITY_HEADERS = [
     (
         b"content-security-policy",
         b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
@@ -75,18 +76,19 @@ PARTS = (
 
 
 def application(console: Console) -> ASGIApp:
-    """Return the ASGI application."""
+    """Build the ASGI application with all pages, static files, error pages and security headers."""
+    routes: list[BaseRoute] = []
+    for page_module in PARTS:
+        routes += page_module.routes
+    routes.append(Mount("/static", Files()))
     app = Starlette(
-        routes=[
-            *(route for part in PARTS for route in part.routes),
-            Mount("/static", Files()),
-        ],
+        routes=routes,
         exception_handlers={
-            KafkaError: _known_error,
-            UsageError: _known_error,
-            HTTPException: _http_error,
-            MemoryError: _no_memory,
-            Exception: _failure,
+            KafkaError: _show_known_error,
+            UsageError: _show_known_error,
+            HTTPException: _show_http_error,
+            MemoryError: _show_memory_error,
+            Exception: _show_unexpected_error,
         },
         middleware=[Middleware(Entrance, access=console.access)],
     )
@@ -95,7 +97,7 @@ def application(console: Console) -> ASGIApp:
 
 
 class SafeHeaders:
-    """Adds HEADERS to every response."""
+    """Adds `SECURITY_HEADERS` to every response, and forbids caching unless the response has its own rule."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -105,35 +107,37 @@ class SafeHeaders:
 
         async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
-                headers = [*message["headers"], *HEADERS]
-                cached = any(name == b"cache-control" for name, _ in headers)
-                message["headers"] = headers if cached else [*headers, NO_STORE]
+                headers = [*message["headers"], *SECURITY_HEADERS]
+                has_cache_rule = any(name == b"cache-control" for name, _ in headers)
+                message["headers"] = headers if has_cache_rule else [*headers, NO_STORE]
             await send(message)
 
         await self._app(scope, receive, send_with_headers)
 
 
-async def _known_error(request: Request, error: Exception) -> Response:
-    if status_of(error) == 404 and is_browser(request):
-        return await find.not_found(request, sentence_of(error))
+async def _show_known_error(request: Request, error: Exception) -> Response:
+    """Return the page for a `KafkaError` or `UsageError`. If something is not found, a browser gets similar names."""
+    if get_http_status(error) == 404 and is_browser(request):
+        return await find.show_not_found(request, format_error(error))
     code = error.code.name if isinstance(error, KafkaError) else ""
-    return page(request, "error.html", status_of(error), sentence=sentence_of(error), code=code)
+    return render_page(request, "error.html", get_http_status(error), sentence=format_error(error), code=code)
 
 
-async def _http_error(request: Request, error: Exception) -> Response:
+async def _show_http_error(request: Request, error: Exception) -> Response:
+    """Return the page for an `HTTPException`. For status 404, a browser gets links to similar names."""
     assert isinstance(error, HTTPException)
-    unknown = error.detail == HTTPException(404).detail  # no route has this path
-    sentence = "There is no such page." if unknown else error.detail
+    has_no_route = error.detail == HTTPException(404).detail  # Starlette's own message
+    sentence = "There is no such page." if has_no_route else error.detail
     if error.status_code == 404 and is_browser(request):
-        return await find.not_found(request, sentence)
-    return page(request, "error.html", error.status_code, sentence=sentence, code="")
+        return await find.show_not_found(request, sentence)
+    return render_page(request, "error.html", error.status_code, sentence=sentence, code="")
 
 
-def _no_memory(request: Request, error: Exception) -> Response:
+def _show_memory_error(request: Request, error: Exception) -> Response:
     log.error("The page %s needs more memory than the console may use.", request.url.path)
-    return page(request, "error.html", 503, sentence=NO_MEMORY, code="")
+    return render_page(request, "error.html", 503, sentence=NO_MEMORY, code="")
 
 
-def _failure(request: Request, error: Exception) -> Response:
+def _show_unexpected_error(request: Request, error: Exception) -> Response:
     """Return a page for an unexpected error. Starlette raises it afterwards, so the log has the traceback."""
-    return page(request, "error.html", 500, sentence="The console failed. Its log has the reason.", code="")
+    return render_page(request, "error.html", 500, sentence="The console failed. Its log has the reason.", code="")

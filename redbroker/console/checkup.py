@@ -26,9 +26,10 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 RENEW_S = 60.0
+"""When the findings are this old, the checks run again."""
 VALID_S = 90.0
-"""After the first time, the checks run again. After the second, their result is not shown any more."""
-PAUSE_S = 1.0
+"""When the findings are this old, they are not shown any more."""
+INTERVAL_MIN_S = 1.0
 
 
 class Checkup:
@@ -37,48 +38,53 @@ class Checkup:
     def __init__(self, settings: Settings, now_s: Callable[[], float] = time.monotonic) -> None:
         self._settings = settings
         self._now_s = now_s
-        self._wanted = asyncio.Event()
-        self._ended = asyncio.Event()
-        self._asked: object = None
-        self._state: object = None
-        self._found: list[Finding] | str = []
+        self._check_requested = asyncio.Event()
+        self._check_ended = asyncio.Event()
+        self._requested_state: object = None
+        self._checked_state: object = None
+        self._findings: list[Finding] | str = []
         self._checked_s = -math.inf
 
-    async def newest(self, state: object, wait_s: float) -> list[Finding] | str | None:
+    async def wait_for_findings(self, state: object, wait_s: float) -> list[Finding] | str | None:
         """Return the findings for this state of the cluster, risks first; or why the checks have failed.
 
-        None: they have not ended within `wait_s`.
+        Request new checks if the findings are old, or belong to another state. Return None if there are no valid
+        findings within `wait_s`. `state` can be any value that changes when the cluster does.
         """
-        if not self._is_for(state, RENEW_S):
-            self._asked = state
-            self._wanted.set()
-        if not self._is_for(state, VALID_S):
+        if not self._has_findings_for(state, RENEW_S):
+            self._requested_state = state
+            self._check_requested.set()
+        if not self._has_findings_for(state, VALID_S):
             with contextlib.suppress(TimeoutError):
                 async with timeout(wait_s):
-                    await self._ended.wait()
-        return self._found if self._is_for(state, VALID_S) else None
+                    await self._check_ended.wait()
+        return self._findings if self._has_findings_for(state, VALID_S) else None
 
     async def run(self) -> None:
         """Check whenever a page needs it. Never returns."""
         while True:
-            await self._wanted.wait()
-            self._wanted.clear()
-            if self._is_for(state := self._asked, RENEW_S):  # a page has asked while the last checks ran
+            await self._check_requested.wait()
+            self._check_requested.clear()
+            state = self._requested_state
+            if self._has_findings_for(state, RENEW_S):  # a page has asked while the last checks ran
                 continue
-            self._found = await self._check()
-            self._state, self._checked_s = state, self._now_s()
-            self._ended.set()
-            self._ended = asyncio.Event()
-            await asyncio.sleep(PAUSE_S)
+            self._findings = await self._check()
+            self._checked_state = state
+            self._checked_s = self._now_s()
+            self._check_ended.set()
+            self._check_ended = asyncio.Event()
+            await asyncio.sleep(INTERVAL_MIN_S)
 
-    def _is_for(self, state: object, within_s: float) -> bool:
-        return state == self._state and self._now_s() - self._checked_s < within_s
+    def _has_findings_for(self, state: object, age_max_s: float) -> bool:
+        """Return True if the last checks ran for this state of the cluster, less than `age_max_s` ago."""
+        return state == self._checked_state and self._now_s() - self._checked_s < age_max_s
 
     async def _check(self) -> list[Finding] | str:
+        """Run the checks, and return their findings with the risks first, or a sentence about why they failed."""
         try:
             # Without this setting, the console usually has no credentials for the bucket either.
-            _, found = await examine(self._settings, uses_bucket=bool(self._settings.tier_url))
-            return sorted([*found, *check_settings(self._settings)], key=lambda finding: finding.level != "risk")
+            _, findings = await examine(self._settings, uses_bucket=bool(self._settings.tier_url))
+            return sorted([*findings, *check_settings(self._settings)], key=lambda finding: finding.level != "risk")
         except KafkaError as error:
             return error.message
         except Exception:

@@ -11,7 +11,7 @@ from redbroker.admin.lookups import get_topic
 from redbroker.admin.over_redis import OverRedis
 from redbroker.console.access import Permission
 from redbroker.console.stores import StoreSizes
-from redbroker.console.values import Shown
+from redbroker.console.values import DisplayedBytes
 from redbroker.engine.interface import on_redis
 from redbroker.engine.storage_url import storage_name
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from starlette.requests import Request
 
     from redbroker.client.connection import Connection
-    from redbroker.console.access import Access, Visitor
+    from redbroker.console.access import Access, ConsoleUser
     from redbroker.console.checkup import Checkup
     from redbroker.console.history import History
     from redbroker.engine import Engine
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 SCHEMAS_S = 2.0
 """How long a page waits for the schema registry."""
-LISTED_BYTES = 64 * 1024
+ROW_DECODE_BYTES_MAX = 64 * 1024
 """Larger values are decoded only on their own page."""
 
 
@@ -46,18 +46,25 @@ class Console:
     stores: StoreSizes = field(default_factory=StoreSizes)
 
     async def load_schemas(self, records: Iterable[Record]) -> str:
-        """Wait a moment for the schemas of the records on a page. Returns why they are not decoded, or ""."""
+        """Wait up to `SCHEMAS_S` for the schemas of the records. Return why some are missing, or an empty string."""
         return await self.schemas.load(records, SCHEMAS_S)
 
-    def shown(self, record: Record, part: str) -> Shown:
-        """How the key or the value looks after that."""
-        found = self.schemas.decode(record, part)
-        return Shown(getattr(record, part)) if found is None else Shown(found.text, found.format)
+    def decode_for_display(self, record: Record, part: str) -> DisplayedBytes:
+        """Return the "key" or "value" of a record for its page, decoded if `load_schemas` has loaded its schema."""
+        decoded = self.schemas.decode(record, part)
+        if decoded is None:
+            return DisplayedBytes(getattr(record, part))
+        return DisplayedBytes(decoded.text, decoded.format)
 
-    def listed(self, record: Record, part: str) -> bytes | None:
-        """The text of the key or the value for a row of a list; the same bytes if they are not decoded."""
+    def decode_for_row(self, record: Record, part: str) -> bytes | None:
+        """Return the "key" or "value" of a record for a row of a list.
+
+        It is decoded if it is small and `load_schemas` has loaded its schema. Otherwise, these are the stored bytes.
+        """
         data: bytes | None = getattr(record, part)
-        return data if data is None or len(data) > LISTED_BYTES else self.schemas.decode_or_keep(record, part)
+        if data is None or len(data) > ROW_DECODE_BYTES_MAX:
+            return data
+        return self.schemas.decode_or_keep(record, part)
 
     @property
     def engine(self) -> Engine:
@@ -66,7 +73,7 @@ class Console:
 
     @property
     def cluster(self) -> OverRedis:
-        """For reading. Changes need the visitor: `cluster_of`."""
+        """The cluster with all permissions, only for reading. Changes must name their user: `get_cluster`."""
         return OverRedis(self.engine)
 
     @property
@@ -75,44 +82,49 @@ class Console:
         return storage_name(self.engine.settings.storage_url)
 
 
-def console_of(request: Request) -> Console:
+def get_console(request: Request) -> Console:
     """Return the console that handles a request."""
     console: Console = request.app.state.console
     return console
 
 
-def visitor_of(request: Request) -> Visitor:
+def get_user(request: Request) -> ConsoleUser:
     """Return who sent a request."""
-    visitor: Visitor = request.state.visitor
-    return visitor
+    user: ConsoleUser = request.state.user
+    return user
 
 
-def cluster_of(request: Request) -> OverRedis:
-    """Return the cluster for the visitor: changes need their permissions, and the audit log names them."""
-    return OverRedis(console_of(request).engine, visitor_of(request))
+def get_cluster(request: Request) -> OverRedis:
+    """Return the cluster for the user: changes need their permissions, and the audit log names them."""
+    return OverRedis(get_console(request).engine, get_user(request))
 
 
-def from_console(request: Request) -> bool:
+def is_from_console(request: Request) -> bool:
     """Return True if a page of the console has opened this one.
 
     Only then may the URL say what has happened, for example that a topic is deleted. Anyone can send a link to others.
     Browsers send Sec-Fetch-Site only to HTTPS and to this machine, and to others the header Referer.
     """
-    site = request.headers.get("sec-fetch-site")
-    host = request.headers.get("host")
-    return site == "same-origin" if site else urlsplit(request.headers.get("referer", "")).netloc == host
+    if site := request.headers.get("sec-fetch-site"):
+        return site == "same-origin"
+    referer = urlsplit(request.headers.get("referer", ""))
+    return referer.netloc == request.headers.get("host")
 
 
-async def topic_of(
+async def load_topic(
     request: Request, permission: Permission = Permission.DESCRIBE_TOPIC, *, change: bool = False
 ) -> Topic:
-    """Return the topic in the path. Raises if the visitor does not have the right, or if the topic does not exist.
+    """Reload the topics, and return the one that the path names.
 
-    `change`: the console must also allow changes.
+    Raise if the user lacks the permission on it, or if it does not exist. With `change`, also raise if the console is
+    read-only.
     """
-    cluster = cluster_of(request)
-    visitor = visitor_of(request)
+    cluster = get_cluster(request)
+    user = get_user(request)
     name = request.path_params["topic"]
-    (visitor.require_change if change else visitor.require)(permission, name)
+    if change:
+        user.require_change(permission, name)
+    else:
+        user.require(permission, name)
     await cluster.reload_topics()
     return get_topic(cluster, name)

@@ -1,13 +1,13 @@
-"""Finds the visitor of each request, and rejects what other web sites send with a visitor's browser.
+"""Finds the user of each request, and rejects what other web sites send with a user's browser.
 
-A browser adds the password or certificate of the visitor to every request, and it can reach ports that only this
-machine can reach. So each site that the visitor opens could try these:
+A browser adds the password or certificate of the user to every request, and it can reach ports that only this
+machine can reach. So each site that the user opens could try these:
 
 - A form that changes something here. Browsers name the site that sends it, so changes need the console's own.
 - Images and scripts from here, to see how long a page needs, or to keep the console busy. These are rejected, too.
 - DNS rebinding: the site gives its own name the address of this machine. The browser then takes this console for a part
   of the site, which can read all pages. Only the name in the header Host shows this. Passwords are safe, because the
-  browser has them for another name. Therefore, a visitor with a login may use any name.
+  browser has them for another name. Therefore, a user with a login may use any name.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 
-from redbroker.console.rendering import page
+from redbroker.console.rendering import render_page
 from redbroker.security.addresses import foreign_host
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from redbroker.console.access import Access
 
 
-SAFE = ("GET", "HEAD")
+SAFE_METHODS = ("GET", "HEAD")
 """Methods that change nothing."""
 PATH_CHARS_MAX = 1_000
 """Names have 249 characters. Python raises an error for numbers with thousands of digits."""
@@ -43,7 +43,7 @@ FOREIGN_SENDER = (
 
 
 class Entrance:
-    """Finds the visitor of each request, and rejects what other programs and other web sites send."""
+    """Finds the user of each request, and rejects what other programs and other web sites send."""
 
     def __init__(self, app: ASGIApp, access: Access) -> None:
         self._app = app
@@ -52,33 +52,40 @@ class Entrance:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one request."""
         request = Request(scope)
-        await (self._rejection(request) or self._app)(scope, receive, send)
+        rejection = self._check_request(request)
+        responder = rejection or self._app
+        await responder(scope, receive, send)
 
-    def _rejection(self, request: Request) -> Response | None:
-        visitor = self._access.visitor(request)
-        if visitor is None:
+    def _check_request(self, request: Request) -> Response | None:
+        """Return the response that rejects a request, or None if it may pass. Store its user in `request.state`."""
+        user = self._access.identify_user(request)
+        if user is None:
             return PlainTextResponse("Only the worker can send requests to this port.\n", 403)
-        host = foreign_host(request.headers.get("host", ""), self._access.hosts, only_here=self._access.only_here)
-        if host and not visitor.user:
-            return PlainTextResponse(FOREIGN_HOST.format(host), 403)
-        request.state.visitor = visitor
+        rejected_host = foreign_host(
+            request.headers.get("host", ""), self._access.hosts, only_here=self._access.only_here
+        )
+        if rejected_host and not user.name:
+            return PlainTextResponse(FOREIGN_HOST.format(rejected_host), 403)
+        request.state.user = user
         if len(request.scope["path"]) > PATH_CHARS_MAX:
-            return page(request, "error.html", 414, sentence="The address of this page is too long.", code="")
-        if foreign_sender(request.method, request.headers):
-            return page(request, "error.html", 403, sentence=FOREIGN_SENDER, code="")
+            return render_page(request, "error.html", 414, sentence="The address of this page is too long.", code="")
+        if is_foreign_sender(request.method, request.headers):
+            return render_page(request, "error.html", 403, sentence=FOREIGN_SENDER, code="")
         return None
 
 
-def foreign_sender(method: str, headers: Headers) -> bool:
+def is_foreign_sender(method: str, headers: Headers) -> bool:
     """Return True if a page of another site, or an unknown sender, causes this request and may not.
 
     Links from other sites may open pages. Browsers send Sec-Fetch-Site only to HTTPS and to this machine, so other
     changes need the header Origin.
     """
     site = headers.get("sec-fetch-site")
-    own = site in ("same-origin", "none")  # none: the visitor typed the address
-    if method in SAFE:
-        return not (site is None or own or headers.get("sec-fetch-dest") == "document")
+    is_own_site = site in ("same-origin", "none")  # none: the user typed the address
+    if method in SAFE_METHODS:
+        opens_page = headers.get("sec-fetch-dest") == "document"
+        return not (site is None or is_own_site or opens_page)
     if site is not None:
-        return not own
-    return headers.get("origin", "").partition("://")[2] != headers.get("host")
+        return not is_own_site
+    _, _, origin_host = headers.get("origin", "").partition("://")
+    return origin_host != headers.get("host")

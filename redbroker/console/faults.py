@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from redbroker.base.errors import ErrorCode, KafkaError
 
-STATUS = {
+STATUS_BY_ERROR_CODE = {
     ErrorCode.UNKNOWN_TOPIC_OR_PARTITION: 404,
     ErrorCode.GROUP_ID_NOT_FOUND: 404,
     ErrorCode.RESOURCE_NOT_FOUND: 404,
@@ -17,16 +17,19 @@ STATUS = {
 }
 
 
-def status_of(error: Exception | None) -> int:
+def get_http_status(error: Exception | None) -> int:
     """Return the status of a page with this error, or 200 without one.
 
     It is 503 if a retry can help.
     """
     if error is None:
         return 200
-    return STATUS.get(error.code, 503 if error.retriable else 400) if isinstance(error, KafkaError) else 400
+    if not isinstance(error, KafkaError):
+        return 400
+    default_status = 503 if error.retriable else 400
+    return STATUS_BY_ERROR_CODE.get(error.code, default_status)
 
 
-def sentence_of(error: Exception | None) -> str:
-    """Return the message without Kafka's code, or an empty text without an error."""
+def format_error(error: Exception | None) -> str:
+    """Return the message without Kafka's code, or an empty string without an error."""
     return error.message if isinstance(error, KafkaError) else str(error or "")

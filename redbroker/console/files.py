@@ -15,13 +15,14 @@ if TYPE_CHECKING:
 
 
 FOLDER = Path(__file__).parent / "static"
-YEAR = "max-age=31536000, immutable"
+CACHE_FOR_A_YEAR = "max-age=31536000, immutable"
 VERSION = hashlib.blake2b(
     b"".join(file.read_bytes() for file in sorted(FOLDER.rglob("*")) if file.is_file()), digest_size=6
 ).hexdigest()
+"""A hash of all files, which changes with each of them."""
 
 
-def url_of(file: str) -> str:
+def build_static_url(file: str) -> str:
     """Return the URL of a file in static/, for templates: `{{ static("console.css") }}`."""
     return f"/static/{file}?v={VERSION}"
 
@@ -35,6 +36,6 @@ class Files(StaticFiles):
     async def get_response(self, path: str, scope: Scope) -> Response:
         """Return a file, or 304 if the browser has it."""
         response = await super().get_response(path, scope)
-        current = parse_qs(scope["query_string"]).get(b"v") == [VERSION.encode()]
-        response.headers["cache-control"] = YEAR if current else "no-cache"
+        is_current_version = parse_qs(scope["query_string"]).get(b"v") == [VERSION.encode()]
+        response.headers["cache-control"] = CACHE_FOR_A_YEAR if is_current_version else "no-cache"
         return response

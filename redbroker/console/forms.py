@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 FIELDS_MAX = 1_000
 
 
-async def form_of(request: Request) -> dict[str, str]:
+async def read_form(request: Request) -> dict[str, str]:
     """Return the fields of a form. If a name occurs several times, the last one counts. Raises `UsageError`."""
-    text = (await request.body()).decode(errors="replace")
+    body = (await request.body()).decode(errors="replace")
     try:
-        return dict(parse_qsl(text, keep_blank_values=True, max_num_fields=FIELDS_MAX))
+        return dict(parse_qsl(body, keep_blank_values=True, max_num_fields=FIELDS_MAX))
     except ValueError:
         raise UsageError(f"The form has more than {FIELDS_MAX:,} fields.") from None

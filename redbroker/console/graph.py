@@ -1,7 +1,7 @@
 """Arranges the graph of a stream application: one row for each topic and operation, with lines at the left.
 
-■    orders      Names have the rest of the row, so a phone shows all of them. A line keeps its lane until its
-│ ■  payments    last reader. So an operation with many readers needs only two lanes.
+■    orders      Names have the rest of the row, so a phone shows all of them. A line keeps its column until its
+│ ■  payments    last reader. So an operation with many readers needs only two columns.
 ●─╯  paid
 """
 
@@ -23,6 +23,7 @@ class Step:
 
     name      that of the operation, as its counts have it
     part      the number of its subtopology
+    column    where its mark and its line are drawn, from 0 at the left
     passing   the steps above whose lines continue below
     """
 
@@ -34,75 +35,120 @@ class Step:
     operation: str = ""
     stores: list[str] = field(default_factory=list)
     readers: list[Step] = field(default_factory=list)
-    lane: int = 0
+    column: int = 0
     passing: list[Step] = field(default_factory=list)
 
 
-def arranged(application: Application) -> list[Step]:
-    """The rows from top to bottom. Each one is below all that it reads. Empty if there are too many."""
-    steps = _steps(application)
-    rows = _ordered(steps) if len(steps) <= STEPS_MAX else []
-    lanes = dict[int, Step]()
-    for place, step in enumerate(rows):
-        lanes = {lane: each for lane, each in lanes.items() if any(other in rows[place:] for other in each.readers)}
-        step.passing = [each for each in lanes.values() if any(other in rows[place + 1 :] for other in each.readers)]
-        ending = [each.lane for each in step.parents if each not in step.passing]
-        step.lane = min(ending or set(range(len(lanes) + 1)) - lanes.keys())
-        lanes[step.lane] = step
+def arrange_steps(application: Application) -> list[Step]:
+    """Return the rows of the graph from top to bottom, with their columns. Each one is below all that it reads.
+
+    The list is empty if there are more than `STEPS_MAX` steps.
+    """
+    steps = _build_steps(application)
+    if len(steps) > STEPS_MAX:
+        return []
+    rows = _order_steps(steps)
+    lines = dict[int, Step]()  # for each occupied column, the step whose line runs in it
+    for index, step in enumerate(rows):
+        rows_from_here = set(rows[index:])
+        rows_below = rows_from_here - {step}
+        lines = {column: source for column, source in lines.items() if rows_from_here.intersection(source.readers)}
+        step.passing = [source for source in lines.values() if rows_below.intersection(source.readers)]
+        # Continue the line of a parent that ends here. Otherwise, take the first free column.
+        ending_columns = [parent.column for parent in step.parents if parent not in step.passing]
+        free_columns = set(range(len(lines) + 1)) - lines.keys()
+        step.column = min(ending_columns or free_columns)
+        lines[step.column] = step
     return rows
 
 
-def _steps(application: Application) -> list[Step]:
-    """All steps with their parents and readers. An internal topic is one step, for its sink and its source."""
-    operations = [(number, each) for number, part in enumerate(application.parts) for each in part.operations]
-    internal = {topic for part in application.parts for topic in part.internal}
-    steps = dict[str, Step]()
-    of_topic = dict[str | None, Step]()
-    of_store = dict[str | None, Step]()
-    late = []
-    for number, each in operations:
-        kind = each.operation if each.operation in ("source", "sink") else "state" if each.stores else "operation"
-        step = steps[each.name] = Step(kind, each.name, number, [], each.topic, each.operation, each.stores)
-        of_store |= dict.fromkeys(each.stores, step)
-        if kind == "source" and each.topic in internal:
-            step.kind = "internal"
-            of_topic[each.topic] = step
-        elif each.topic and kind != each.operation:
-            late.append(Step("late", "", number, [step], each.topic))
-    for _, each in operations:
-        parents = [steps[name] for name in each.parents] + ([of_store[each.table]] if each.table in of_store else [])
-        is_inner = each.operation == "sink" and each.topic in of_topic and each.name.endswith("-sink")
-        (of_topic[each.topic] if is_inner else steps[each.name]).parents += dict.fromkeys(parents)
-    for step in (found := [each for each in [*steps.values(), *late] if each.parents or each.kind != "sink"]):
+def _build_steps(application: Application) -> list[Step]:
+    """Return all steps with their parents and readers. An internal topic is one step, for its sink and its source."""
+    internal_topics = set[str]()
+    for part in application.parts:
+        internal_topics.update(part.internal)
+    steps_by_name = dict[str, Step]()
+    steps_by_internal_topic = dict[str | None, Step]()
+    steps_by_store = dict[str | None, Step]()
+    late_topic_steps = []
+    operations = []
+    for part_index, part in enumerate(application.parts):
+        for operation in part.operations:
+            operations.append(operation)
+            if operation.operation in ("source", "sink"):
+                kind = operation.operation
+            elif operation.stores:
+                kind = "state"
+            else:
+                kind = "operation"
+            step = Step(
+                kind=kind,
+                name=operation.name,
+                part=part_index,
+                parents=[],
+                topic=operation.topic,
+                operation=operation.operation,
+                stores=operation.stores,
+            )
+            steps_by_name[operation.name] = step
+            steps_by_store |= dict.fromkeys(operation.stores, step)
+            if kind == "source" and operation.topic in internal_topics:
+                step.kind = "internal"
+                steps_by_internal_topic[operation.topic] = step
+            elif operation.topic and kind != operation.operation:  # the topic for its late records
+                late_topic_steps.append(Step("late", name="", part=part_index, parents=[step], topic=operation.topic))
+
+    for operation in operations:
+        parents = [steps_by_name[name] for name in operation.parents]
+        if operation.table in steps_by_store:
+            parents.append(steps_by_store[operation.table])
+        is_internal_sink = (
+            operation.operation == "sink"
+            and operation.topic in steps_by_internal_topic
+            and operation.name.endswith("-sink")
+        )
+        step = steps_by_internal_topic[operation.topic] if is_internal_sink else steps_by_name[operation.name]
+        step.parents += dict.fromkeys(parents)  # without duplicates
+
+    # The sink of an internal topic has given its parents to the step of this topic, so it is left out.
+    steps = [step for step in [*steps_by_name.values(), *late_topic_steps] if step.parents or step.kind != "sink"]
+    for step in steps:
         for parent in step.parents:
             parent.readers.append(step)
-    return found
+    return steps
 
 
-def _ordered(steps: list[Step]) -> list[Step]:
-    """Keep each chain together. Those that end soon come first, so that few lines pass others."""
+def _order_steps(steps: list[Step]) -> list[Step]:
+    """Return the steps in the order of their rows, each after its parents.
+
+    Each chain stays together. Of the readers of a step, those whose chains end soon come first, so that few lines pass
+    others.
+    """
     rows = list[Step]()
-    seen = set[Step]()
+    added = set[Step]()
 
-    def add(step: Step) -> None:
-        if step not in seen:
-            seen.add(step)
-            for each in step.parents:
-                add(each)
+    def add_after_parents(step: Step) -> None:
+        if step not in added:
+            added.add(step)
+            for parent in step.parents:
+                add_after_parents(parent)
             rows.append(step)
 
-    def size(step: Step) -> int:
-        found = [step]
-        for each in found:  # grows
-            found += [other for other in each.readers if other not in found]
-        return len(found)
-
-    sizes = {step: size(step) for step in steps}
-    waiting = sorted(steps, key=sizes.__getitem__)
+    downstream_counts = {step: _count_downstream(step) for step in steps}
+    stack = sorted(steps, key=lambda step: downstream_counts[step])
     followed = set[Step]()
-    while waiting:
-        add(step := waiting.pop())
+    while stack:
+        step = stack.pop()
+        add_after_parents(step)
         if step not in followed:
             followed.add(step)
-            waiting += sorted(step.readers, key=sizes.__getitem__, reverse=True)
+            stack += sorted(step.readers, key=lambda reader: downstream_counts[reader], reverse=True)
     return rows
+
+
+def _count_downstream(first_step: Step) -> int:
+    """Count the step itself, and all steps that its records can reach."""
+    reached = [first_step]
+    for step in reached:  # the list grows during the loop
+        reached += [reader for reader in step.readers if reader not in reached]
+    return len(reached)

@@ -16,6 +16,7 @@ import time
 from array import array
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.lag import rank_by_lag
@@ -45,7 +46,7 @@ OVERDUE_S = 10.0
 PARTITIONS_MAX = 50_000
 """Partitions of topics, and of groups, in a sample. Those of further topics and groups are left out."""
 GROUPS_AT_ONCE = 50
-ALL = ""
+ALL_TOPICS = ""
 """Stands for all topics together in the chart of the traffic."""
 
 Logs = Mapping[str, Sequence["PartitionStatus | None"]]
@@ -73,36 +74,51 @@ class Sample(NamedTuple):
     logs: Logs
     topics: Mapping[str, TopicState]
     lag_rows: Sequence[LagRow]
-    is_whole: bool = False
-    """False if Redis has not answered all questions."""
+    is_complete: bool = False
+    """False if Redis has not answered all requests."""
+
+
+class SeriesSample(NamedTuple):
+    """The values of all names at one time."""
+
+    time_s: float
+    indexes: Mapping[str, int]
+    """The position of each name. To save memory, samples with the same names share this mapping."""
+    numbers: Sequence[float]
+    """The values of the first name, then those of the second, and so on."""
 
 
 class Series:
     """The last values of many names, which are all sampled at the same times."""
 
     def __init__(self) -> None:
-        self._samples: deque[tuple[float, Mapping[str, int], array[float]]] = deque(maxlen=SAMPLES_MAX)
+        self._samples: deque[SeriesSample] = deque(maxlen=SAMPLES_MAX)
 
     def add(self, time_s: float, values: Mapping[str, Sequence[float]]) -> None:
         """Add one sample. Each name has the same number of values."""
-        before = self._samples[-1][1] if self._samples else {}
-        places = before if before.keys() == values.keys() else {name: place for place, name in enumerate(values)}
-        self._samples.append((time_s, places, array("d", (each for name in places for each in values[name]))))
+        indexes = self._samples[-1].indexes if self._samples else {}
+        if indexes.keys() != values.keys():
+            indexes = {name: index for index, name in enumerate(values)}
+        numbers = array("d", chain.from_iterable(values[name] for name in indexes))
+        self._samples.append(SeriesSample(time_s, indexes, numbers))
 
-    def of(self, name: str) -> list[tuple[float, Sequence[float] | None]]:
-        """The time and the values of each sample; None for a gap."""
-        found: list[tuple[float, Sequence[float] | None]] = []
-        for time_s, places, numbers in self._samples:
-            width = len(numbers) // len(places) if places else 0
-            place = places.get(name)
-            found.append((time_s, None if place is None else numbers[place * width : (place + 1) * width]))
-        return found
+    def get_points(self, name: str) -> list[tuple[float, Sequence[float] | None]]:
+        """Return the time of each sample, and the values that it has for this name, or None if it has none."""
+        points: list[tuple[float, Sequence[float] | None]] = []
+        for time_s, indexes, numbers in self._samples:
+            index = indexes.get(name)
+            if index is None:
+                points.append((time_s, None))
+            else:
+                width = len(numbers) // len(indexes)
+                points.append((time_s, numbers[index * width : (index + 1) * width]))
+        return points
 
 
-def steady_clock() -> Callable[[], float]:
-    """A clock in seconds since 1970 that never jumps."""
-    began_s = time.time() - time.monotonic()
-    return lambda: began_s + time.monotonic()
+def create_steady_clock() -> Callable[[], float]:
+    """Return a clock in seconds since 1970 that does not jump when the time of the system is set."""
+    offset_s = time.time() - time.monotonic()
+    return lambda: offset_s + time.monotonic()
 
 
 class History:
@@ -116,19 +132,21 @@ class History:
     ) -> None:
         self._engine = engine
         self._cpu_s = cpu_s
-        self._now_s = steady_clock() if now_s is None else now_s
+        self._now_s = create_steady_clock() if now_s is None else now_s
         self.since_s = self._now_s()
         """Since when there are samples, in seconds since 1970."""
-        self._newest = self._before = Sample(0.0, {}, {}, ())
+        self._newest = Sample(time_s=0.0, logs={}, topics={}, lag_rows=())
+        self._previous = self._newest
         self._recent_memory = RecentMemory(engine.storage, engine.settings.key_prefix)
         self.memory: Mapping[str, Sequence[int | None]] = {}
         """The memory of each partition at the newest sample."""
-        self._ends = Series()
+        self._end_offsets = Series()
         self._lags = Series()
         self._charted_s = 0.0
         self._charted_ends: Mapping[str, int] = {}
-        self._appended = 0
+        self._appended_total = 0
         self._cost_s = 0.0
+        """The CPU time that the newest sample took."""
         self._sampling: asyncio.Task[None] | None = None
 
     # --- read --------------------------------------------------------------------------------------------------
@@ -151,37 +169,43 @@ class History:
     @property
     def is_current(self) -> bool:
         """False if the newest sample lacks something that Redis did not answer, or if the next one is overdue."""
-        return self._newest.is_whole and self._now_s() < self._due_s(INTERVAL_S) + OVERDUE_S
+        return self._newest.is_complete and self._now_s() < self._compute_next_sample_s(INTERVAL_S) + OVERDUE_S
 
-    def rate(self, topic: str) -> float | None:
-        """The records per second of a topic now, or None if it is unknown."""
+    def get_rate(self, topic: str) -> float | None:
+        """Return the current records per second of a topic, or None if that is unknown."""
         return self.topics.get(topic, TopicState()).rate
 
-    def rates(self, topic: str) -> list[float | None]:
-        """The records per second of each partition now. None if it is unknown, for example of a new topic."""
-        before = self._before
-        now = self._newest
-        return rates(before.logs.get(topic, ()), now.logs.get(topic, ()), now.time_s - before.time_s)
+    def get_partition_rates(self, topic: str) -> list[float | None]:
+        """Return the current records per second of each partition: None where that is unknown, none of a new topic."""
+        previous_logs = self._previous.logs.get(topic, ())
+        newest_logs = self._newest.logs.get(topic, ())
+        return compute_rates(previous_logs, newest_logs, self._newest.time_s - self._previous.time_s)
 
-    def traffic(self, topic: str = ALL) -> list[tuple[float, float | None]]:
-        """The time of each sample in seconds since 1970, and the records per second since the one before.
+    def get_traffic(self, topic: str = ALL_TOPICS) -> list[tuple[float, float | None]]:
+        """Return the time of each sample in seconds since 1970, and the records per second since the one before.
 
-        Without a topic, these are the records of all topics.
+        The rate is None next to a gap, and if the offsets went back. Without a topic, it is that of all topics.
         """
-        found: list[tuple[float, float | None]] = []
-        before_s = 0.0
-        before = None
-        for time_s, values in self._ends.of(topic):
+        points: list[tuple[float, float | None]] = []
+        previous_s = 0.0
+        previous_end = None
+        for time_s, values in self._end_offsets.get_points(topic):
             end = None if values is None else values[0]
-            grown = None if end is None or before is None or end < before else end - before
-            found.append((time_s, None if grown is None else grown / (time_s - before_s)))
-            before_s = time_s
-            before = end
-        return found[1:]
+            rate = None
+            if end is not None and previous_end is not None and end >= previous_end:
+                rate = (end - previous_end) / (time_s - previous_s)
+            points.append((time_s, rate))
+            previous_s = time_s
+            previous_end = end
+        return points[1:]
 
-    def lag(self, group: str) -> list[tuple[float, float | None, float | None]]:
-        """The time of each sample in seconds since 1970, and the lag in records and in seconds; None in a gap."""
-        return [(time_s, *(values or (None, None))) for time_s, values in self._lags.of(group)]
+    def get_lag(self, group: str) -> list[tuple[float, float | None, float | None]]:
+        """Return the time of each sample in seconds since 1970, and the lag in records and seconds; None in a gap."""
+        points: list[tuple[float, float | None, float | None]] = []
+        for time_s, values in self._lags.get_points(group):
+            lag, lag_s = values or (None, None)
+            points.append((time_s, lag, lag_s))
+        return points
 
     # --- sample ------------------------------------------------------------------------------------------------
 
@@ -189,36 +213,38 @@ class History:
         """Sample until cancelled."""
         try:
             while True:
-                await asyncio.sleep(max(0.0, self._due_s(INTERVAL_S) - self._now_s()))
-                if self._now_s() >= self._due_s(INTERVAL_S):  # otherwise a page has sampled meanwhile
-                    await asyncio.wait({self._sample_task()})
+                await asyncio.sleep(max(0.0, self._compute_next_sample_s(INTERVAL_S) - self._now_s()))
+                if self._now_s() >= self._compute_next_sample_s(INTERVAL_S):  # otherwise a page has sampled meanwhile
+                    await asyncio.wait({self._start_or_join_sample()})
         finally:
             if self._sampling is not None:
                 self._sampling.cancel()
 
     async def refresh(self) -> None:
         """Sample now, unless the newest sample is fresh enough. Waits at most `WAIT_S`."""
-        if self._now_s() >= self._due_s(FRESH_S):
-            await asyncio.wait({self._sample_task()}, timeout=WAIT_S)
+        if self._now_s() >= self._compute_next_sample_s(FRESH_S):
+            await asyncio.wait({self._start_or_join_sample()}, timeout=WAIT_S)
 
-    def _due_s(self, interval_s: float) -> float:
-        """When the next sample may begin."""
-        return self._newest.time_s + min(INTERVAL_MAX_S, max(interval_s, self._cost_s / CPU_SHARE_MAX))
+    def _compute_next_sample_s(self, interval_s: float) -> float:
+        """Return when the next sample may begin: `interval_s` after the newest, or later if it took much CPU time."""
+        affordable_interval_s = max(interval_s, self._cost_s / CPU_SHARE_MAX)
+        return self._newest.time_s + min(INTERVAL_MAX_S, affordable_interval_s)
 
-    def _sample_task(self) -> asyncio.Task[None]:
-        """The sample that is being read, or a new one."""
+    def _start_or_join_sample(self) -> asyncio.Task[None]:
+        """Return the task that reads a sample now. Start one if there is none."""
         if self._sampling is None:
             self._sampling = asyncio.create_task(self._sample())
         return self._sampling
 
     async def _sample(self) -> None:
+        """Read the logs and lags from Redis, and store them as the newest sample. After an error, it is incomplete."""
         began_s = self._cpu_s()
         logs: Logs = {}
         lags: dict[str, list[LagRow]] = {}
-        is_whole = False
+        is_complete = False
         try:
             logs = await self._read_logs()
-            lags, is_whole = await self._read_lags()
+            lags, is_complete = await self._read_lags()
         except KafkaError as error:
             log.debug("A sample is missing: %s", error)
         except Exception:
@@ -226,98 +252,113 @@ class History:
         finally:
             self._sampling = None
         time_s = self._now_s()
-        before = self._newest
-        topics = {
-            name: state_of(before.logs.get(name, ()), found, time_s - before.time_s) for name, found in logs.items()
-        }
-        for name, state in topics.items():
-            if None not in (sizes := self.memory[name]):
-                topics[name] = state._replace(memory=sum(filter(None, sizes)))
-        rows = sorted((row for found in lags.values() for row in found), key=rank_by_lag)
-        is_whole = is_whole and all(map(all, logs.values()))
-        self._before, self._newest = before, Sample(time_s, logs, topics, rows, is_whole)
+        previous = self._newest
+        topics = {}
+        for name, partitions in logs.items():
+            state = summarize_partitions(previous.logs.get(name, ()), partitions, time_s - previous.time_s)
+            sizes = self.memory[name]
+            if None not in sizes:
+                state = state._replace(memory=sum(size or 0 for size in sizes))
+            topics[name] = state
+            if not all(partitions):
+                is_complete = False
+        lag_rows = sorted(chain.from_iterable(lags.values()), key=rank_by_lag)
+        self._previous = previous
+        self._newest = Sample(time_s, logs, topics, lag_rows, is_complete)
         if time_s - self._charted_s >= INTERVAL_S * 0.9:
-            self._chart(time_s, logs, lags)
+            self._add_to_charts(time_s, logs, lags)
         self._cost_s = self._cpu_s() - began_s
 
     async def _read_logs(self) -> Logs:
+        """Read and return the status of each partition by topic, and store their memory in `self.memory`.
+
+        Topics that do not fit into `PARTITIONS_MAX` are left out.
+        """
         await self._engine.topics.reload()
-        wanted: list[tuple[Topic, int]] = []
+        partitions: list[tuple[Topic, int]] = []
         for _, topic in sorted(self._engine.topics.all().items()):
-            if len(wanted) + topic.partitions <= PARTITIONS_MAX:  # sums of a part would be wrong
-                wanted += [(topic, number) for number in range(topic.partitions)]
-        found: dict[str, list[PartitionStatus | None]] = {}
+            if len(partitions) + topic.partitions <= PARTITIONS_MAX:  # sums of a part would be wrong
+                partitions += [(topic, partition) for partition in range(topic.partitions)]
+        logs: dict[str, list[PartitionStatus | None]] = {}
         memory: dict[str, list[int | None]] = {}
-        states = await self._engine.status.partitions(wanted)
-        sizes = await self._recent_memory.of(wanted, states)
-        for (topic, _), status, nbytes in zip(wanted, states, sizes, strict=True):
-            found.setdefault(topic.name, []).append(status)
+        statuses = await self._engine.status.partitions(partitions)
+        sizes = await self._recent_memory.of(partitions, statuses)
+        for (topic, _), status, nbytes in zip(partitions, statuses, sizes, strict=True):
+            logs.setdefault(topic.name, []).append(status)
             memory.setdefault(topic.name, []).append(nbytes)
         self.memory = memory
-        return found
+        return logs
 
     async def _read_lags(self) -> tuple[dict[str, list[LagRow]], bool]:
-        """The rows of each group, and whether Redis has answered for all."""
-        names = sorted(each.name for each in await self._engine.groups.list())
-        found: dict[str, list[LagRow]] = {}
-        left = PARTITIONS_MAX
-        is_whole = True
-        for some in split_into_chunks(names[: self._engine.settings.metrics_groups_max], GROUPS_AT_ONCE):
-            lags = await self._engine.lags.read(some, partitions_max=left)
-            left -= sum(len(each.partitions) for each in lags if not isinstance(each, KafkaError))
-            if left <= 0:  # the last groups may lack partitions
+        """Return the lag rows of each group up to `PARTITIONS_MAX`, and whether Redis has replied for all of these."""
+        all_names = sorted(group.name for group in await self._engine.groups.list())
+        rows_by_group: dict[str, list[LagRow]] = {}
+        partitions_left = PARTITIONS_MAX
+        is_complete = True
+        for names in split_into_chunks(all_names[: self._engine.settings.metrics_groups_max], GROUPS_AT_ONCE):
+            lags = await self._engine.lags.read(names, partitions_max=partitions_left)
+            partitions_left -= sum(len(lag.partitions) for lag in lags if not isinstance(lag, KafkaError))
+            if partitions_left <= 0:  # the last groups may lack partitions
                 break
-            is_whole = is_whole and not any(isinstance(each, KafkaError) for each in lags)
-            found |= {
-                name: build_lag_rows(name, each)
-                for name, each in zip(some, lags, strict=True)
-                if not isinstance(each, KafkaError)
-            }
-        return found, is_whole
+            for name, lag in zip(names, lags, strict=True):
+                if isinstance(lag, KafkaError):
+                    is_complete = False
+                else:
+                    rows_by_group[name] = build_lag_rows(name, lag)
+        return rows_by_group, is_complete
 
-    def _chart(self, time_s: float, logs: Logs, lags: Mapping[str, list[LagRow]]) -> None:
-        ends = {name: sum(each.log_end_offset for each in found if each) for name, found in logs.items() if all(found)}
-        before = self._charted_ends
-        self._appended += sum(max(0, end - before.get(name, end)) for name, end in ends.items())
+    def _add_to_charts(self, time_s: float, logs: Logs, lags: Mapping[str, list[LagRow]]) -> None:
+        """Add a point to the charts of each topic and group that could be read completely, and of all topics."""
+        ends = {}  # for each topic, the sum of its log end offsets
+        for name, partitions in logs.items():
+            if all(partitions):
+                ends[name] = sum(status.log_end_offset for status in partitions if status)
+        # The total counts only growth, so that it does not jump when a topic is created or deleted.
+        for name, end in ends.items():
+            previous_end = self._charted_ends.get(name, end)
+            self._appended_total += max(0, end - previous_end)
         self._charted_s = time_s
         self._charted_ends = ends
-        charted = {name: (end,) for name, end in list(ends.items())[: self._engine.settings.metrics_topics_max]}
+        charted_topics = list(ends)[: self._engine.settings.metrics_topics_max]
+        topic_values = {name: (ends[name],) for name in charted_topics}
         if ends:
-            charted[ALL] = (self._appended,)
-        lagging = {
-            name: (sum(row["lag"] or 0 for row in rows), max((row["lag_s"] or 0.0 for row in rows), default=0.0))
-            for name, rows in lags.items()
-            if not any(row["error"] for row in rows)
-        }
-        self._ends.add(time_s, charted)
-        self._lags.add(time_s, lagging)
+            topic_values[ALL_TOPICS] = (self._appended_total,)
+        group_values = {}
+        for name, rows in lags.items():
+            if not any(row["error"] for row in rows):
+                total_lag = sum(row["lag"] or 0 for row in rows)
+                longest_lag_s = max((row["lag_s"] or 0.0 for row in rows), default=0.0)
+                group_values[name] = (total_lag, longest_lag_s)
+        self._end_offsets.add(time_s, topic_values)
+        self._lags.add(time_s, group_values)
 
 
-def rates(
+def compute_rates(
     before: Sequence[PartitionStatus | None], now: Sequence[PartitionStatus | None], elapsed_s: float
 ) -> list[float | None]:
     """Return the records per second of each partition. A topic that was created again has none at first."""
-    return [
-        (new.log_end_offset - old.log_end_offset) / elapsed_s
-        if old and new and elapsed_s > 0 and new.log_end_offset >= old.log_end_offset
-        else None
-        for old, new in zip(before, now, strict=False)
-    ]
+    partition_rates: list[float | None] = []
+    for old, new in zip(before, now, strict=False):
+        if old and new and elapsed_s > 0 and new.log_end_offset >= old.log_end_offset:
+            partition_rates.append((new.log_end_offset - old.log_end_offset) / elapsed_s)
+        else:
+            partition_rates.append(None)
+    return partition_rates
 
 
-def state_of(
+def summarize_partitions(
     before: Sequence[PartitionStatus | None], now: Sequence[PartitionStatus | None], elapsed_s: float
 ) -> TopicState:
     """Return the state of a topic. If a partition is unknown, so are the sums."""
-    known = [each for each in now if each]
-    if not known or len(known) < len(now):
+    statuses = [status for status in now if status]
+    if not statuses or len(statuses) < len(now):
         return TopicState()
-    newest_ms = max(each.newest_ms for each in known)
-    grown = [rate for rate in rates(before, now, elapsed_s) if rate is not None]
+    newest_ms = max(status.newest_ms for status in statuses)
+    known_rates = [rate for rate in compute_rates(before, now, elapsed_s) if rate is not None]
     return TopicState(
-        sum(each.log_end_offset - each.log_start_offset for each in known),
-        sum(each.nbytes for each in known),
-        None if newest_ms < 0 else newest_ms,
-        sum(grown) if grown else None,
-        sum(each.bucket_bytes for each in known),
+        messages=sum(status.log_end_offset - status.log_start_offset for status in statuses),
+        nbytes=sum(status.nbytes for status in statuses),
+        newest_ms=None if newest_ms < 0 else newest_ms,
+        rate=sum(known_rates) if known_rates else None,
+        bucket_bytes=sum(status.bucket_bytes for status in statuses),
     )

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlencode
 
 if TYPE_CHECKING:
     from starlette.requests import Request
+
+
+Row = TypeVar("Row")
 
 
 class Listing:
@@ -25,33 +29,40 @@ class Listing:
         self._query.pop("result", None)  # of a change before this page
         self._rows_max = rows_max
         self._columns = columns or {}
-        self.part = self._query.get("q", "").strip()
-        asked = self._query.get("sort", "")
-        self.sort = asked if asked.removeprefix("-") in self._columns else sort
+        self.name_filter = self._query.get("q", "").strip()
+        """The string that the names of the listed rows contain."""
+        requested_sort = self._query.get("sort", "")
+        self.sort = requested_sort if requested_sort.removeprefix("-") in self._columns else sort
         """The name of a column. With `-`, the largest comes first."""
-        self.number = 1
-        self.pages = 1
+        self.page_number = 1
+        self.page_count = 1
         self.total = 0
         """The number of rows on all pages."""
 
-    def fits(self, name: str) -> bool:
-        """Return True if the name contains `part`. Upper and lower case are the same."""
-        return self.part.casefold() in name.casefold()
+    def matches(self, name: str) -> bool:
+        """Return True if the name contains `name_filter`. Upper and lower case are the same."""
+        return self.name_filter.casefold() in name.casefold()
 
-    def page(self, rows: Iterable[Any]) -> list[Any]:
-        """Sort all rows, and return those of the wanted page, or of the last one if there are fewer."""
-        ordered = list(rows)
+    def select_page(self, rows: Iterable[Row]) -> list[Row]:
+        """Sort all rows, and return those of the requested page, or of the last one if there are fewer pages.
+
+        This also sets `total`, `page_count` and `page_number`.
+        """
+        sorted_rows = list(rows)
         if self._columns:
-            ordered.sort(key=next(iter(self._columns.values())))
-            ordered.sort(key=self._columns[self.sort.removeprefix("-")], reverse=self.sort.startswith("-"))
-        self.total = len(ordered)
-        self.pages = max(1, -(-self.total // self._rows_max))
-        asked = self._query.get("page", "")
-        self.number = min(max(1, int(asked) if re.fullmatch(r"\d{1,9}", asked, re.ASCII) else 1), self.pages)
-        return ordered[(self.number - 1) * self._rows_max : self.number * self._rows_max]
+            name_key = next(iter(self._columns.values()))
+            sorted_rows.sort(key=name_key)  # the order of rows that are equal in the chosen column
+            sorted_rows.sort(key=self._columns[self.sort.removeprefix("-")], reverse=self.sort.startswith("-"))
+        self.total = len(sorted_rows)
+        self.page_count = max(1, math.ceil(self.total / self._rows_max))
+        page_parameter = self._query.get("page", "")
+        requested_page = int(page_parameter) if re.fullmatch(r"\d{1,9}", page_parameter, re.ASCII) else 1
+        self.page_number = min(max(1, requested_page), self.page_count)
+        start = (self.page_number - 1) * self._rows_max
+        return sorted_rows[start : start + self._rows_max]
 
-    def url(self, **changes: str | int) -> str:
-        """Return the URL with other parameters. An empty one is removed, and so is the number of the first page."""
-        wanted = self._query | {name: str(value) for name, value in changes.items()}
-        kept = {name: word for name, word in wanted.items() if word and (name, word) != ("page", "1")}
-        return self._path + (f"?{urlencode(kept)}" if kept else "")
+    def build_url(self, **changes: str | int) -> str:
+        """Return the URL of this list with changed parameters. Empty ones are left out, and so is `page=1`."""
+        parameters = self._query | {name: str(value) for name, value in changes.items()}
+        needed = {name: value for name, value in parameters.items() if value and (name, value) != ("page", "1")}
+        return f"{self._path}?{urlencode(needed)}" if needed else self._path

@@ -11,9 +11,9 @@ from starlette.responses import HTMLResponse
 
 from redbroker.broker.http.prefix import with_prefix
 from redbroker.console.access import Permission
-from redbroker.console.context import console_of, from_console, visitor_of
-from redbroker.console.files import url_of
-from redbroker.console.summary import summary_of
+from redbroker.console.context import get_console, get_user, is_from_console
+from redbroker.console.files import build_static_url
+from redbroker.console.summary import summarize_topic
 from redbroker.operations.wording import counted, format_duration, format_size
 
 if TYPE_CHECKING:
@@ -31,36 +31,44 @@ TEMPLATES = Environment(
 )
 
 
-def number(value: float | None) -> str:
-    """`1234567` -> `1,234,567`; `-` for None."""
+def format_number(value: float | None) -> str:
+    """Format a number without decimals, as in `1,234,567`. None becomes a dash."""
     return "–" if value is None else f"{value:,.0f}"
 
 
-def clock(time_ms: int | None) -> str:
-    """`2026-01-31 12:00:00.123` in UTC; `-` for None."""
+def format_time(time_ms: int | None) -> str:
+    """Format a time in UTC, as in `2026-01-31 12:00:00.123`. None becomes a dash."""
     if time_ms is None:
         return "–"
     try:
-        return f"{time.strftime('%Y-%m-%d %H:%M:%S', time.gmtime(time_ms // 1000))}.{time_ms % 1000:03}"
+        seconds, milliseconds = divmod(time_ms, 1000)
+        date_and_time = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(seconds))
+        return f"{date_and_time}.{milliseconds:03}"
     except (OverflowError, ValueError):  # a client may have stored any number
         return str(time_ms)
 
 
-TEMPLATES.globals["static"] = url_of
+TEMPLATES.globals["static"] = build_static_url
 TEMPLATES.globals["Permission"] = Permission
-TEMPLATES.globals["summary_of"] = summary_of
-TEMPLATES.filters.update(size=format_size, age=format_duration, counted=counted, number=number, clock=clock)
+TEMPLATES.globals["summarize_topic"] = summarize_topic
+TEMPLATES.filters.update(
+    size=format_size, age=format_duration, counted=counted, number=format_number, clock=format_time
+)
 
 
-def page(request: Request, template: str, status: int = 200, **values: Any) -> HTMLResponse:
-    """Return a page. Each template also knows these values. `result` is that of a change before this page."""
-    console = console_of(request)
-    text = TEMPLATES.get_template(template).render(
+def render_page(request: Request, template: str, status: int = 200, **values: Any) -> HTMLResponse:
+    """Render a template with `values`, and return it as a response.
+
+    Each template also gets `console`, `user`, `path`, `now_ms` and `result`. The last is the parameter with which a
+    change reports its outcome after a redirect. It is empty unless the request comes from the console.
+    """
+    console = get_console(request)
+    html = TEMPLATES.get_template(template).render(
         console=console,
-        visitor=visitor_of(request),
+        user=get_user(request),
         path=request.url.path,
         now_ms=time.time_ns() // 1_000_000,
-        result=request.query_params.get("result", "") if from_console(request) else "",
+        result=request.query_params.get("result", "") if is_from_console(request) else "",
         **values,
     )
-    return HTMLResponse(with_prefix(text, request.scope), status)
+    return HTMLResponse(with_prefix(html, request.scope), status)

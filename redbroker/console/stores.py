@@ -22,48 +22,56 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 WAIT_S = 1.0
-KEPT_TIMES = 20
+VALIDITY_FACTOR = 20
+"""A measurement is valid for this multiple of the time that it took."""
 APPLICATIONS_MAX = 100
 
 
-class Measured(NamedTuple):
+class Measurement(NamedTuple):
     """The rows of `measure_stores` by store; None if Redis has refused. The times are seconds since 1970."""
 
-    of: Application
+    application: Application
     rows: dict[str, StoreRow] | None
     time_s: float
-    until_s: float
+    valid_until_s: float
 
 
 class StoreSizes:
     """The newest sizes of each application."""
 
     def __init__(self) -> None:
-        self._newest: dict[str, Measured] = {}
+        self._newest: dict[str, Measurement] = {}
         self._running = Tasks()
-        self._turn = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
-    async def of(self, engine: Engine, application: Application) -> Measured | None:
-        """Return the newest sizes, or None if the first measurement has not ended."""
+    async def load(self, engine: Engine, application: Application) -> Measurement | None:
+        """Return the newest sizes, or None if the first measurement of this topology has not ended.
+
+        If they are missing or outdated, start a measurement unless one runs, and wait up to `WAIT_S` for it.
+        """
         name = application.id
-        if (found := self._newest.get(name)) is None or found.of != application or found.until_s < time.time():
-            running = next((each for each in self._running if each.get_name() == name), None)
-            running = running or self._running.start(self._measure(engine, application))
-            running.set_name(name)
-            await asyncio.wait({running}, timeout=WAIT_S)
-        return found if (found := self._newest.get(name)) and found.of == application else None
+        newest = self._newest.get(name)
+        if newest is None or newest.application != application or newest.valid_until_s < time.time():
+            measuring = next((task for task in self._running if task.get_name() == name), None)
+            if measuring is None:
+                measuring = self._running.start(self._measure(engine, application))
+                measuring.set_name(name)
+            await asyncio.wait({measuring}, timeout=WAIT_S)
+            newest = self._newest.get(name)
+        return newest if newest and newest.application == application else None
 
     async def _measure(self, engine: Engine, application: Application) -> None:
-        async with self._turn:
+        """Measure the stores, and keep the result. Beyond `APPLICATIONS_MAX`, forget the oldest result."""
+        async with self._lock:
             began_s = time.time()
             rows = None
             try:
-                rows = {
-                    row["store"]: row for row in await measure_stores(engine, application) if row["store"] != OUTBOX
-                }
+                all_rows = await measure_stores(engine, application)
+                rows = {row["store"]: row for row in all_rows if row["store"] != OUTBOX}
             except KafkaError as error:  # some managed services forbid MEMORY USAGE
                 log.info("The stores of %s could not be measured: %s", application.id, error)
-            until_s = began_s + (time.time() - began_s) * KEPT_TIMES
-            self._newest[application.id] = Measured(application, rows, began_s, until_s)
+            valid_until_s = began_s + (time.time() - began_s) * VALIDITY_FACTOR
+            self._newest[application.id] = Measurement(application, rows, began_s, valid_until_s)
             if len(self._newest) > APPLICATIONS_MAX:
-                del self._newest[min(self._newest, key=lambda name: self._newest[name].time_s)]
+                oldest_name = min(self._newest, key=lambda name: self._newest[name].time_s)
+                del self._newest[oldest_name]

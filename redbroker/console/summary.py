@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.topics import describe_configs_for_people
 from redbroker.console.access import Permission
@@ -12,45 +12,50 @@ from redbroker.operations.wording import format_duration, format_size
 from redbroker.settings.kafka_configs.types import LONG_MAX
 
 if TYPE_CHECKING:
-    from redbroker.console.access import Visitor
+    from redbroker.admin.reports.lag import LagRow
+    from redbroker.console.access import ConsoleUser
     from redbroker.console.context import Console
     from redbroker.engine.metadata.topic import Topic
 
 
 class Summary(NamedTuple):
-    """A topic as one visitor may see it."""
+    """A topic as one user may see it."""
 
     state: TopicState
     retention: Sequence[str]
-    """What ends the life of messages, the most important first. Empty without the right to see configs."""
-    groups: Sequence[Mapping[str, Any]]
+    """What ends the life of messages, the most important first. Empty without the permission to see configs."""
+    groups: Sequence[LagRow]
     """Rows of `redbroker lag`, the largest lag first."""
 
 
-def summary_of(console: Console, visitor: Visitor, topic: Topic) -> Summary:
-    """Return the summary. It asks Redis nothing."""
+def summarize_topic(console: Console, user: ConsoleUser, topic: Topic) -> Summary:
+    """Return what the user may see of a topic's state, retention and groups, without a request to Redis."""
     history = console.history
     retention = list[str]()
-    if visitor.allows(Permission.DESCRIBE_CONFIGS_TOPIC, topic.name):
-        retention = retention_of(
-            {each.name: each.value or "" for each in describe_configs_for_people(console.engine, topic)}
-        )
-    groups = [row for row in history.lag_rows if row["topic"] == topic.name and visitor.sees_lag(row)]
+    if user.allows(Permission.DESCRIBE_CONFIGS_TOPIC, topic.name):
+        configs = describe_configs_for_people(console.engine, topic)
+        retention = describe_retention({config.name: config.value or "" for config in configs})
+    groups = [row for row in history.lag_rows if row["topic"] == topic.name and user.sees_lag(row)]
     return Summary(history.topics.get(topic.name, TopicState()), retention, groups)
 
 
-def duration(time_ms: int) -> str:
-    """`1` -> `1 ms`, `90_000` -> `1 m 30 s`."""
+def format_duration_ms(time_ms: int) -> str:
+    """Format milliseconds: 1 becomes `1 ms`, and 90,000 becomes `1 m 30 s`."""
     return f"{time_ms} ms" if 0 < time_ms < 1_000 else format_duration(time_ms / 1_000)
 
 
-def retention_of(configs: Mapping[str, str]) -> list[str]:
-    """`["7 d", "1.0 GiB per partition", "compacted"]`, or `["no limit"]`."""
-    found = []
+def describe_retention(configs: Mapping[str, str]) -> list[str]:
+    """Return what removes messages of a topic: `["7 d", "1.0 GiB per partition", "compacted"]`, or `["no limit"]`."""
+    limits = []
     policy = configs["cleanup.policy"]
     if "delete" in policy:
-        if 0 <= (time_ms := int(configs["retention.ms"])) < LONG_MAX:
-            found.append(duration(time_ms).partition(" 0 ")[0])
-        if 0 <= (nbytes := int(configs["retention.bytes"])) < LONG_MAX:
-            found.append(f"{format_size(nbytes)} per partition")
-    return found + ["compacted"] * ("compact" in policy) or ["no limit"]
+        retention_ms = int(configs["retention.ms"])
+        if 0 <= retention_ms < LONG_MAX:
+            short_duration, _, _ = format_duration_ms(retention_ms).partition(" 0 ")  # "7 d 0 h" becomes "7 d"
+            limits.append(short_duration)
+        retention_bytes = int(configs["retention.bytes"])
+        if 0 <= retention_bytes < LONG_MAX:
+            limits.append(f"{format_size(retention_bytes)} per partition")
+    if "compact" in policy:
+        limits.append("compacted")
+    return limits or ["no limit"]

@@ -20,9 +20,9 @@ JSON_BYTES = 8 << 20
 """Longer values are not parsed."""
 INDENTS_MAX = 40
 """Deeper levels are not indented further, so that deep JSON does not become a page of spaces."""
-DUMP_ROW = 16
+DUMP_ROW_BYTES = 16
 
-CONTROLS = re.compile(rb"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
+CONTROL_BYTES = re.compile(rb"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
 """Bytes that no text contains. Coloured log lines contain ESC, and some text files form feeds."""
 INVISIBLE = re.compile(
     "[\x00-\x08\x0b-\x1f\x7f-\x9f\xad\u034f\u061c\u115f\u1160\u17b4\u17b5\u180b-\u180e\u200b-\u200f\u2028-\u202e"
@@ -39,13 +39,13 @@ SPACES = re.compile(r"\s+")
 Kind = Literal["json", "text", "binary", "null", "empty"]
 
 
-def shown(data: bytes | None) -> Shown:
-    """Return how a key, value or header looks."""
-    return Shown(data)
+def display_bytes(data: bytes | None) -> DisplayedBytes:
+    """Wrap the bytes of a key, value or header, to show them as JSON, text or a hex dump."""
+    return DisplayedBytes(data)
 
 
 @dataclass(frozen=True)
-class Shown:
+class DisplayedBytes:
     """How some bytes look. `preview` is one short line; `text` is complete up to TEXT_CHARS."""
 
     data: bytes | None
@@ -57,7 +57,7 @@ class Shown:
         """What the bytes are. Single numbers and words are text, although they are also JSON."""
         if not self.data:
             return "null" if self.data is None else "empty"
-        if CONTROLS.search(self.data):
+        if CONTROL_BYTES.search(self.data):
             return "binary"
         if len(self.data) <= JSON_BYTES and self.data.lstrip()[:1] in (b"{", b"["):
             try:
@@ -73,7 +73,7 @@ class Shown:
 
     @cached_property
     def preview(self) -> str:
-        """The beginning, in one line."""
+        """The beginning in one line: as text, or for binary data, as hex digits and ASCII."""
         if not self.data:
             return self.kind
         head = self.data[: 4 * PREVIEW_CHARS]
@@ -81,31 +81,34 @@ class Shown:
             text = head.decode()
         except UnicodeDecodeError as error:
             # A cut in the middle of a character is no error.
-            text = head[: error.start].decode() if len(head) < len(self.data) and error.start > len(head) - 4 else ""
-        if not text or CONTROLS.search(head):
-            row = head[:DUMP_ROW]
-            return f"{row.hex(' ')}{'…' if len(self.data) > DUMP_ROW else ''}  {_printable(head[: 3 * DUMP_ROW])}"
-        line = visible(SPACES.sub(" ", text).strip())
-        return line if len(line) <= PREVIEW_CHARS and len(head) == len(self.data) else line[:PREVIEW_CHARS] + "…"
+            is_cut_character = len(head) < len(self.data) and error.start > len(head) - 4
+            text = head[: error.start].decode() if is_cut_character else ""
+        if not text or CONTROL_BYTES.search(head):
+            hex_digits = head[:DUMP_ROW_BYTES].hex(" ")
+            ellipsis = "…" if len(self.data) > DUMP_ROW_BYTES else ""
+            return f"{hex_digits}{ellipsis}  {_format_as_ascii(head[: 3 * DUMP_ROW_BYTES])}"
+        line = escape_invisible(SPACES.sub(" ", text).strip())
+        is_complete = len(line) <= PREVIEW_CHARS and len(head) == len(self.data)
+        return line if is_complete else line[:PREVIEW_CHARS] + "…"
 
-    def preview_at(self, place: int) -> str:
-        """One line from shortly before this position on; the beginning if that has the position."""
-        if place < PREVIEW_CHARS // 2 or not self.data:
+    def preview_at(self, position: int) -> str:
+        """Return one line that begins shortly before a byte position, or at the start if the position is near it."""
+        if position < PREVIEW_CHARS // 2 or not self.data:
             return self.preview
-        start = place - PREVIEW_CHARS // 4
-        while start < place and self.data[start] & 0xC0 == 0x80:  # inside a character of UTF-8
+        start = position - PREVIEW_CHARS // 4
+        while start < position and self.data[start] & 0xC0 == 0x80:  # inside a character of UTF-8
             start += 1
-        return "…" + Shown(self.data[start : start + 5 * PREVIEW_CHARS]).preview
+        return "…" + DisplayedBytes(self.data[start : start + 5 * PREVIEW_CHARS]).preview
 
     @cached_property
     def text(self) -> str:
         """The whole content, at most TEXT_CHARS characters."""
-        return self._all[:TEXT_CHARS]
+        return self._uncut_text[:TEXT_CHARS]
 
     @cached_property
-    def cut(self) -> bool:
+    def is_cut(self) -> bool:
         """True if `text` has only the beginning."""
-        return len(self._all) > TEXT_CHARS
+        return len(self._uncut_text) > TEXT_CHARS
 
     @property
     def nbytes(self) -> int:
@@ -113,62 +116,72 @@ class Shown:
         return len(self.data or b"")
 
     @cached_property
-    def _all(self) -> str:
+    def _uncut_text(self) -> str:
         """The content, complete or a little longer than TEXT_CHARS."""
         if not self.data:
             return self.kind
         if self.kind == "binary":
-            return dump(self.data)
+            return format_hex_dump(self.data)
         text = self.data.decode()
-        return visible((indented(text) if self.kind == "json" else text)[: TEXT_CHARS + 1])
+        if self.kind == "json":
+            text = indent_json(text)
+        return escape_invisible(text[: TEXT_CHARS + 1])
 
 
-def visible(text: str) -> str:
+def escape_invisible(text: str) -> str:
     """Return the text with escapes in place of characters that a person cannot see."""
-    return INVISIBLE.sub(_escape, text)
+    return INVISIBLE.sub(_escape_character, text)
 
 
-def _escape(found: re.Match[str]) -> str:
-    char = found[0]
-    text = found.string
-    place = found.start()
-    if char in JOINERS and not (text[place - 1 : place] or "a").isascii() and not text[place + 1 : place + 2].isascii():
+def _escape_character(match: re.Match[str]) -> str:
+    """Return the escape for an invisible character. A joiner between two non-ASCII characters stays as it is."""
+    char = match[0]
+    position = match.start()
+    # At either end of the string, the neighbour is empty, which counts as ASCII.
+    previous_char = match.string[position - 1 : position]
+    next_char = match.string[position + 1 : position + 2]
+    if char in JOINERS and not previous_char.isascii() and not next_char.isascii():
         return char
     return f"\\u{ord(char):04x}" if ord(char) < 0x10000 else f"\\U{ord(char):08x}"
 
 
-def indented(text: str) -> str:
+def indent_json(text: str) -> str:
     """Return valid JSON with one member per line. It stops a little after TEXT_CHARS."""
     parts: list[str] = []
     depth = 0
     length = 0
-    before = ""
-    for found in TOKEN.finditer(text):
-        token = found[0]
-        closes = token in CLOSING
-        depth -= closes
-        if before not in OPENING if closes else before in OPENING or before == ",":
+    previous_token = ""
+    for match in TOKEN.finditer(text):
+        token = match[0]
+        if token in CLOSING:
+            depth -= 1
+            begins_line = previous_token not in OPENING  # `{}` and `[]` stay in one line
+        else:
+            begins_line = previous_token in OPENING or previous_token == ","
+        if begins_line:
             parts.append("\n" + "  " * min(depth, INDENTS_MAX))
             length += len(parts[-1])
-        elif before == ":":
+        elif previous_token == ":":
             parts.append(" ")
-        depth += token in OPENING
+        if token in OPENING:
+            depth += 1
         parts.append(token)
-        before = token
+        previous_token = token
         length += len(token)
         if length > TEXT_CHARS:
             break
     return "".join(parts)
 
 
-def dump(data: bytes) -> str:
+def format_hex_dump(data: bytes) -> str:
     """Return rows of offset, 16 bytes in hex, and the same bytes as ASCII. It stops a little after TEXT_CHARS."""
     rows = []
-    for start in range(0, min(len(data), TEXT_CHARS // 4), DUMP_ROW):
-        row = data[start : start + DUMP_ROW]
-        rows.append(f"{start:08x}  {row[:8].hex(' '):23}  {row[8:].hex(' '):23}  {_printable(row)}")
+    for start in range(0, min(len(data), TEXT_CHARS // 4), DUMP_ROW_BYTES):
+        row = data[start : start + DUMP_ROW_BYTES]
+        rows.append(f"{start:08x}  {row[:8].hex(' '):23}  {row[8:].hex(' '):23}  {_format_as_ascii(row)}")
     return "\n".join(rows)
 
 
-def _printable(data: bytes) -> str:
-    return "".join(chr(each) if 0x20 <= each < 0x7F else "·" for each in data)
+def _format_as_ascii(data: bytes) -> str:
+    """Return the printable ASCII characters of the bytes, with a dot in place of each other byte."""
+    return "".join(chr(byte) if 0x20 <= byte < 0x7F else "·" for byte in data)

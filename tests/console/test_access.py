@@ -1,4 +1,4 @@
-"""Who may use the console: other web sites may not, although they can use the browser of a visitor."""
+"""Who may use the console: other web sites may not, although they can use the browser of a user."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ import pytest
 from starlette.datastructures import Headers
 
 from redbroker import Admin, Connection, Consumer, Producer
-from redbroker.console.access import visitor_headers
+from redbroker.console.access import build_user_headers
 from redbroker.console.app import PARTS
-from redbroker.console.entrance import foreign_sender
-from redbroker.console.files import url_of
+from redbroker.console.entrance import is_foreign_sender
+from redbroker.console.files import build_static_url
 from redbroker.engine.groups.offsets import Commit
 from redbroker.security.acls import Operation, ResourceType
-from tests.console.visitors import audit_lines
+from tests.console.users import audit_lines
 from tests.support.console import QUICK, Site, allow, as_alice, running_console
 from tests.support.failures import paused
 from tests.support.servers import Server, wait_until
@@ -53,7 +53,7 @@ def test_a_foreign_network_cannot_name_a_console_that_only_this_machine_reaches(
     ],
 )
 def test_only_pages_of_the_console_send_changes(method: str, headers: dict[str, str], foreign: bool) -> None:
-    assert foreign_sender(method, Headers({"host": "a:9644", **headers})) is foreign
+    assert is_foreign_sender(method, Headers({"host": "a:9644", **headers})) is foreign
 
 
 def test_another_name_of_this_machine_gets_no_page(site: Site) -> None:
@@ -87,8 +87,8 @@ def test_a_link_cannot_say_what_has_happened(site: Site) -> None:
 
 def test_responses_with_data_are_not_stored_and_files_are_until_they_change(site: Site) -> None:
     assert site.get("/topics").headers["cache-control"] == "no-store"
-    assert url_of("console.js") in site.get("/topics").text
-    response = site.get(url_of("console.js"))
+    assert build_static_url("console.js") in site.get("/topics").text
+    response = site.get(build_static_url("console.js"))
     assert response.headers["cache-control"] == "max-age=31536000, immutable"
     old = site.get("/static/console.js?v=old")
     assert old.headers["cache-control"] == "no-cache"
@@ -110,7 +110,7 @@ def test_a_request_that_changes_nothing_is_no_change_in_the_audit_log(
     assert audit_lines(caplog) == []
 
 
-def test_a_visitor_sees_what_the_acls_allow(guarded: Site, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_user_sees_what_the_acls_allow(guarded: Site, caplog: pytest.LogCaptureFixture) -> None:
     get = functools.partial(as_alice, guarded, "GET")
     guarded.run(lambda connection: connection.engine.topics.create("orders", 1))
     guarded.run(lambda connection: connection.engine.topics.create("salaries", 1))
@@ -126,7 +126,7 @@ def test_a_visitor_sees_what_the_acls_allow(guarded: Site, caplog: pytest.LogCap
     denied = get("/topics/salaries")
     assert denied.status_code == 403
     assert "redbroker acl add alice -o describe --topic salaries" in denied.text
-    assert guarded.get("/topics", headers=visitor_headers("wrong", "User:alice", "10.0.0.7")).status_code == 403
+    assert guarded.get("/topics", headers=build_user_headers("wrong", "User:alice", "10.0.0.7")).status_code == 403
     lines = [each.message for each in caplog.records if each.name == "redbroker.audit"]
     assert any('"event":"denied","principal":"User:alice","host":"10.0.0.7"' in line for line in lines)
 
@@ -212,8 +212,8 @@ def test_with_few_permissions_no_page_has_a_number_of_others(valkey: Server) -> 
         wait_until(lambda: "billing" in as_alice(site, "GET", "/").text)
         assert as_alice(site, "GET", "/charts/lag?group=billing").json() == [[], [], []], "a sum with other topics"
         text = " ".join(re.sub(r"<[^>]+>", " ", as_alice(site, "GET", "/group/delete?name=billing").text).split())
-        assert "its place in 1 partition of orders. It has not read 1 message yet." in text
-        assert "The group also loses its place in topics that you may not see." in text
+        assert "its position in 1 partition of orders. It has not read 1 message yet." in text
+        assert "The group also loses its position in topics that you may not see." in text
         letter = as_alice(site, "GET", "/dead-letters/orders.dlq/0/0").text
         assert "salaries:0:0" in letter, "the letter itself has this name"
         assert 'href="/topics/salaries' not in letter, "a link would show that the topic exists"
@@ -286,7 +286,7 @@ FORM = {"name": "payroll", "topic": "salaries", "plan": '[["salaries",0,1,0]]', 
 
 def test_without_permissions_no_page_has_a_name_and_no_change_is_possible(guarded: Site, valkey: Server) -> None:
     guarded.run(secrets)
-    mallory = {name.decode(): value.decode() for name, value in visitor_headers("s", "User:mallory", "10.0.0.7")}
+    mallory = {name.decode(): value.decode() for name, value in build_user_headers("s", "User:mallory", "10.0.0.7")}
     for method, path, named in routes():
         headers = {**mallory, "Origin": guarded.url}
         response = httpx.request(method, guarded.url + path, data=FORM, headers=headers, **QUICK)

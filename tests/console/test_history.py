@@ -29,14 +29,14 @@ async def test_rates_and_lag_come_from_the_difference_of_samples(valkey: Server)
         clock = ManualClock(1_000_000)
         seen = History(connection.engine, clock.now_s)
         await seen.refresh()
-        assert seen.rate("orders") is None
+        assert seen.get_rate("orders") is None
         await send(connection, "orders", 60)
         await connection.engine.offsets.commit("billing", [Commit("orders", 0, 10)])
         clock.advance(10)
         await seen.refresh()
-        assert (seen.rate("orders"), seen.rates("orders")) == (6.0, [3.0, 3.0])
-        assert seen.traffic("orders") == seen.traffic() == [(1_010.0, 6.0)]
-        [before, (time_s, records, seconds)] = seen.lag("billing")
+        assert (seen.get_rate("orders"), seen.get_partition_rates("orders")) == (6.0, [3.0, 3.0])
+        assert seen.get_traffic("orders") == seen.get_traffic() == [(1_010.0, 6.0)]
+        [before, (time_s, records, seconds)] = seen.get_lag("billing")
         assert before == (1_000.0, None, None)
         assert (time_s, records) == (1_010.0, 50)
         assert seconds is not None
@@ -46,7 +46,7 @@ async def test_rates_and_lag_come_from_the_difference_of_samples(valkey: Server)
         await admin.create_topic("orders", 2)
         clock.advance(10)
         await seen.refresh()
-        assert seen.rate("orders") is None  # its offsets began again
+        assert seen.get_rate("orders") is None  # its offsets began again
 
 
 async def test_while_redis_is_silent_there_is_a_gap() -> None:
@@ -62,8 +62,8 @@ async def test_while_redis_is_silent_there_is_a_gap() -> None:
                 with impatient(connection.engine.storage, 300 if silent else 5_000):
                     await seen.refresh()
                 server.cont()
-            assert [rate for _, rate in seen.traffic("orders")] == [0, None, None, 0]
-            assert seen.rate("orders") == 0
+            assert [rate for _, rate in seen.get_traffic("orders")] == [0, None, None, 0]
+            assert seen.get_rate("orders") == 0
 
 
 async def test_an_expensive_sample_delays_the_next_one(valkey: Server) -> None:
@@ -75,7 +75,7 @@ async def test_an_expensive_sample_delays_the_next_one(valkey: Server) -> None:
         for after_s, samples in ((1, 1), (48, 1), (2, 2)):
             clock.advance(after_s)
             await seen.refresh()
-            assert len(seen.lag("x")) == samples
+            assert len(seen.get_lag("x")) == samples
 
 
 async def test_the_number_of_samples_topics_and_partitions_has_a_limit(
@@ -84,7 +84,7 @@ async def test_the_number_of_samples_topics_and_partitions_has_a_limit(
     series = Series()
     for place in range(history.SAMPLES_MAX + 5):
         series.add(float(place), {"a": (place, 1)})
-    assert len(series.of("a")) == history.SAMPLES_MAX
+    assert len(series.get_points("a")) == history.SAMPLES_MAX
     monkeypatch.setattr(history, "PARTITIONS_MAX", 4)
     async with Connection(valkey.url) as connection, Admin(connection) as admin:
         for name, partitions in (("a", 2), ("b", 3), ("c", 2)):

@@ -1,18 +1,18 @@
-"""The pages of a topic begin with its size, rate, retention and groups, as far as the visitor may see them."""
+"""The pages of a topic begin with its size, rate, retention and groups, as far as the user may see them."""
 
 from __future__ import annotations
 
 import re
 
 from redbroker import Connection, Producer
-from redbroker.console.summary import retention_of
+from redbroker.console.summary import describe_retention
 from redbroker.engine.groups.offsets import Commit
 from redbroker.security.acls import Operation, ResourceType
 from tests.support.console import Site, allow, as_alice
 from tests.support.servers import wait_until
 
 
-def test_a_visitor_sees_only_allowed_groups_and_configs(guarded: Site) -> None:
+def test_a_user_sees_only_allowed_groups_and_configs(guarded: Site) -> None:
     async def fill(connection: Connection) -> None:
         await connection.engine.topics.create("orders", 2, {"retention.ms": "259200000"})
         async with Producer(connection) as producer:
@@ -43,8 +43,10 @@ def test_retention_names_only_limits_that_apply() -> None:
         ("compact", "1000", "1024"): ["compacted"],
         ("compact,delete", "604800000", "-1"): ["7 d", "compacted"],
     }.items():
-        assert retention_of({"cleanup.policy": policy, "retention.ms": time_ms, "retention.bytes": nbytes}) == words
+        assert (
+            describe_retention({"cleanup.policy": policy, "retention.ms": time_ms, "retention.bytes": nbytes}) == words
+        )
 
 
 def test_a_very_short_retention_is_not_zero() -> None:
-    assert retention_of({"cleanup.policy": "delete", "retention.ms": "1", "retention.bytes": "-1"}) == ["1 ms"]
+    assert describe_retention({"cleanup.policy": "delete", "retention.ms": "1", "retention.bytes": "-1"}) == ["1 ms"]

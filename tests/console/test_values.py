@@ -7,12 +7,12 @@ import time
 import orjson
 import pytest
 
-from redbroker.console.values import TEXT_CHARS, shown
+from redbroker.console.values import TEXT_CHARS, display_bytes
 
 
 def test_json_keeps_its_digits_order_and_repeated_names() -> None:
     data = b'{"b":1.10,"a":12345678901234567890123,"a":[],"x":{"t":"a, \\"b\\" {"},"list":[1,{}]}'
-    look = shown(data)
+    look = display_bytes(data)
     assert look.kind == "json"
     assert look.text == (
         '{\n  "b": 1.10,\n  "a": 12345678901234567890123,\n  "a": [],\n  "x": {\n    "t": "a, \\"b\\" {"\n  },\n'
@@ -35,32 +35,32 @@ def test_json_keeps_its_digits_order_and_repeated_names() -> None:
     ],
 )
 def test_each_kind_of_bytes_has_its_own_look(data: bytes | None, kind: str, preview: str) -> None:
-    assert (shown(data).kind, shown(data).preview) == (kind, preview)
+    assert (display_bytes(data).kind, display_bytes(data).preview) == (kind, preview)
 
 
 def test_a_hex_dump_has_offsets_and_ascii() -> None:
-    assert shown(b"\x00" + b"0123456789abcdefg").text.splitlines() == [
+    assert display_bytes(b"\x00" + b"0123456789abcdefg").text.splitlines() == [
         "00000000  00 30 31 32 33 34 35 36  37 38 39 61 62 63 64 65  ·0123456789abcde",
         "00000010  66 67                                             fg",
     ]
 
 
 def test_characters_that_deceive_readers_are_visible() -> None:
-    assert shown("admin\u202e\u200bx\ufeff".encode()).text == "admin\\u202e\\u200bx\\ufeff"
-    assert shown('{"a":"\u2066b"}'.encode()).text == '{\n  "a": "\\u2066b"\n}'
-    assert shown("a\u200db".encode()).text == "a\\u200db"
-    assert shown("👩\u200d💻 می\u200cخواهم".encode()).text == "👩\u200d💻 می\u200cخواهم"
+    assert display_bytes("admin\u202e\u200bx\ufeff".encode()).text == "admin\\u202e\\u200bx\\ufeff"
+    assert display_bytes('{"a":"\u2066b"}'.encode()).text == '{\n  "a": "\\u2066b"\n}'
+    assert display_bytes("a\u200db".encode()).text == "a\\u200db"
+    assert display_bytes("👩\u200d💻 می\u200cخواهم".encode()).text == "👩\u200d💻 می\u200cخواهم"
 
 
 def test_a_cut_inside_a_character_does_not_make_a_text_binary() -> None:
     for shift in range(4):
-        assert shown(b"a" * shift + "😀".encode() * 1000).preview.startswith("a" * shift + "😀")
+        assert display_bytes(b"a" * shift + "😀".encode() * 1000).preview.startswith("a" * shift + "😀")
 
 
 def test_a_preview_can_show_a_place_far_behind() -> None:
     data = ("é" * 1_000 + "needle" + "é" * 1_000).encode()
-    assert shown(data).preview_at(2_000).startswith("…" + "é" * 20 + "needleé")
-    assert shown(data).preview_at(-1) == shown(data).preview
+    assert display_bytes(data).preview_at(2_000).startswith("…" + "é" * 20 + "needleé")
+    assert display_bytes(data).preview_at(-1) == display_bytes(data).preview
 
 
 @pytest.mark.parametrize(
@@ -79,8 +79,8 @@ def test_a_preview_can_show_a_place_far_behind() -> None:
 )
 def test_a_value_of_1_mib_is_shown_fast_and_within_bounds(data: bytes) -> None:
     began = time.process_time()
-    look = shown(data)
+    look = display_bytes(data)
     assert len(look.preview) < 1_500
     assert len(look.text) <= TEXT_CHARS
-    assert look.cut == (len(data) > 10_000)
+    assert look.is_cut == (len(data) > 10_000)
     assert time.process_time() - began < 1

@@ -16,7 +16,7 @@ from unittest import mock
 import httpx
 
 from redbroker import Connection
-from redbroker.console.access import visitor_headers
+from redbroker.console.access import build_user_headers
 from redbroker.console.history import History
 from redbroker.console.hosting import serving
 from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
@@ -46,7 +46,7 @@ async def sample_again() -> None:
     if history := HISTORIES.get(asyncio.get_running_loop()):  # otherwise the first one is still to come
         if history._sampling is not None:
             await history._sampling
-        await history._sample_task()
+        await history._start_or_join_sample()
 
 
 @dataclass
@@ -122,7 +122,7 @@ def running_console(storage: str, *, may_change: bool = True, secret: str = "", 
 
 def as_alice(site: Site, method: str, path: str, fields: Mapping[str, str] | None = None) -> httpx.Response:
     """Send a request of the user alice, as the worker of a console with the secret `s` does."""
-    headers = {name.decode(): value.decode() for name, value in visitor_headers("s", "User:alice", "10.0.0.7")}
+    headers = {name.decode(): value.decode() for name, value in build_user_headers("s", "User:alice", "10.0.0.7")}
     return httpx.request(method, site.url + path, data=fields, headers={"Origin": site.url} | headers, **QUICK)
 
 

@@ -24,7 +24,8 @@ def behind_http_port(settings: Settings, *, may_change: bool) -> tuple[ConsolePr
     listener = socket.create_server((HOST, 0))
     secret = secrets.token_hex()
     process = ConsoleProcess(listener, settings, may_change=may_change, secret=secret)
-    return process, Proxy(listener.getsockname()[1], secret)
+    _, port = listener.getsockname()
+    return process, Proxy(port, secret)
 
 
 def on_own_port(settings: Settings, *, may_change: bool) -> tuple[ConsoleProcess, str]:
@@ -33,4 +34,5 @@ def on_own_port(settings: Settings, *, may_change: bool) -> tuple[ConsoleProcess
         listener = socket.create_server((HOST, PORT))
     except OSError:  # another `redbroker dev` uses it
         listener = socket.create_server((HOST, 0))
-    return ConsoleProcess(listener, settings, may_change=may_change), f"http://{HOST}:{listener.getsockname()[1]}"
+    _, port = listener.getsockname()
+    return ConsoleProcess(listener, settings, may_change=may_change), f"http://{HOST}:{port}"

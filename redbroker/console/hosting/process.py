@@ -1,4 +1,4 @@
-"""Starts the console in a process of its own when the first visitor comes, and again if it ends.
+"""Starts the console in a process of its own when the first user comes, and again if it ends.
 
 This process owns the listening socket, so connections wait while the console starts:
 
@@ -28,11 +28,13 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(logger_name(__name__))
 
-PAUSE_S = 5.0
+RESTART_DELAY_S = 5.0
 """Minimum time between two starts."""
 STOP_S = 3.0
 REASON = b"The console cannot start. The output of redbroker dev, or the log of the worker, has the reason.\n"
-BROKEN = b"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Type: text/plain\r\n\r\n" + REASON
+UNAVAILABLE_RESPONSE = (
+    b"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\nContent-Type: text/plain\r\n\r\n" + REASON
+)
 
 
 class ConsoleProcess:
@@ -40,23 +42,23 @@ class ConsoleProcess:
 
     def __init__(self, listener: socket.socket, settings: Settings, *, may_change: bool, secret: str = "") -> None:
         self._listener = listener
-        self._input = {"settings": settings.model_dump(), "may_change": may_change, "secret": secret}
+        self._start_message = {"settings": settings.model_dump(), "may_change": may_change, "secret": secret}
 
     async def run(self) -> None:
         """Start the process whenever a connection waits and none runs. Stop it when cancelled."""
         while True:
-            await self._connection()
+            await self._wait_for_connection()
             began_s = time.monotonic()
             try:
-                code = await self._run_once()
+                exit_code = await self._run_once()
             except OSError as error:  # the machine has no memory or process left, but the worker must continue
                 log.error("The console cannot start: %s", error)
-                code = 1
-            if code in (0, -signal.SIGTERM):  # systemd sends it to all processes of the worker
+                exit_code = 1
+            if exit_code in (0, -signal.SIGTERM):  # systemd sends it to all processes of the worker
                 continue
-            log.error("The console has ended with code %d. It starts again for the next visitor.", code)
+            log.error("The console has ended with code %d. It starts again for the next user.", exit_code)
             self._reject_waiting()
-            await asyncio.sleep(began_s + PAUSE_S - time.monotonic())
+            await asyncio.sleep(began_s + RESTART_DELAY_S - time.monotonic())
 
     async def _run_once(self) -> int:
         """Run the process until it ends, and return its code."""
@@ -66,13 +68,13 @@ class ConsoleProcess:
         finally:
             await stop(process)
 
-    async def _connection(self) -> None:
+    async def _wait_for_connection(self) -> None:
         """Wait until a connection can be accepted."""
         loop = asyncio.get_running_loop()
-        waits = asyncio.Event()
-        loop.add_reader(self._listener, waits.set)
+        has_connection = asyncio.Event()
+        loop.add_reader(self._listener, has_connection.set)
         try:
-            await waits.wait()
+            await has_connection.wait()
         finally:
             loop.remove_reader(self._listener)
 
@@ -83,10 +85,11 @@ class ConsoleProcess:
             while True:
                 with self._listener.accept()[0] as connection, contextlib.suppress(OSError):
                     connection.setblocking(False)
-                    connection.sendall(BROKEN)
+                    connection.sendall(UNAVAILABLE_RESPONSE)
                     connection.recv(1 << 16)  # closing with unread data would discard the response
 
     async def _start(self) -> Process:
+        """Start the process with the listening socket, and write its settings to its standard input."""
         descriptor = self._listener.fileno()
         process = await asyncio.create_subprocess_exec(
             *python_module("redbroker.console"),
@@ -96,12 +99,12 @@ class ConsoleProcess:
             start_new_session=True,  # Ctrl-C is for the worker, which then ends this process
         )
         assert process.stdin is not None
-        process.stdin.write(orjson.dumps(self._input) + b"\n")
+        process.stdin.write(orjson.dumps(self._start_message) + b"\n")
         return process
 
 
 async def stop(process: Process) -> None:
-    """End the process if it still runs. It ends when its standard input does."""
+    """End the process if it still runs: close its standard input, and kill it if it has not ended after `STOP_S`."""
     if process.returncode is not None:
         return
     assert process.stdin is not None

@@ -17,7 +17,13 @@ from starlette.responses import PlainTextResponse
 from redbroker.base.timeouts import timeout
 from redbroker.broker.http.login import host_of
 from redbroker.broker.session import Session
-from redbroker.console.access import HOST, KAFKA_LOGIN, PRINCIPAL, SECRET, visitor_headers
+from redbroker.console.access import (
+    HOST_HEADER,
+    KAFKA_LOGIN_HEADER,
+    PRINCIPAL_HEADER,
+    SECRET_HEADER,
+    build_user_headers,
+)
 from redbroker.security.addresses import normal_address
 
 if TYPE_CHECKING:
@@ -29,14 +35,22 @@ READ_BYTES = 65_536
 BODY_BYTES_MAX = 4 << 20
 REQUESTS_MAX = 100
 """So many requests are open at the same time."""
-VISITOR_REQUESTS_MAX = 50
+USER_REQUESTS_MAX = 50
 """So many come from one user, or without a login from one machine, so that others can use the console, too."""
 SILENCE_S = 25.0
 """How long a request waits for the next bytes. The console may have to start. The HTTP port closes after 30 s."""
 RETRY_S = 3
-REPLACED = {b"connection", b"date", b"server"}
+REPLACED_RESPONSE_HEADERS = {b"connection", b"date", b"server"}
 """Headers of responses that the HTTP port sets itself."""
-REMOVED = {SECRET, PRINCIPAL, HOST, KAFKA_LOGIN, b"authorization", b"connection", b"expect"}
+REMOVED_REQUEST_HEADERS = {
+    SECRET_HEADER,
+    PRINCIPAL_HEADER,
+    HOST_HEADER,
+    KAFKA_LOGIN_HEADER,
+    b"authorization",
+    b"connection",
+    b"expect",
+}
 
 
 class Proxy:
@@ -45,48 +59,54 @@ class Proxy:
     def __init__(self, port: int, secret: str) -> None:
         self._port = port
         self._secret = secret
-        self._open: Counter[str] = Counter()
+        self._open_requests: Counter[str] = Counter()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Handle one request: pass it on with the name of its visitor, and return the response."""
-        visitor = Session(host_of(scope), scope["state"]["principal"]).holder
-        if self._open.total() >= REQUESTS_MAX or self._open[visitor] >= VISITOR_REQUESTS_MAX:
-            await unavailable(scope, "The console has too many visitors at this moment.")(scope, receive, send)
+        """Handle one request: pass it on with the name of its user, and return the response."""
+        user = Session(host_of(scope), scope["state"]["principal"]).holder
+        if self._open_requests.total() >= REQUESTS_MAX or self._open_requests[user] >= USER_REQUESTS_MAX:
+            response = build_unavailable_response(scope, "The console has too many users at this moment.")
+            await response(scope, receive, send)
             return
-        self._open[visitor] += 1
+        self._open_requests[user] += 1
         try:
             await self._pass_on(scope, receive, send)
         finally:
-            self._open[visitor] -= 1
-            self._open += Counter()  # forgets visitors without a request
+            self._open_requests[user] -= 1
+            self._open_requests += Counter()  # forgets users without a request
 
     async def _pass_on(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Send the request to the console, and stream its response to the client.
+
+        Respond with 413 if the body is too large, and with 503 if the console fails before its response begins.
+        """
         http = h11.Connection(h11.CLIENT)
-        started = False
+        has_response_started = False
         try:
             reader, writer = await asyncio.open_connection("127.0.0.1", self._port, limit=READ_BYTES)
             with contextlib.closing(writer):
-                writer.write(http.send(request_of(scope, self._secret)) or b"")
+                writer.write(http.send(build_request(scope, self._secret)) or b"")
                 if not await send_body(http, writer, receive):
-                    await PlainTextResponse(f"The request has more than {BODY_BYTES_MAX} bytes.\n", 413)(
-                        scope, receive, send
-                    )
+                    too_large = PlainTextResponse(f"The request has more than {BODY_BYTES_MAX} bytes.\n", 413)
+                    await too_large(scope, receive, send)
                     return
-                gone = asyncio.create_task(disconnected(receive))
-                gone.add_done_callback(lambda _: writer.close())  # then the next read ends
+                disconnect_watcher = asyncio.create_task(wait_for_disconnect(receive))
+                disconnect_watcher.add_done_callback(lambda _: writer.close())  # then the next read ends
                 try:
-                    more = True
-                    while more:
-                        message = await next_message(http, reader)
-                        started, more = True, message.get("more_body", message["type"] == "http.response.start")
+                    has_more = True
+                    while has_more:
+                        message = await read_response_message(http, reader)
+                        has_response_started = True
+                        has_more = message.get("more_body", message["type"] == "http.response.start")
                         await send(message)
                 finally:
-                    gone.cancel()
+                    disconnect_watcher.cancel()
         except (OSError, TimeoutError, h11.ProtocolError):
-            if not started:  # else the client sees an incomplete response
-                await unavailable(scope, "The console does not respond. The log of the worker has the reason.")(
-                    scope, receive, send
+            if not has_response_started:  # else the client sees an incomplete response
+                response = build_unavailable_response(
+                    scope, "The console does not respond. The log of the worker has the reason."
                 )
+                await response(scope, receive, send)
 
 
 async def send_body(http: h11.Connection, writer: asyncio.StreamWriter, receive: Receive) -> bool:
@@ -99,23 +119,23 @@ async def send_body(http: h11.Connection, writer: asyncio.StreamWriter, receive:
         nbytes += len(message.get("body", b""))
         if nbytes > BODY_BYTES_MAX:
             return False
-        ends = not message.get("more_body")
+        is_last_chunk = not message.get("more_body")
         writer.write(http.send(h11.Data(data=message.get("body", b""))) or b"")
-        if ends:
+        if is_last_chunk:
             writer.write(http.send(h11.EndOfMessage()) or b"")
         async with timeout(SILENCE_S):
             await writer.drain()
-        if ends:
+        if is_last_chunk:
             return True
 
 
-async def next_message(http: h11.Connection, reader: asyncio.StreamReader) -> Message:
+async def read_response_message(http: h11.Connection, reader: asyncio.StreamReader) -> Message:
     """Return the next part of the response as ASGI sends it. Only the last one is without `more_body`."""
     while (event := http.next_event()) is h11.NEED_DATA:
         async with timeout(SILENCE_S):
             http.receive_data(await reader.read(READ_BYTES))
     if isinstance(event, h11.Response):
-        headers = [(name, value) for name, value in event.headers if name not in REPLACED]
+        headers = [(name, value) for name, value in event.headers if name not in REPLACED_RESPONSE_HEADERS]
         return {"type": "http.response.start", "status": event.status_code, "headers": headers}
     if isinstance(event, h11.Data):
         return {"type": "http.response.body", "body": bytes(event.data), "more_body": True}
@@ -124,25 +144,29 @@ async def next_message(http: h11.Connection, reader: asyncio.StreamReader) -> Me
     raise ConnectionResetError
 
 
-async def disconnected(receive: Receive) -> None:
+async def wait_for_disconnect(receive: Receive) -> None:
     """Return when the client has disconnected."""
     while (await receive())["type"] != "http.disconnect":
         pass
 
 
-def unavailable(scope: Scope, reason: str) -> Response:
-    """Return a response that browsers replace by the page, as soon as it is there."""
-    headers = {"Retry-After": str(RETRY_S)} | ({"Refresh": str(RETRY_S)} if scope["method"] == "GET" else {})
+def build_unavailable_response(scope: Scope, reason: str) -> Response:
+    """Return a 503 response. After a GET request, it makes the browser load the page again until that works."""
+    headers = {"Retry-After": str(RETRY_S)}
+    if scope["method"] == "GET":
+        headers["Refresh"] = str(RETRY_S)
     return PlainTextResponse(f"{reason} Kafka clients are not affected. This page tries again.\n", 503, headers)
 
 
-def request_of(scope: Scope, secret: str) -> h11.Request:
-    """Return the request without its credentials, and with the name of the visitor."""
-    target = scope["raw_path"] + (b"?" + scope["query_string"] if scope["query_string"] else b"")
-    headers = [(name, value) for name, value in scope["headers"] if name not in REMOVED]
+def build_request(scope: Scope, secret: str) -> h11.Request:
+    """Return the request without its credentials, and with the name of the user."""
+    target = scope["raw_path"]
+    if scope["query_string"]:
+        target += b"?" + scope["query_string"]
+    headers = [(name, value) for name, value in scope["headers"] if name not in REMOVED_REQUEST_HEADERS]
     if all(name != b"host" for name, _ in headers):  # HTTP/1.0 does not need it
         headers.append((b"host", b""))
     host = normal_address(host_of(scope))
     state = scope["state"]
-    headers += [(b"connection", b"close"), *visitor_headers(secret, state["principal"], host, state["kafka_login"])]
+    headers += [(b"connection", b"close"), *build_user_headers(secret, state["principal"], host, state["kafka_login"])]
     return h11.Request(method=scope["method"], target=target, headers=headers)

@@ -1,4 +1,4 @@
-"""Serves the console on an open socket, until it is cancelled or has had no visitor for some time."""
+"""Serves the console on an open socket, until it is cancelled or has had no user for some time."""
 
 from __future__ import annotations
 
@@ -39,14 +39,17 @@ RETRY_S = 2.0
 
 log = logging.getLogger(logger_name(__name__))
 
-CLOSED = (
+STORAGE_NOT_OPEN = (
     "The console cannot use the storage yet. This page tries again. If this lasts, the log of the worker has the"
     " reason.\n"
 )
 
 
-class Pages:
-    """The application. Until the storage is open, no visitor has permissions, so the response names no server."""
+class WaitingApplication:
+    """Lets requests wait until the storage is open, and then passes them to `app`.
+
+    Until then, no user has permissions, so the error response names no server.
+    """
 
     def __init__(self) -> None:
         self.app: ASGIApp | None = None
@@ -56,7 +59,7 @@ class Pages:
         """Handle one request."""
         with anyio.move_on_after(OPEN_S):
             await self.opened.wait()
-        app = self.app or PlainTextResponse(CLOSED, 503, {"Refresh": "3", "Cache-Control": "no-store"})
+        app = self.app or PlainTextResponse(STORAGE_NOT_OPEN, 503, {"Refresh": "3", "Cache-Control": "no-store"})
         await app(scope, receive, send)
 
 
@@ -69,9 +72,10 @@ async def serve(
     idle_s: float = math.inf,
     of_worker: bool = False,
 ) -> None:
-    """Serve the console. Raises StorageError if it cannot use the storage.
+    """Serve the console until it is cancelled, or has had no request for `idle_s`.
 
-    `secret`: a worker proves with it that it names the visitors. Then, the console waits until it can use the storage.
+    A worker proves with `secret` that it is the one who names the users. With a secret, the console listens at once,
+    and retries until it can use the storage. Without one, it raises `StorageError` if it cannot.
     """
     if settings.tls_cert_file:  # else, these imports of the first checkup would block pages that wait for Redis
         import cryptography.x509  # noqa: F401
@@ -80,28 +84,28 @@ async def serve(
             import obstore  # noqa: F401
     if not secret:
         async with open_application(settings, may_change=may_change, of_worker=of_worker) as app:
-            await run(listener, app, idle_s)
+            await _serve_until_idle(listener, app, idle_s)
         return
-    pages = Pages()
-    problem = ""
-    running = asyncio.create_task(run(listener, pages, idle_s))
+    waiting_application = WaitingApplication()
+    logged_error = ""
+    server_task = asyncio.create_task(_serve_until_idle(listener, waiting_application, idle_s))
     try:
-        while not running.done():
+        while not server_task.done():
             try:
-                async with open_application(settings, may_change=may_change, secret=secret) as pages.app:
-                    pages.opened.set()
-                    await asyncio.wait((running,))
+                async with open_application(settings, may_change=may_change, secret=secret) as waiting_application.app:
+                    waiting_application.opened.set()
+                    await asyncio.wait((server_task,))
             except KafkaError as error:
-                if problem != error.message:
-                    problem = error.message
-                    log.error("The console cannot use the storage: %s", problem)
-                await asyncio.wait((running,), timeout=RETRY_S)
+                if logged_error != error.message:
+                    logged_error = error.message
+                    log.error("The console cannot use the storage: %s", logged_error)
+                await asyncio.wait((server_task,), timeout=RETRY_S)
     finally:
-        running.cancel()
-        await asyncio.wait((running,))
+        server_task.cancel()
+        await asyncio.wait((server_task,))
 
 
-async def run(listener: socket.socket, app: ASGIApp, idle_s: float) -> None:
+async def _serve_until_idle(listener: socket.socket, app: ASGIApp, idle_s: float) -> None:
     """Handle requests until no one has come for `idle_s`."""
     await Uvicorn(app, idle_s=idle_s).serve([listener])
 
@@ -110,12 +114,12 @@ async def run(listener: socket.socket, app: ASGIApp, idle_s: float) -> None:
 async def open_application(
     settings: Settings, *, may_change: bool, secret: str = "", of_worker: bool = False
 ) -> AsyncIterator[ASGIApp]:
-    """Open the storage, and keep current what the pages use."""
+    """Open the storage, and yield the application. Meanwhile, background tasks keep current what the pages use."""
     connection = Connection(settings)
     connection.api = "console"
     async with connection:
         engine = on_redis(connection.engine)
-        engine.changes.author = ""  # the console names the visitor in its own audit log
+        engine.changes.author = ""  # the console names the user in its own audit log
         audit = Audit(engine.stored_audit)
         access = Access(engine, may_change=may_change, secret=secret, audit=audit, of_worker=of_worker)
         history = History(engine)

@@ -11,12 +11,12 @@ from starlette.routing import Route
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.console.access import Permission
-from redbroker.console.context import cluster_of, console_of, visitor_of
-from redbroker.console.faults import sentence_of, status_of
-from redbroker.console.forms import form_of
+from redbroker.console.context import get_cluster, get_console, get_user
+from redbroker.console.faults import format_error, get_http_status
+from redbroker.console.forms import read_form
 from redbroker.console.listing import Listing
-from redbroker.console.pages.security import ROWS_MAX, as_field, security_of, stored_acls
-from redbroker.console.rendering import page
+from redbroker.console.pages.security import ROWS_MAX, format_field_label, get_stored_acls, load_security
+from redbroker.console.rendering import render_page
 from redbroker.operations.acls import (
     build_acl_row,
     build_acls,
@@ -46,167 +46,196 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
 
-KINDS = {format_resource_type(permission.resource_type): permission.resource_type for permission in Permission}
-OPERATIONS = [
-    format_as_word(each) for each in sorted({Operation.ALL, *(permission.operation for permission in Permission)})
-]
-"""Those that some API checks."""
+RESOURCE_TYPES = {format_resource_type(permission.resource_type): permission.resource_type for permission in Permission}
+CHECKED_OPERATIONS = {permission.operation for permission in Permission}
+OPERATIONS = [format_as_word(operation) for operation in sorted({Operation.ALL, *CHECKED_OPERATIONS})]
+"""The operations that the form offers: those that some API checks, and `all`."""
 COLUMNS: Mapping[str, Callable[[list[AclBinding]], Any]] = {
-    "user": lambda same: same[0].principal,
-    "name": lambda same: same[0].name,
+    "user": lambda row_acls: row_acls[0].principal,
+    "name": lambda row_acls: row_acls[0].name,
 }
 
 
-async def acls(request: Request) -> Response:
-    """`/access/acls?q=PART_OF_A_USER&kind=topic&name=orders&sort=…&page=…`: those that apply to this resource."""
-    await security_of(request, Permission.DESCRIBE_CLUSTER)
-    listing = Listing(request, ROWS_MAX, COLUMNS, "user")
+async def show_acls(request: Request) -> Response:
+    """Show the ACLs that apply to a resource: `/access/acls?q=PART_OF_A_USER&kind=topic&name=orders&sort=…&page=…`."""
+    await load_security(request, Permission.DESCRIBE_CLUSTER)
+    listing = Listing(request, ROWS_MAX, COLUMNS, sort="user")
     query = request.query_params
     kind = query.get("kind", "")
     name = query.get("name", "").strip()
-    prefix = name != ANY_NAME and name.endswith("*")
-    wanted = AclFilter(KINDS.get(kind, ResourceType.ANY), PatternType.MATCH, name.removesuffix("*" * prefix) or None)
-    found = (
-        acl for acl in stored_acls(request) if wanted.matches(acl) and listing.fits(parse_user_name(acl.principal))
+    resource_name = name if name == ANY_NAME else name.removesuffix("*")
+    resource_filter = AclFilter(RESOURCE_TYPES.get(kind, ResourceType.ANY), PatternType.MATCH, resource_name or None)
+    matching_acls = (
+        acl
+        for acl in get_stored_acls(request)
+        if resource_filter.matches(acl) and listing.matches(parse_user_name(acl.principal))
     )
-    rows = rows_of(listing.page(group_acls(found)))
-    return page(request, "security/acls.html", rows=rows, listing=listing, kinds=KINDS, kind=kind, name=name)
+    rows = build_acl_rows(listing.select_page(group_acls(matching_acls)))
+    return render_page(
+        request, "security/acls.html", rows=rows, listing=listing, kinds=RESOURCE_TYPES, kind=kind, name=name
+    )
 
 
-def rows_of(lists: Iterable[list[AclBinding]]) -> list[dict[str, object]]:
-    """Return the rows of a table. `like` names the ACLs of a row in a URL."""
-    return [build_acl_row(same) | {"principal": same[0].principal, "like": like(same[0]).pack()} for same in lists]
+def build_acl_rows(acls_by_row: Iterable[list[AclBinding]]) -> list[dict[str, object]]:
+    """Return a table row for each list of ACLs that differ only in the operation.
+
+    The field `without_operation` of a row identifies its ACLs in a URL.
+    """
+    rows: list[dict[str, object]] = []
+    for row_acls in acls_by_row:
+        first_acl = row_acls[0]
+        rows.append(
+            {**build_acl_row(row_acls), "principal": first_acl.principal, "like": without_operation(first_acl).pack()}
+        )
+    return rows
 
 
-def like(acl: AclBinding) -> AclBinding:
-    """Return the same value for ACLs that differ only in the operation."""
+def without_operation(acl: AclBinding) -> AclBinding:
+    """Return the ACL with the operation ANY, so that ACLs are equal if they differ only in their operation."""
     return acl._replace(operation=Operation.ANY)
 
 
-async def acls_to_change(request: Request) -> Collection[AclBinding]:
-    """Return all ACLs. Raises if the visitor may not change them, or if they are off."""
-    await security_of(request, Permission.ALTER_CLUSTER, change=True)
-    if console_of(request).access.acls_off:
+async def load_acls_to_change(request: Request) -> Collection[AclBinding]:
+    """Return all ACLs. Raises if the user may not change them, or if they are off."""
+    await load_security(request, Permission.ALTER_CLUSTER, change=True)
+    if get_console(request).access.acls_off:
         raise KafkaError(ErrorCode.SECURITY_DISABLED, "ACLs are off; fix: require a login, or set acls = true.")
-    return stored_acls(request)
+    return get_stored_acls(request)
 
 
-def described_by(request: Request) -> tuple[list[AclBinding], list[str]]:
+def parse_requested_acls(request: Request) -> tuple[list[AclBinding], list[str]]:
     """Return the ACLs that the URL describes, and warnings about them. Raises `UsageError`."""
-    query = {name: text for name, value in request.query_params.items() if (text := value.strip())}
-    topics, groups, ids, hosts = ([query[each]] if each in query else [] for each in ("topic", "group", "id", "host"))
-    user = parse_user_name(query.get("user", ""))
+    query = {name: value.strip() for name, value in request.query_params.items() if value.strip()}
+
+    def get_as_list(name: str) -> list[str]:
+        return [query[name]] if name in query else []
+
+    user_name = parse_user_name(query.get("user", ""))
     warnings = []
-    if not user:
+    if not user_name:
         raise UsageError("name a user, or * for all")
-    check_typable(user, as_field("user"), user=True)
-    if user not in RESERVED and not fields_of(console_of(request).engine.security.users, user):
-        check_single_name(user, as_field("user"))
-        if "=" not in user and visitor_of(request).sees_cluster:
-            warnings.append(f"there is no password for {user} yet. Users with tokens need none")
-    resources = parse_resources(topics, groups, ids, "cluster" in query)
-    operations = [word for word in OPERATIONS if word in request.query_params.getlist("operation")]
-    deny = query.get("permission") == "deny"
-    wanted = build_acls(user, "producer" in query, "consumer" in query, operations, resources, hosts, deny, as_field)
-    for kind, pattern, name in resources:
-        check_typable(name, as_field(format_as_word(kind)))
-        warnings.append(check_resource(kind, pattern, name, as_field))
-        if all(acl.resource_type is not kind for acl in wanted):
-            warnings.append(f"these roles contain no right for the {format_resource_type(kind)} {name}")
-    return wanted, [*filter(None, warnings)]
-
-
-def locks_out(request: Request, after: Iterable[AclBinding]) -> bool:
-    """Return True if the visitor cannot change ACLs any more when there are only these."""
-    session = visitor_of(request).session
-    settings = console_of(request).engine.settings
-    rules = AclRules(acl for acl in after if acl.resource_type is ResourceType.CLUSTER)
-    return session.principal not in settings.super_users and not rules.allows(
-        session.principal, session.host, Operation.ALTER, ResourceType.CLUSTER, CLUSTER_NAME
+    check_typable(user_name, format_field_label("user"), user=True)
+    if user_name not in RESERVED and not fields_of(get_console(request).engine.security.users, user_name):
+        check_single_name(user_name, format_field_label("user"))
+        if "=" not in user_name and get_user(request).sees_cluster:
+            warnings.append(f"there is no password for {user_name} yet. Users with tokens need none")
+    resources = parse_resources(
+        get_as_list("topic"), get_as_list("group"), get_as_list("id"), cluster="cluster" in query
     )
+    operations = [word for word in OPERATIONS if word in request.query_params.getlist("operation")]
+    requested_acls = build_acls(
+        user_name,
+        producer="producer" in query,
+        consumer="consumer" in query,
+        operations=operations,
+        resources=resources,
+        hosts=get_as_list("host"),
+        deny=query.get("permission") == "deny",
+        label=format_field_label,
+    )
+    for resource_type, pattern_type, name in resources:
+        check_typable(name, format_field_label(format_as_word(resource_type)))
+        warnings.append(check_resource(resource_type, pattern_type, name, format_field_label))
+        if all(acl.resource_type is not resource_type for acl in requested_acls):
+            warnings.append(f"these roles contain no permission for the {format_resource_type(resource_type)} {name}")
+    return requested_acls, [warning for warning in warnings if warning]
 
 
-async def ask_to_add(request: Request) -> Response:
-    """`/access/acls/add?user=…`: the form. With `preview`, also the ACLs that it describes."""
-    stored = await acls_to_change(request)
+def would_lock_out(request: Request, acls_after_change: Iterable[AclBinding]) -> bool:
+    """Return True if the user of the request could not change ACLs any more with only these ACLs."""
+    session = get_user(request).session
+    settings = get_console(request).engine.settings
+    rules = AclRules(acl for acl in acls_after_change if acl.resource_type is ResourceType.CLUSTER)
+    if session.principal in settings.super_users:
+        return False
+    return not rules.allows(session.principal, session.host, Operation.ALTER, ResourceType.CLUSTER, CLUSTER_NAME)
+
+
+async def show_add_form(request: Request) -> Response:
+    """Show the form for new ACLs: `/access/acls/add?user=…`. With `preview`, also list the ACLs that it would add."""
+    all_acls = await load_acls_to_change(request)
     query = request.query_params
-    wanted: list[AclBinding] = []
+    new_acls: list[AclBinding] = []
     warnings: list[str] = []
     error = None
     if "preview" in query:
         try:
-            wanted, warnings = described_by(request)
-            if visitor_of(request).sees_cluster and (known := set(wanted).intersection(stored)):
-                wanted = [acl for acl in wanted if acl not in known]
-                if not wanted:
+            new_acls, warnings = parse_requested_acls(request)
+            existing_acls = set(new_acls).intersection(all_acls)
+            if existing_acls and get_user(request).sees_cluster:
+                new_acls = [acl for acl in new_acls if acl not in existing_acls]
+                if not new_acls:
                     raise UsageError("these ACLs exist already, so there is nothing to add")
-                warnings.append(f"the list omits {counted(len(known), 'ACL')} that the user has already")
-        except UsageError as found:
-            error = found
-    return page(
+                warnings.append(f"the list omits {counted(len(existing_acls), 'ACL')} that the user has already")
+        except UsageError as usage_error:
+            error = usage_error
+    return render_page(
         request,
         "security/acl_add.html",
-        status_of(error),
+        get_http_status(error),
         query=query,
         operations=OPERATIONS,
-        error=sentence_of(error),
-        rows=rows_of(group_acls(wanted)),
-        count=len(wanted),
+        error=format_error(error),
+        rows=build_acl_rows(group_acls(new_acls)),
+        count=len(new_acls),
         warnings=warnings,
-        locks_out=locks_out(request, [*stored, *wanted]),
+        locks_out=would_lock_out(request, [*all_acls, *new_acls]),
     )
 
 
-async def add(request: Request) -> Response:
-    """`POST /access/acls/add?user=…`: add what the preview with the same URL has shown."""
-    stored = set(await acls_to_change(request))
-    wanted, _ = described_by(request)
-    if new := {acl.pack(): "" for acl in wanted if acl not in stored}:
-        await cluster_of(request).security.change(acls=new)
-    query = urlencode({"name": parse_user_name(wanted[0].principal), "result": "acls"})
+async def add_acls(request: Request) -> Response:
+    """Add the ACLs that the preview with the same URL has shown: `POST /access/acls/add?user=…`."""
+    all_acls = set(await load_acls_to_change(request))
+    requested_acls, _ = parse_requested_acls(request)
+    new_fields = {acl.pack(): "" for acl in requested_acls if acl not in all_acls}
+    if new_fields:
+        await get_cluster(request).security.change(acls=new_fields)
+    query = urlencode({"name": parse_user_name(requested_acls[0].principal), "result": "acls"})
     return RedirectResponse(f"/access/user?{query}", 303)
 
 
-async def ask_to_remove(request: Request) -> Response:
-    """`/access/acls/remove?like=…`: the ACLs of one row, to choose from."""
-    stored = await acls_to_change(request)
-    text = request.query_params.get("like", "")
-    visitor_of(request).require(Permission.DESCRIBE_CLUSTER, CLUSTER_NAME)
-    found = same_row(stored, text)
-    return page(
+async def show_remove_form(request: Request) -> Response:
+    """Show the ACLs of one row, to choose those to remove: `/access/acls/remove?like=…`."""
+    all_acls = await load_acls_to_change(request)
+    row_id = request.query_params.get("like", "")
+    get_user(request).require(Permission.DESCRIBE_CLUSTER, CLUSTER_NAME)
+    row_acls = find_acls_of_row(all_acls, row_id)
+    return render_page(
         request,
         "security/acl_remove.html",
-        row=rows_of([found])[0],
-        operations=[format_as_word(acl.operation) for acl in found],
-        locks_out=locks_out(request, {*stored}.difference(found)),
+        row=build_acl_rows([row_acls])[0],
+        operations=[format_as_word(acl.operation) for acl in row_acls],
+        locks_out=would_lock_out(request, {*all_acls}.difference(row_acls)),
     )
 
 
-def same_row(stored: Iterable[AclBinding], text: str) -> list[AclBinding]:
-    """Return the ACLs of the row that a URL names. Raises if there are none."""
-    wanted = unpack_acls([text])[text]
-    found = sorted(acl for acl in stored if wanted and acl.name == wanted.name and like(acl) == wanted)
-    if not found:
+def find_acls_of_row(all_acls: Iterable[AclBinding], row_id: str) -> list[AclBinding]:
+    """Return the ACLs of a table row. `row_id` is their packed form without the operation. Raise if there are none."""
+    row_acl = unpack_acls([row_id])[row_id]
+    row_acls = sorted(
+        acl for acl in all_acls if row_acl and acl.name == row_acl.name and without_operation(acl) == row_acl
+    )
+    if not row_acls:
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, "These ACLs do not exist. They may be removed already.")
-    return found
+    return row_acls
 
 
-async def remove(request: Request) -> Response:
-    """`POST /access/acls/remove?like=…`: the form has a field for each operation to remove."""
-    form = await form_of(request)
-    found = same_row(await acls_to_change(request), request.query_params.get("like", ""))
-    chosen = [acl for acl in found if format_as_word(acl.operation) in form]
-    if not chosen:
+async def remove_acls(request: Request) -> Response:
+    """Remove the ACLs of a row whose operations are fields of the form: `POST /access/acls/remove?like=…`."""
+    form = await read_form(request)
+    row_acls = find_acls_of_row(await load_acls_to_change(request), request.query_params.get("like", ""))
+    chosen_acls = [acl for acl in row_acls if format_as_word(acl.operation) in form]
+    if not chosen_acls:
         raise UsageError("Nothing was removed; fix: go back, and select an operation.")
-    await cluster_of(request).security.change(acls={acl.pack(): None for acl in chosen})
-    query = urlencode({"q": parse_user_name(chosen[0].principal), "result": len(chosen)})
+    await get_cluster(request).security.change(acls={acl.pack(): None for acl in chosen_acls})
+    query = urlencode({"q": parse_user_name(chosen_acls[0].principal), "result": len(chosen_acls)})
     return RedirectResponse(f"/access/acls?{query}", 303)
 
 
 routes = [
-    Route("/access/acls", acls),
-    Route("/access/acls/add", ask_to_add),
-    Route("/access/acls/add", add, methods=["POST"]),
-    Route("/access/acls/remove", ask_to_remove),
-    Route("/access/acls/remove", remove, methods=["POST"]),
+    Route("/access/acls", show_acls),
+    Route("/access/acls/add", show_add_form),
+    Route("/access/acls/add", add_acls, methods=["POST"]),
+    Route("/access/acls/remove", show_remove_form),
+    Route("/access/acls/remove", remove_acls, methods=["POST"]),
 ]

@@ -14,18 +14,18 @@ from starlette.routing import Route
 from redbroker.admin.moments import parse_time_ms
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.broker.audit import Event, line_of_command, line_of_note
-from redbroker.console.context import console_of, visitor_of
+from redbroker.console.context import get_console, get_user
 from redbroker.console.listing import Listing
 from redbroker.console.pages.audit_events import (
-    for_operator,
-    for_team,
-    groups_of,
-    has_name,
-    sentence_of,
-    topics_of,
-    users_of,
+    build_sentence,
+    get_group_names,
+    get_topic_names,
+    get_user_names,
+    matches_any_name,
+    restrict_for_operator,
+    restrict_for_team,
 )
-from redbroker.console.rendering import page
+from redbroker.console.rendering import render_page
 from redbroker.engine.audit.stored_audit import DROPPED, Line, Part
 from redbroker.engine.metadata.features import STORES_AUDIT
 
@@ -46,7 +46,7 @@ EVENTS = {
     Event.LOGIN_FAILED: "Failed logins",
     Event.ALLOWED: "Allowed requests",
 }
-PARTS = {
+PART_DESCRIPTIONS = {
     Part.SECURITY: "changes of users, ACLs and quotas",
     Part.CLIENTS: "changes by Kafka clients and in the console",
     Part.COMMANDS: "changes by commands and apps",
@@ -55,15 +55,16 @@ PARTS = {
     Part.LOGINS: "failed logins",
     Part.ALLOWED: "allowed requests",
 }
-OF_TEAMS = (Part.CLIENTS, Part.COMMANDS, Part.OFFSETS)
-NAMES = {"user": users_of, "topic": topics_of, "group": groups_of}
+PARTS_FOR_TEAMS = (Part.CLIENTS, Part.COMMANDS, Part.OFFSETS)
+"""The parts that users without Describe on the cluster can see."""
+NAME_FILTERS = {"user": get_user_names, "topic": get_topic_names, "group": get_group_names}
 """The parameters that select events by a name."""
 LINES_AT_ONCE = 1_000
 """After so many, other pages have a turn."""
 
 
 @dataclass
-class Found:
+class AuditLog:
     """What Redis has of the audit log."""
 
     lines: list[Line] = field(default_factory=list)
@@ -74,91 +75,108 @@ class Found:
     """The Redis user of this console cannot read the stored log."""
 
 
-async def read(engine: Engine, parts: Iterable[Part]) -> Found:
-    """Read the notes that wait for a worker, then the stored lines. So a note that moves meanwhile is not missed."""
-    found = Found()
+async def load_audit_log(engine: Engine, parts: Iterable[Part]) -> AuditLog:
+    """Return the lines of these parts of the audit log, and the notes that no worker has stored yet.
+
+    A note is the record of a change by a command or an app. The notes are read first, so that one that a worker stores
+    meanwhile is not missed.
+    """
+    audit_log = AuditLog()
     parts = list(parts)
-    noted = [line_of_note(note).bounded() for note in await engine.changes.waiting()]
+    waiting_lines = [line_of_note(note).bounded() for note in await engine.changes.waiting()]
     try:
         if Part.SECURITY in parts:
-            noted += [line_of_command(change).bounded() for change in await engine.security.waiting_changes()]
+            waiting_lines += [line_of_command(change).bounded() for change in await engine.security.waiting_changes()]
         for part in parts:
             lines, removed = await engine.stored_audit.read(part)
-            found.lines += lines
+            audit_log.lines += lines
             if removed and lines:
-                found.begins[PARTS[part]] = lines[0].time_ms
+                audit_log.begins[PART_DESCRIPTIONS[part]] = lines[0].time_ms
     except KafkaError as error:
         if error.code is not ErrorCode.CLUSTER_AUTHORIZATION_FAILED:
             raise
-        found.forbidden = True
+        audit_log.forbidden = True
     # A note can also be stored twice, if the first worker that has taken it was killed.
-    once = {
-        (line.time_ms, *line.fields.items()) if "author" in line.fields else at: line
-        for at, line in enumerate([*found.lines, *noted])
-    }
-    found.lines = sorted(once.values(), key=lambda line: line.time_ms)
-    return found
+    unique_lines: dict[object, Line] = {}
+    for index, line in enumerate([*audit_log.lines, *waiting_lines]):
+        is_note = "author" in line.fields
+        identity = (line.time_ms, *line.fields.items()) if is_note else index
+        unique_lines[identity] = line
+    audit_log.lines = sorted(unique_lines.values(), key=lambda line: line.time_ms)
+    return audit_log
 
 
-def time_of(asked: Mapping[str, str], name: str, otherwise: float) -> float:
-    """Return the time that a parameter has, in ms. Without scripts, browsers send no time zone, and pages show UTC."""
+def parse_time_parameter(parameters: Mapping[str, str], name: str, default: float) -> float:
+    """Return the time in a parameter in ms, or `default` if it is empty. Raise `UsageError` if it is no time.
+
+    A time without a zone is UTC: without scripts, browsers send no time zone, and pages show UTC.
+    """
     try:
-        return parse_time_ms(asked[name], UTC) if asked.get(name) else otherwise
+        return parse_time_ms(parameters[name], UTC) if parameters.get(name) else default
     except ValueError:
-        raise UsageError(f'"{asked[name][:40]}" is not a time; fix: write it as 2026-01-31 12:00.') from None
+        raise UsageError(f'"{parameters[name][:40]}" is not a time; fix: write it as 2026-01-31 12:00.') from None
 
 
-async def audit(request: Request) -> Response:
-    """`/audit?user=…&topic=…&group=…&event=…&from=…&until=…&page=…`.
+async def show_audit_log(request: Request) -> Response:
+    """Show the events that the user may see, newest first: `/audit?user=…&topic=…&group=…&event=…&from=…&until=…`.
 
     Links to further pages have `newest`, the time of the first row. So new events do not move the rows.
     """
-    engine = console_of(request).engine
-    visitor = visitor_of(request)
-    asked = {name: request.query_params.get(name, "") for name in (*NAMES, "event", "from", "until", "newest")}
-    first_ms = time_of(asked, "from", -math.inf)
-    until_ms = time_of(asked, "until", math.inf)
-    last_ms = min(until_ms, time_of(asked, "newest", math.inf))
+    engine = get_console(request).engine
+    user = get_user(request)
+    filters = {name: request.query_params.get(name, "") for name in (*NAME_FILTERS, "event", "from", "until", "newest")}
+    first_ms = parse_time_parameter(filters, "from", -math.inf)
+    until_ms = parse_time_parameter(filters, "until", math.inf)
+    last_ms = min(until_ms, parse_time_parameter(filters, "newest", math.inf))
     if first_ms > last_ms:
         raise UsageError("From is later than Until; fix: exchange the two times.")
-    if asked["event"] not in EVENTS:
+    if filters["event"] not in EVENTS:
         raise UsageError(f"There is no such kind of event; fix: use one of {', '.join(filter(None, EVENTS))}.")
-    sees_all = visitor.sees_cluster
-    allows = functools.cache(visitor.allows)
-    found = await read(engine, Part if sees_all else OF_TEAMS)
+    sees_all = user.sees_cluster
+    allows = functools.cache(user.allows)
+    audit_log = await load_audit_log(engine, Part if sees_all else PARTS_FOR_TEAMS)
+    restrict_event = restrict_for_operator if sees_all else restrict_for_team
     selected = []
     dropped = []
-    for at, line in enumerate(reversed(found.lines), 1):
-        if at % LINES_AT_ONCE == 0:
+    for line_count, line in enumerate(reversed(audit_log.lines), 1):
+        if line_count % LINES_AT_ONCE == 0:
             await asyncio.sleep(0)
         if line.fields.get("event") == DROPPED:  # its time is after the events that it counts
-            dropped += [line] * (line.time_ms >= first_ms)
-        elif first_ms <= line.time_ms <= last_ms and asked["event"] in ("", line.fields.get("event")):
-            seen = (for_operator if sees_all else for_team)(
-                line.fields, allows
-            )  # before filters, which would show more
-            if seen and all(has_name(names(seen), asked[name]) for name, names in NAMES.items() if asked[name]):
-                selected.append(line._replace(fields=seen))
+            if line.time_ms >= first_ms:
+                dropped.append(line)
+        elif first_ms <= line.time_ms <= last_ms and filters["event"] in ("", line.fields.get("event")):
+            # Restrict first: a filter that matches a hidden name would reveal it.
+            visible_fields = restrict_event(line.fields, allows)
+            if visible_fields and _matches_name_filters(visible_fields, filters):
+                selected.append(line._replace(fields=visible_fields))
     listing = Listing(request, ROWS_MAX)
-    rows = [(line, sentence_of(line.fields)) for line in listing.page(selected)]
-    groups = await engine.groups.list() if any(groups_of(line.fields) for line, _ in rows) else []
+    rows = [(line, build_sentence(line.fields)) for line in listing.select_page(selected)]
+    groups = await engine.groups.list() if any(get_group_names(line.fields) for line, _ in rows) else []
     await engine.topics.reload()
-    return page(
+    return render_page(
         request,
         "security/audit.html",
-        asked=asked,
+        filters=filters,
         events=EVENTS,
         listing=listing,
         dropped=dropped,
-        times={name: ms for name, ms in (("from", first_ms), ("until", until_ms)) if asked[name]},
+        times={name: ms for name, ms in (("from", first_ms), ("until", until_ms)) if filters[name]},
         rows=rows,
-        groups={each.name for each in groups},
+        groups={group.name for group in groups},
         newest=selected[0].time_ms if selected else "",
-        forbidden=found.forbidden,
-        begins={what: time_ms for what, time_ms in found.begins.items() if time_ms > first_ms},
-        older=[str(each) for each in engine.workers.live() if STORES_AUDIT not in dict(each.features)],
+        forbidden=audit_log.forbidden,
+        begins={part: time_ms for part, time_ms in audit_log.begins.items() if time_ms > first_ms},
+        older_workers=[str(worker) for worker in engine.workers.live() if STORES_AUDIT not in dict(worker.features)],
         problem=engine.stored_audit.problem,
     )
 
 
-routes = [Route("/audit", audit)]
+def _matches_name_filters(fields: Mapping[str, str], filters: Mapping[str, str]) -> bool:
+    """Return True if an event is about the user, the topic and the group in `filters`. Empty ones match all."""
+    for parameter, get_names in NAME_FILTERS.items():
+        if filters[parameter] and not matches_any_name(get_names(fields), filters[parameter]):
+            return False
+    return True
+
+
+routes = [Route("/audit", show_audit_log)]

@@ -1,4 +1,4 @@
-"""The events of the audit log: what they are about, what a visitor may see of them, and their sentences."""
+"""The events of the audit log: what they are about, what a user may see of them, and their sentences."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from redbroker.security.acls import CLUSTER_NAME
 
 Fields = Mapping[str, str]
 
-KINDS = {"topic": "topic", "queue": "topic", "group": "group", "application": "group"}
+KIND_BY_FIELD = {"topic": "topic", "queue": "topic", "group": "group", "application": "group"}
 """The fields that name a topic or a group."""
 PERMISSIONS = {
     "topic": Permission.DESCRIBE_TOPIC,
@@ -25,11 +25,11 @@ PERMISSIONS = {
     "transactional_id": Permission.DESCRIBE_TRANSACTIONAL_ID,
 }
 CONFIG_PERMISSIONS = {"topic": Permission.DESCRIBE_CONFIGS_TOPIC, "group": Permission.DESCRIBE_CONFIGS_GROUP}
-CONFIGS = ("set", "unset")
-LISTS = ("offsets", "before", "partitions", "topics", "to")
+CONFIG_FIELDS = ("set", "unset")
+LIST_FIELDS = ("offsets", "before", "partitions", "topics", "to")
 """The fields that can name several topics: `orders:0=5 returns:0=7`, or `orders, returns`."""
-OFFSETS = {"offsets", "before"}
-FOR_TEAMS = {
+OFFSET_FIELDS = {"offsets", "before"}
+TEAM_FIELDS = {
     *PERMISSIONS,
     "event",
     "principal",
@@ -43,9 +43,12 @@ FOR_TEAMS = {
     "partition",
     "offset",
 }
-"""All other fields, also those of later versions, could name what a team may not know."""
+"""The fields that users without Describe on the cluster see.
 
-SENTENCES = {
+All other fields, also those of later versions, could name what a team may not know.
+"""
+
+SENTENCES_BY_CHANGE = {
     "create topic": ["created the topic {topic}"],
     "delete topic": ["deleted the topic {topic}"],
     "add partitions": ["added partitions to the topic {topic}"],
@@ -82,7 +85,7 @@ SENTENCES = {
     "other fields, which are omitted": ["changed more users, ACLs or quotas"],
 }
 """By change. The first one whose fields the event has is used."""
-OF_EVENTS: dict[str, list[str]] = {
+SENTENCES_BY_EVENT: dict[str, list[str]] = {
     Event.CHANGED: ["made the change {change}", "made a change"],
     Event.DENIED: [
         "was denied {operation} on the topic {topic}",
@@ -97,106 +100,139 @@ OF_EVENTS: dict[str, list[str]] = {
     Event.LOGIN_FAILED: ["failed to log in as {user}", "failed to log in"],
     "omitted": ["omitted denied or allowed requests or failed logins, because there were too many"],
 }
-FIELD = re.compile(r"\{(\w+)\}")
-ELSEWHERE = {"event", "change", "principal", "author", "host", "listener", "api", "error"}
-"""The fields that have a place of their own in a row."""
+PLACEHOLDER = re.compile(r"\{(\w+)\}")
+COLUMN_FIELDS = {"event", "change", "principal", "author", "host", "listener", "api", "error"}
+"""The fields that a row shows outside the sentence and its details."""
 
 
-def named(fields: Fields) -> dict[str, str]:
-    """Return the fields with `topic` or `group` in place of `resource`."""
-    kind, _, name = fields.get("resource", "").partition(":")
-    if kind not in ("Topic", "Group"):
+def expand_resource(fields: Fields) -> dict[str, str]:
+    """Return a copy of an event in which `resource: Topic:orders` becomes `topic: orders`, and likewise for groups."""
+    resource_type, _, name = fields.get("resource", "").partition(":")
+    if resource_type not in ("Topic", "Group"):
         return dict(fields)
-    return {field: value for field, value in fields.items() if field != "resource"} | {kind.lower(): name}
+    return {field: value for field, value in fields.items() if field != "resource"} | {resource_type.lower(): name}
 
 
-def items(field: str, text: str) -> Iterator[tuple[str, str]]:
-    """Yield the items of one of the LISTS, each after its topic. That is empty for a number of partitions."""
+def split_list_field(field: str, text: str) -> Iterator[tuple[str, str]]:
+    """Yield the topic and the text of each item in a list field, such as `("orders", "orders:0=5")`.
+
+    The topic is empty if the item is a number of partitions.
+    """
     words = text.replace(",", " ").split()
-    for word in words[:-1] if len(text) >= VALUE_CHARACTERS_MAX else words:  # the last one can be incomplete
-        yield "" if field == "partitions" and word.isdecimal() else word.partition(":")[0], word
+    if len(text) >= VALUE_CHARACTERS_MAX:
+        words = words[:-1]  # the value was cut, so the last item can be incomplete
+    for word in words:
+        is_partition_count = field == "partitions" and word.isdecimal()
+        topic = "" if is_partition_count else word.partition(":")[0]
+        yield topic, word
 
 
-def of_acl(fields: Fields, kind: str) -> str:
-    """Return the name in the ACL of an event, if it is for this type of resource. A prefix ends with `*`."""
-    return fields.get("acl", "").partition(f" on {kind} ")[2].rpartition(" from ")[0]
+def get_acl_resource_name(fields: Fields, resource_type: str) -> str:
+    """Return the resource name in the ACL of an event, or an empty string if it is not for this type of resource.
+
+    An ACL reads `… on TOPIC orders from …`. A prefix ends with `*`.
+    """
+    _, _, name_and_host = fields.get("acl", "").partition(f" on {resource_type} ")
+    name, _, _ = name_and_host.rpartition(" from ")
+    return name
 
 
-def has_name(names: set[str], asked: str) -> bool:
-    """Return True if a filter finds one of these names. Each of them can be a prefix that ends with `*`."""
+def matches_any_name(names: set[str], name_filter: str) -> bool:
+    """Return True if the filter matches one of the names. The filter and each name can be a prefix that ends in `*`."""
 
     def covers(prefix: str, name: str) -> bool:
         return prefix.endswith("*") and name.startswith(prefix[:-1])
 
-    return any(name == asked or covers(asked, name) or covers(name, asked) for name in names)
+    return any(name == name_filter or covers(name_filter, name) or covers(name, name_filter) for name in names)
 
 
-def topics_of(fields: Fields) -> set[str]:
+def get_topic_names(fields: Fields) -> set[str]:
     """Return the topics that an event is about."""
-    fields = named(fields)
-    listed = {topic for field in LISTS for topic, _ in items(field, fields.get(field, ""))}
-    return {fields.get("topic", ""), fields.get("queue", ""), of_acl(fields, "TOPIC"), *listed} - {""}
+    fields = expand_resource(fields)
+    topics = {fields.get("topic", ""), fields.get("queue", ""), get_acl_resource_name(fields, "TOPIC")}
+    for field in LIST_FIELDS:
+        topics.update(topic for topic, _ in split_list_field(field, fields.get(field, "")))
+    return topics - {""}
 
 
-def groups_of(fields: Fields) -> set[str]:
+def get_group_names(fields: Fields) -> set[str]:
     """Return the groups that an event is about."""
-    return {named(fields).get("group", ""), fields.get("application", ""), of_acl(fields, "GROUP")} - {""}
+    return {
+        expand_resource(fields).get("group", ""),
+        fields.get("application", ""),
+        get_acl_resource_name(fields, "GROUP"),
+    } - {""}
 
 
-def users_of(fields: Fields) -> set[str]:
+def get_user_names(fields: Fields) -> set[str]:
     """Return the names under which an event is found: who caused it, and whose login or password it is about."""
     principal = fields.get("principal", "")
     author = fields.get("author", "")
     return {principal, principal.removeprefix("User:"), author, author.partition("@")[0], fields.get("user", "")} - {""}
 
 
-def for_operator(fields: Fields, allows: Callable[[Permission, str], bool]) -> dict[str, str] | None:
-    """Return an event as a visitor with Describe on the cluster may see it.
+def restrict_for_operator(fields: Fields, allows: Callable[[Permission, str], bool]) -> dict[str, str] | None:
+    """Return an event as a user with Describe on the cluster may see it.
 
-    Quotas and configs need DescribeConfigs, and offsets Describe on their group and topic.
+    Quotas and configs need DescribeConfigs, and offsets Describe on their group and topic. Without that, configs and
+    offsets are left out, and for a change of quotas the result is None.
     """
-    fields = without_offsets(fields, allows)
+    fields = hide_forbidden_offsets(fields, allows)
     permission = Permission.DESCRIBE_CONFIGS_CLUSTER
     name = CLUSTER_NAME
     if "quota" in fields:
         return dict(fields) if allows(permission, name) else None
-    permission, name = next(
-        ((each, fields[field]) for field, each in CONFIG_PERMISSIONS.items() if field in fields), (permission, name)
-    )
-    if fields.keys().isdisjoint(CONFIGS) or allows(permission, name):
+    # The configs are those of the cluster, unless the event names a topic or a group.
+    for field, config_permission in CONFIG_PERMISSIONS.items():
+        if field in fields:
+            permission = config_permission
+            name = fields[field]
+            break
+    if fields.keys().isdisjoint(CONFIG_FIELDS) or allows(permission, name):
         return dict(fields)
-    return {field: value for field, value in fields.items() if field not in CONFIGS}
+    return {field: value for field, value in fields.items() if field not in CONFIG_FIELDS}
 
 
-def without_offsets(fields: Fields, allows: Callable[[Permission, str], bool]) -> dict[str, str]:
-    """Return an event with only the offsets of groups and topics that the visitor may describe."""
-    describes = all(allows(permission, fields[field]) for field, permission in PERMISSIONS.items() if field in fields)
-    seen = {field: value for field, value in fields.items() if describes or field != "offset"}
-    for field in OFFSETS & seen.keys():
-        seen[field] = " ".join(
-            word if describes and allows(Permission.DESCRIBE_TOPIC, topic) else word.partition("=")[0]
-            for topic, word in items(field, seen[field])
-        )
-    return seen
+def hide_forbidden_offsets(fields: Fields, allows: Callable[[Permission, str], bool]) -> dict[str, str]:
+    """Return a copy of an event with only the offsets of groups and topics that the user may describe.
+
+    A hidden item of a list keeps its partition: `orders:0=5` becomes `orders:0`.
+    """
+    may_describe = all(
+        allows(permission, fields[field]) for field, permission in PERMISSIONS.items() if field in fields
+    )
+    visible_fields = {field: value for field, value in fields.items() if may_describe or field != "offset"}
+    for field in OFFSET_FIELDS & visible_fields.keys():
+        words = []
+        for topic, word in split_list_field(field, visible_fields[field]):
+            may_see_offset = may_describe and allows(Permission.DESCRIBE_TOPIC, topic)
+            words.append(word if may_see_offset else word.partition("=")[0])
+        visible_fields[field] = " ".join(words)
+    return visible_fields
 
 
-def for_team(fields: Fields, allows: Callable[[Permission, str], bool]) -> dict[str, str] | None:
-    """Return an event as a visitor without Describe on the cluster may see it, or None if it is hidden."""
+def restrict_for_team(fields: Fields, allows: Callable[[Permission, str], bool]) -> dict[str, str] | None:
+    """Return an event as a user without Describe on the cluster may see it, or None if it is hidden.
+
+    Such a user sees only changes of topics, groups and transactional ids that they may describe. They learn that a
+    change had an error, but not its message.
+    """
     if fields.get("event") != Event.CHANGED:
         return None
-    subjects = [allows(permission, fields[field]) for field, permission in PERMISSIONS.items() if field in fields]
-    if not all(subjects):
+    subjects = [(permission, fields[field]) for field, permission in PERMISSIONS.items() if field in fields]
+    if not all(allows(permission, name) for permission, name in subjects):
         return None
-    seen = {field: value for field, value in fields.items() if field in FOR_TEAMS}
-    for field in LISTS:
-        listed = items(field, fields.get(field, ""))
-        if words := [word for topic, word in listed if not topic or allows(Permission.DESCRIBE_TOPIC, topic)]:
-            seen[field] = " ".join(words)
+    visible_fields = {field: value for field, value in fields.items() if field in TEAM_FIELDS}
+    for field in LIST_FIELDS:
+        list_items = split_list_field(field, fields.get(field, ""))
+        words = [word for topic, word in list_items if not topic or allows(Permission.DESCRIBE_TOPIC, topic)]
+        if words:
+            visible_fields[field] = " ".join(words)
     if any(field in fields and allows(permission, fields[field]) for field, permission in CONFIG_PERMISSIONS.items()):
-        seen |= {field: fields[field] for field in CONFIGS if field in fields}
+        visible_fields |= {field: fields[field] for field in CONFIG_FIELDS if field in fields}
     if "error" in fields:
-        seen["error"] = ""
-    return seen if subjects or topics_of(seen) else None
+        visible_fields["error"] = ""
+    return visible_fields if subjects or get_topic_names(visible_fields) else None
 
 
 class Sentence(NamedTuple):
@@ -210,18 +246,29 @@ class Sentence(NamedTuple):
     """The fields that the sentence does not have."""
 
 
-def sentence_of(fields: Fields) -> Sentence:
+def build_sentence(fields: Fields) -> Sentence:
     """Return an event in words. The values of its fields are never read as a part of the sentence."""
-    rest = {field: value for field, value in named(fields).items() if value}
-    event = rest.get("event", "")
-    change = rest.get("change", "")
+    unused_fields = {field: value for field, value in expand_resource(fields).items() if value}
+    event = unused_fields.get("event", "")
+    change = unused_fields.get("change", "")
     if change.startswith("set quota to "):
-        change, _, rest["value"] = change.partition(" to ")
+        change, _, unused_fields["value"] = change.partition(" to ")
         with suppress(ValueError):
-            rest["value"] = f"{float(rest['value']):,.15g}"  # not 1e+06
-    known = (*SENTENCES.get(change, ()), *OF_EVENTS.get(event, ()), "caused the event {event}", "caused an event")
-    parts = FIELD.split(next(each for each in known if rest.keys() >= set(FIELD.findall(each))))
-    words = [(KINDS.get(part, "name"), rest.pop(part)) if at % 2 else ("text", part) for at, part in enumerate(parts)]
-    principal = rest.get("principal", "")
-    who = "" if principal == ANONYMOUS else principal.removeprefix("User:") or rest.get("author", "")
-    return Sentence(who, words, {field: value for field, value in rest.items() if field not in ELSEWHERE})
+            unused_fields["value"] = f"{float(unused_fields['value']):,.15g}"  # not 1e+06
+    templates = (
+        *SENTENCES_BY_CHANGE.get(change, ()),
+        *SENTENCES_BY_EVENT.get(event, ()),
+        "caused the event {event}",
+        "caused an event",
+    )
+    template = next(candidate for candidate in templates if unused_fields.keys() >= set(PLACEHOLDER.findall(candidate)))
+    words = []
+    for index, part in enumerate(PLACEHOLDER.split(template)):
+        is_placeholder = index % 2 == 1  # `split` alternates between text and the names of fields
+        if is_placeholder:
+            words.append((KIND_BY_FIELD.get(part, "name"), unused_fields.pop(part)))
+        else:
+            words.append(("text", part))
+    principal = unused_fields.get("principal", "")
+    who = "" if principal == ANONYMOUS else principal.removeprefix("User:") or unused_fields.get("author", "")
+    return Sentence(who, words, {field: value for field, value in unused_fields.items() if field not in COLUMN_FIELDS})

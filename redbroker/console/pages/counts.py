@@ -20,26 +20,29 @@ PARTITIONS_MAX = 1_000
 """After so many partitions, the other topics of the page keep the number of their offsets."""
 
 
-async def count_messages(console: Console, rows: Sequence[dict[str, Any]], name: str) -> None:
-    """Correct `messages` in rows of topics. `name` is the field with the topic."""
-    wanted = list[tuple[Topic, int, int, int]]()
-    places = list[int]()
-    for place, row in enumerate(rows):
-        topic = console.engine.topics.get(row[name])
-        logs = console.history.logs.get(row[name], ())
-        if topic is None or row["messages"] is None or len(wanted) + len(logs) > PARTITIONS_MAX:
+async def correct_message_counts(console: Console, rows: Sequence[dict[str, Any]], topic_field: str) -> None:
+    """Subtract transaction markers and aborted messages from `messages` in each row, in place.
+
+    `topic_field` is the key under which a row has the name of its topic. If Redis does not reply within `WAIT_S`, the
+    rows stay as they are.
+    """
+    ranges = list[tuple[Topic, int, int, int]]()  # topic, partition, start and end offset
+    row_of_each_range = list[dict[str, Any]]()
+    for row in rows:
+        topic = console.engine.topics.get(row[topic_field])
+        logs = console.history.logs.get(row[topic_field], ())
+        if topic is None or row["messages"] is None or len(ranges) + len(logs) > PARTITIONS_MAX:
             continue
-        known = [(topic, number, log.log_start_offset, log.log_end_offset) for number, log in enumerate(logs) if log]
-        wanted += known
-        places += [place] * len(known)
+        for partition, log in enumerate(logs):
+            if log:
+                ranges.append((topic, partition, log.log_start_offset, log.log_end_offset))
+                row_of_each_range.append(row)
     try:
         async with timeout(WAIT_S):
-            counts = await console.engine.status.count(wanted)
+            counts = await console.engine.status.count(ranges)
     except TimeoutError:  # a master hangs
         return
-    hidden = [0] * len(rows)
-    for place, (*_, start, end), found in zip(places, wanted, counts, strict=True):
-        hidden[place] += end - start - found.records if found and start < end else 0
-    for row, count in zip(rows, hidden, strict=True):
-        if count:
-            row["messages"] -= count
+    for row, (_, _, start, end), count in zip(row_of_each_range, ranges, counts, strict=True):
+        if count and start < end:
+            hidden_count = end - start - count.records
+            row["messages"] -= hidden_count

@@ -1,4 +1,4 @@
-"""The dead letters of apps: which topics have some, why messages failed, and each letter in full."""
+"""The dead letters of apps: which topics have some, why messages failed, and each dead letter in full."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from starlette.routing import Route
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.console.access import Permission
-from redbroker.console.context import console_of, topic_of, visitor_of
+from redbroker.console.context import get_console, get_user, load_topic
 from redbroker.console.pages.message import HEADERS_MAX
-from redbroker.console.rendering import page
-from redbroker.console.values import TEXT_CHARS, indented, shown
+from redbroker.console.rendering import render_page
+from redbroker.console.values import TEXT_CHARS, display_bytes, indent_json
 from redbroker.operations.dead_letters.letters import (
     DeadLetter,
     count_dead_letters,
@@ -31,180 +31,206 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
-    from redbroker.console.access import Visitor
+    from redbroker.console.access import ConsoleUser
     from redbroker.console.context import Console
     from redbroker.engine.metadata.topic import Topic
 
 
 TOPICS_MAX = 100
 TOPICS_AT_ONCE = 100
-USUAL_NAME = re.compile(r"(?i)dlq|dlt|dead|fail|error")
+USUAL_DEAD_LETTER_TOPIC = re.compile(r"(?i)dlq|dlt|dead|fail|error")
 RECENT_MAX = 1_000
-"""How many letters are read for the causes."""
+"""How many dead letters are read for the causes."""
 RECENT_S = 1.5
 ROWS = 50
 CAUSES_MAX = 20
 EDITABLE_BYTES = 256 * 1024
 
 
-async def dead_letters(request: Request) -> Response:
-    """`/dead-letters`: topics with dead letters, and records that wait for a retry."""
-    console = console_of(request)
-    visitor = visitor_of(request)
-    topics, unchecked = await _dead_letter_topics(console, visitor)
+async def show_dead_letter_topics(request: Request) -> Response:
+    """Show the topics with dead letters, and the records that wait for a retry: `/dead-letters`."""
+    console = get_console(request)
+    user = get_user(request)
+    topics, unchecked_count = await _find_readable_dead_letter_topics(console, user)
     rows: list[dict[str, Any]] = []
-    deadline_s = time.monotonic() + RECENT_S  # later rows have no newest letter
+    deadline_s = time.monotonic() + RECENT_S  # later rows have no newest dead letter
     for topic in topics[:TOPICS_MAX]:
-        waiting, resent = await count_dead_letters(console.cluster, topic)
+        waiting_count, resent_count = await count_dead_letters(console.cluster, topic)
         _, ends = await resolve_span(console.cluster, topic, ())
-        newest = (await read_recent(console.cluster, topic, ends, 1, deadline_s - time.monotonic())).letters
-        rows.append({"topic": topic.name, "waiting": waiting, "resent": resent, "newest": next(iter(newest), None)})
+        recent = await read_recent(console.cluster, topic, ends, 1, deadline_s - time.monotonic())
+        newest = recent.letters[0] if recent.letters else None
+        rows.append({"topic": topic.name, "waiting": waiting_count, "resent": resent_count, "newest": newest})
     rows.sort(key=lambda row: -row["newest"].record.timestamp if row["newest"] else 0)
+    all_retries = await find_waiting_retries(console.engine)
     retries = [
-        each
-        for each in await find_waiting_retries(console.engine)
-        if visitor.allows(Permission.READ_TOPIC, each.topic) and visitor.sees_group(each.group)
+        retry
+        for retry in all_retries
+        if user.allows(Permission.READ_TOPIC, retry.topic) and user.sees_group(retry.group)
     ]
-    return page(
+    return render_page(
         request,
         "dead_letters/dead_letters.html",
         rows=rows,
         count=len(topics),
-        unchecked=unchecked,
+        unchecked=unchecked_count,
         retries=retries[:TOPICS_MAX],
     )
 
 
-async def _dead_letter_topics(console: Console, visitor: Visitor) -> tuple[list[Topic], int]:
-    """The topics with dead letters, and how many topics were not checked, because the time was over.
+async def _find_readable_dead_letter_topics(console: Console, user: ConsoleUser) -> tuple[list[Topic], int]:
+    """Return the topics with dead letters that the user may read, and how many were not checked within `RECENT_S`.
 
-    Those with a name such as orders.dlq come first, then those with the newest messages.
+    Those with a name such as orders.dlq are checked first, then those with the newest messages.
     """
     await console.engine.topics.reload()
     await console.history.refresh()
     logs = console.history.logs
     deadline_s = time.monotonic() + RECENT_S
 
-    def order(topic: Topic) -> tuple[bool, int]:
-        newest_ms = max((each.newest_ms for each in logs.get(topic.name, ()) if each), default=0)
-        return not USUAL_NAME.search(topic.name), -newest_ms
+    def rank(topic: Topic) -> tuple[bool, int]:
+        newest_ms = max((log.newest_ms for log in logs.get(topic.name, ()) if log), default=0)
+        return not USUAL_DEAD_LETTER_TOPIC.search(topic.name), -newest_ms
 
-    readable = [
-        each for each in console.engine.topics.all().values() if visitor.allows(Permission.READ_TOPIC, each.name)
+    readable_topics = [
+        topic for topic in console.engine.topics.all().values() if user.allows(Permission.READ_TOPIC, topic.name)
     ]
-    unchecked = sorted(readable, key=order)
-    found = []
-    while unchecked and time.monotonic() < deadline_s:
-        found += await find_dead_letter_topics(console.cluster, unchecked[:TOPICS_AT_ONCE])
-        del unchecked[:TOPICS_AT_ONCE]
-    return found, len(unchecked)
+    unchecked_topics = sorted(readable_topics, key=rank)
+    dead_letter_topics = []
+    while unchecked_topics and time.monotonic() < deadline_s:
+        dead_letter_topics += await find_dead_letter_topics(console.cluster, unchecked_topics[:TOPICS_AT_ONCE])
+        del unchecked_topics[:TOPICS_AT_ONCE]
+    return dead_letter_topics, len(unchecked_topics)
 
 
-async def topic_letters(request: Request) -> Response:
-    """`/dead-letters/NAME?cause=KIND&all=1&before=OFFSETS`: the newest letters, and the causes of the last 1,000."""
-    console = console_of(request)
-    visitor = visitor_of(request)
-    topic = await topic_of(request, Permission.READ_TOPIC)
-    cause = request.query_params.get("cause", "")
-    every = request.query_params.get("all") == "1"
+async def show_dead_letters(request: Request) -> Response:
+    """Show the newest dead letters of a topic, and the causes of the last `RECENT_MAX`.
+
+    The URL is `/dead-letters/NAME?cause=KIND&all=1&before=OFFSETS`. `all` includes those that were resent.
+    """
+    console = get_console(request)
+    user = get_user(request)
+    topic = await load_topic(request, Permission.READ_TOPIC)
+    chosen_cause = request.query_params.get("cause", "")
+    includes_resent = request.query_params.get("all") == "1"
     before = request.query_params.get("before", "")
     _, ends = await resolve_span(console.cluster, topic, ())
-    found = await read_recent(console.cluster, topic, offsets_of(before, ends), RECENT_MAX, RECENT_S)
-    resent = await load_resent_offsets(console.cluster, topic)
+    recent = await read_recent(console.cluster, topic, parse_offsets(before, ends), RECENT_MAX, RECENT_S)
+    resent_offsets = await load_resent_offsets(console.cluster, topic)
 
-    def is_resent(letter: DeadLetter) -> bool:
-        return letter.record.offset in resent[letter.partition]
+    def is_resent(dead_letter: DeadLetter) -> bool:
+        return dead_letter.record.offset in resent_offsets[dead_letter.partition]
 
-    wanted = [(place, each) for place, each in enumerate(found.letters) if every or not is_resent(each)]
-    causes = Counter(generalize_cause(each.get_failure_header("cause")) for _, each in wanted)
-    matching = [each for each in wanted if not cause or generalize_cause(each[1].get_failure_header("cause")) == cause]
-    rows = matching[:ROWS]
-    older = found.find_ends_after(rows[-1][0] + 1 if len(matching) > ROWS else len(found.letters))
-    waiting, sent = await count_dead_letters(console.cluster, topic)
-    problem = await console.load_schemas(each.record for _, each in rows)
-    return page(
+    cause_counts = Counter[str]()
+    matching_indexes = []
+    for index, dead_letter in enumerate(recent.letters):
+        if includes_resent or not is_resent(dead_letter):
+            cause = generalize_cause(dead_letter.get_failure_header("cause"))
+            cause_counts[cause] += 1
+            if not chosen_cause or cause == chosen_cause:
+                matching_indexes.append(index)
+    listed = [recent.letters[index] for index in matching_indexes[:ROWS]]
+    # The next page begins after the last row if more match, and otherwise after all that were read.
+    covered_count = matching_indexes[ROWS - 1] + 1 if len(matching_indexes) > ROWS else len(recent.letters)
+    older_ends = recent.find_ends_after(covered_count)
+    waiting_count, resent_count = await count_dead_letters(console.cluster, topic)
+    registry_problem = await console.load_schemas(dead_letter.record for dead_letter in listed)
+    rows = []
+    for dead_letter in listed:
+        value = display_bytes(console.decode_for_row(dead_letter.record, "value"))
+        rows.append({"dead_letter": dead_letter, "value": value, "resent": is_resent(dead_letter)})
+    return render_page(
         request,
-        "dead_letters/letters.html",
+        "dead_letters/topic_dead_letters.html",
         topic=topic,
-        cause=cause,
-        all=every,
+        cause=chosen_cause,
+        all=includes_resent,
         before=before,
-        registry_problem=problem,
-        rows=[
-            {"letter": each, "value": shown(console.listed(each.record, "value")), "resent": is_resent(each)}
-            for _, each in rows
-        ],
-        causes=causes.most_common(CAUSES_MAX),
-        counted_letters=len(wanted),
-        waiting=waiting,
-        sent=sent,
-        older=offsets_text(older) if older else "",
-        may_resend=visitor.changes(Permission.READ_TOPIC, topic.name),
+        registry_problem=registry_problem,
+        rows=rows,
+        causes=cause_counts.most_common(CAUSES_MAX),
+        examined_count=cause_counts.total(),
+        waiting=waiting_count,
+        sent=resent_count,
+        older=format_offsets(older_ends) if older_ends else "",
+        may_resend=user.may_change(Permission.READ_TOPIC, topic.name),
     )
 
 
-async def one_letter(request: Request) -> Response:
-    """`/dead-letters/NAME/PARTITION/OFFSET`."""
-    topic = await topic_of(request, Permission.READ_TOPIC)
-    return await letter_page(request, topic, (request.path_params["partition"], request.path_params["offset"]))
+async def show_dead_letter(request: Request) -> Response:
+    """Show one dead letter: `/dead-letters/NAME/PARTITION/OFFSET`."""
+    topic = await load_topic(request, Permission.READ_TOPIC)
+    return await render_dead_letter(request, topic, request.path_params["partition"], request.path_params["offset"])
 
 
-async def letter_page(
-    request: Request, topic: Topic, place: tuple[int, int], *, fault: str = "", typed: str = ""
+async def render_dead_letter(
+    request: Request, topic: Topic, partition: int, offset: int, *, fault: str = "", typed: str = ""
 ) -> Response:
-    """Return the page of a letter. `fault`: why the value that a person has `typed` was not sent."""
-    console = console_of(request)
-    visitor = visitor_of(request)
-    found = None
-    if place[0] < topic.partitions:
-        span = await resolve_span(console.cluster, topic, [place])
-        async for each in read_dead_letters(console.cluster, topic, span):
-            found = each
-    if found is None:
-        raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"{topic.name} has no dead letter {place[0]}:{place[1]}.")
-    resent = found.record.offset in (await load_resent_offsets(console.cluster, topic))[found.partition]
-    return page(
+    """Return the page of a dead letter. Raise `KafkaError` if there is none at this offset.
+
+    After a corrected value was rejected, `fault` is the reason, and the form shows the `typed` value again.
+    """
+    console = get_console(request)
+    user = get_user(request)
+    dead_letter = None
+    if partition < topic.partitions:
+        span = await resolve_span(console.cluster, topic, [(partition, offset)])
+        async for candidate in read_dead_letters(console.cluster, topic, span):
+            dead_letter = candidate
+    if dead_letter is None:
+        raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"{topic.name} has no dead letter {partition}:{offset}.")
+    resent_offsets = await load_resent_offsets(console.cluster, topic)
+    is_resent = dead_letter.record.offset in resent_offsets[dead_letter.partition]
+    return render_page(
         request,
-        "dead_letters/letter.html",
-        400 if fault else 200,
+        "dead_letters/dead_letter.html",
+        status=400 if fault else 200,
         topic=topic,
-        letter=found,
-        resent=resent,
-        registry_problem=await console.load_schemas([found.record]),
-        key=console.shown(found.record, "key"),
-        value=console.shown(found.record, "value"),
+        dead_letter=dead_letter,
+        resent=is_resent,
+        registry_problem=await console.load_schemas([dead_letter.record]),
+        key=console.decode_for_display(dead_letter.record, "key"),
+        value=console.decode_for_display(dead_letter.record, "value"),
         fault=fault,
-        editable=typed if fault else _editable(found.record.value),
-        headers=[(name, shown(value)) for name, value in found.headers[:HEADERS_MAX]],
-        may_resend=visitor.changes(Permission.READ_TOPIC, topic.name)
-        and visitor.allows(Permission.WRITE_TOPIC, found.history.topic),
+        editable=typed if fault else _format_for_editing(dead_letter.record.value),
+        headers=[(name, display_bytes(value)) for name, value in dead_letter.headers[:HEADERS_MAX]],
+        may_resend=user.may_change(Permission.READ_TOPIC, topic.name)
+        and user.allows(Permission.WRITE_TOPIC, dead_letter.history.topic),
     )
 
 
-def _editable(value: bytes | None) -> str | None:
-    """The value as a person can edit it; None if it is binary or too long."""
-    look = shown(value)
-    if value is None or len(value) > EDITABLE_BYTES or look.kind not in ("json", "text"):
+def _format_for_editing(value: bytes | None) -> str | None:
+    """Return the value as a string that a person can edit, with JSON indented; None if it is binary or too long."""
+    kind = display_bytes(value).kind
+    if value is None or len(value) > EDITABLE_BYTES or kind not in ("json", "text"):
         return None
     text = value.decode()
-    return text if look.kind == "text" or len(lines := indented(text)) > TEXT_CHARS else lines  # those are cut
+    if kind == "text":
+        return text
+    indented_text = indent_json(text)
+    is_cut = len(indented_text) > TEXT_CHARS
+    return text if is_cut else indented_text
 
 
-def offsets_text(offsets: dict[int, int]) -> str:
-    """`{0: 57, 1: 120}` -> `57.120`, for URLs and forms."""
+def format_offsets(offsets: dict[int, int]) -> str:
+    """Format the offset of each partition for URLs and forms: `{0: 57, 1: 120}` becomes `57.120`."""
     return ".".join(str(offsets[partition]) for partition in sorted(offsets))
 
 
-def offsets_of(text: str, most: dict[int, int]) -> dict[int, int]:
-    """Read `offsets_text`. No offset is greater than in `most`, which is also the result for another text."""
+def parse_offsets(text: str, limits: dict[int, int]) -> dict[int, int]:
+    """Parse offsets such as `57.120`, one for each partition in `limits`, and lower each to its limit.
+
+    If the string is empty or invalid, return the limits.
+    """
     words = text.split(".")
-    if len(words) != len(most) or not all(word.isascii() and word.isdigit() and len(word) < 20 for word in words):
-        return dict(most)
-    return {partition: min(int(word), most[partition]) for partition, word in zip(sorted(most), words, strict=True)}
+    are_numbers = all(word.isascii() and word.isdigit() and len(word) < 20 for word in words)
+    if len(words) != len(limits) or not are_numbers:
+        return dict(limits)
+    partitions = sorted(limits)
+    return {partition: min(int(word), limits[partition]) for partition, word in zip(partitions, words, strict=True)}
 
 
 routes = [
-    Route("/dead-letters", dead_letters),
-    Route("/dead-letters/{topic}", topic_letters),
-    Route("/dead-letters/{topic}/{partition:int}/{offset:int}", one_letter),
+    Route("/dead-letters", show_dead_letter_topics),
+    Route("/dead-letters/{topic}", show_dead_letters),
+    Route("/dead-letters/{topic}/{partition:int}/{offset:int}", show_dead_letter),
 ]

@@ -9,7 +9,7 @@ import contextlib
 import re
 from collections.abc import Callable
 from difflib import get_close_matches
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import urlencode
 
 from starlette.responses import RedirectResponse
@@ -17,9 +17,9 @@ from starlette.routing import Route
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
-from redbroker.console.context import console_of, visitor_of
-from redbroker.console.pages.streams import visible_applications
-from redbroker.console.rendering import page
+from redbroker.console.context import get_console, get_user
+from redbroker.console.pages.streams import load_visible_applications
+from redbroker.console.rendering import render_page
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -30,64 +30,88 @@ SHOWN_MAX = 100
 SIMILAR_MAX = 5
 NAME_CHARS_MAX = 249
 WAIT_S = 1.0
-FOR_COMMANDS = re.compile(r"; `redbroker \w+ list` shows all \w+\.$")
+COMMAND_HINT = re.compile(r"; `redbroker \w+ list` shows all \w+\.$")
 PAGES = ("topics", "groups", "queues", "streams", "dead-letters", "transactions", "access", "audit")
 
 
-async def find(request: Request) -> Response:
-    """`/find?name=…`. If only one topic or group fits, its page opens at once."""
+class Link(NamedTuple):
+    """A link to a page. `kind` says what it shows, such as a topic or a group."""
+
+    url: str
+    kind: str
+    name: str
+
+
+async def show_matches(request: Request) -> Response:
+    """Show links to all that has a string in its name: `/find?name=…`. If there is only one, open it at once."""
     name = request.query_params.get("name", "").strip()
-    found = await links(request, name, fitting)
-    if len(found) == 1:
-        return RedirectResponse(found[0][0], 303)
-    return page(request, "find.html", name=name, found=found[:SHOWN_MAX], count=len(found))
+    matches = await find_links(request, name, select_containing)
+    if len(matches) == 1:
+        return RedirectResponse(matches[0].url, 303)
+    return render_page(request, "find.html", name=name, links=matches[:SHOWN_MAX], count=len(matches))
 
 
-async def not_found(request: Request, sentence: str) -> Response:
-    """Return the page for an address that leads nowhere, with links to what the visitor may have meant."""
-    parts = request.url.path.strip("/").split("/")
-    name = (request.query_params.get("name") or parts[min(1, len(parts) - 1)])[:NAME_CHARS_MAX]
-    found = [(f"/{each}", "page", each.replace("-", " ")) for each in similar(parts[0], list(PAGES))]
-    found = [each for each in found if each[0] != f"/{parts[0]}"]  # that part of the address is right
+async def show_not_found(request: Request, sentence: str) -> Response:
+    """Return the page for an address that leads nowhere, with links to what the user may have meant."""
+    segments = request.url.path.strip("/").split("/")
+    section = segments[0]
+    name_in_path = segments[1] if len(segments) > 1 else section
+    name = (request.query_params.get("name") or name_in_path)[:NAME_CHARS_MAX]
+    # If the section exists, this part of the address is correct, and a link to it would not help.
+    other_sections = [candidate for candidate in select_similar(section, list(PAGES)) if candidate != section]
+    suggestions = [Link(f"/{other}", "page", other.replace("-", " ")) for other in other_sections]
     with contextlib.suppress(KafkaError, TimeoutError):
         async with timeout(WAIT_S):
-            found = await links(request, name, similar) + found
-    if not parts[0].startswith("transaction"):  # the links have no transactional ids
-        for _, _, text in found:
-            sentence = sentence.removesuffix(f"; did you mean {text}?")
-    sentence = FOR_COMMANDS.sub("", sentence).removesuffix(".")
-    return page(request, "not_found.html", 404, sentence=sentence[:1].upper() + sentence[1:], found=found)
+            suggestions = await find_links(request, name, select_similar) + suggestions
+    if not section.startswith("transaction"):  # the links have no transactional ids
+        for link in suggestions:
+            sentence = sentence.removesuffix(f"; did you mean {link.name}?")
+    sentence = COMMAND_HINT.sub("", sentence).removesuffix(".")
+    return render_page(
+        request, "not_found.html", status=404, sentence=sentence[:1].upper() + sentence[1:], links=suggestions
+    )
 
 
-async def links(
-    request: Request, name: str, choose: Callable[[str, list[str]], list[str]]
-) -> list[tuple[str, str, str]]:
-    """Return the URL, kind and name of chosen queues, topics, applications and groups that the visitor may see."""
-    engine = console_of(request).engine
-    visitor = visitor_of(request)
+async def find_links(request: Request, search_term: str, select: Callable[[str, list[str]], list[str]]) -> list[Link]:
+    """Return links to queues, topics, applications and groups, in this order.
+
+    Of the names that the user may see, `select` returns those that match the search term.
+    """
+    engine = get_console(request).engine
+    user = get_user(request)
     await engine.topics.reload()
-    topics = [each for each in sorted(engine.topics.all()) if visitor.sees_topic(each)]
-    listed = [each for each in sorted(await engine.groups.list()) if visitor.sees_group(each.name)]
-    groups = [each.name for each in listed]
-    queues = {each.name for each in listed if each.type == "share"} & {*topics}
-    found = [(f"/queues/{each}", "queue", each) for each in choose(name, sorted(queues))]
-    found += [(f"/topics/{each}", "topic", each) for each in choose(name, topics)]
-    applications = choose(name, list(await visible_applications(request)))
-    found += [(f"/stream?{urlencode({'name': each})}", "stream application", each) for each in applications]
-    return found + [(f"/group?{urlencode({'name': each})}", "group", each) for each in choose(name, groups)]
+    topic_names = [name for name in sorted(engine.topics.all()) if user.sees_topic(name)]
+    all_groups = sorted(await engine.groups.list())
+    groups = [group for group in all_groups if user.sees_group(group.name)]
+    share_group_names = {group.name for group in groups if group.type == "share"}
+    queue_names = sorted(share_group_names.intersection(topic_names))
+    application_names = list(await load_visible_applications(request))
+    group_names = [group.name for group in groups]
+    queue_links = [Link(f"/queues/{name}", "queue", name) for name in select(search_term, queue_names)]
+    topic_links = [Link(f"/topics/{name}", "topic", name) for name in select(search_term, topic_names)]
+    application_links = [
+        Link(f"/stream?{urlencode({'name': name})}", "stream application", name)
+        for name in select(search_term, application_names)
+    ]
+    group_links = [
+        Link(f"/group?{urlencode({'name': name})}", "group", name) for name in select(search_term, group_names)
+    ]
+    return queue_links + topic_links + application_links + group_links
 
 
-def similar(name: str, known: list[str]) -> list[str]:
+def select_similar(name: str, candidates: list[str]) -> list[str]:
     """Return a few names that differ little from this one, or contain it."""
-    close = get_close_matches(name, known, SIMILAR_MAX, 0.7)
-    return list(dict.fromkeys(close + fitting(name, known)))[:SIMILAR_MAX]
+    close_names = get_close_matches(name, candidates, n=SIMILAR_MAX, cutoff=0.7)
+    return list(dict.fromkeys(close_names + select_containing(name, candidates)))[:SIMILAR_MAX]
 
 
-def fitting(name: str, known: list[str]) -> list[str]:
+def select_containing(name: str, candidates: list[str]) -> list[str]:
     """Return the names that contain this one, without regard to case. Those that begin with it come first."""
-    part = name.casefold()
-    found = [each for each in known if part in each.casefold()]
-    return sorted(found, key=lambda each: (each != name, not each.casefold().startswith(part), each))
+    folded_name = name.casefold()
+    matches = [candidate for candidate in candidates if folded_name in candidate.casefold()]
+    return sorted(
+        matches, key=lambda candidate: (candidate != name, not candidate.casefold().startswith(folded_name), candidate)
+    )
 
 
-routes = [Route("/find", find)]
+routes = [Route("/find", show_matches)]

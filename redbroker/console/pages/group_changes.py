@@ -29,10 +29,10 @@ from redbroker.admin.positions import Position
 from redbroker.admin.reports import catalog
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.console.access import Permission
-from redbroker.console.context import cluster_of, visitor_of
-from redbroker.console.faults import sentence_of
-from redbroker.console.forms import form_of
-from redbroker.console.rendering import page
+from redbroker.console.context import get_cluster, get_user
+from redbroker.console.faults import format_error
+from redbroker.console.forms import read_form
+from redbroker.console.rendering import render_page
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
     from redbroker.admin.cluster import Cluster
-    from redbroker.console.access import Visitor
+    from redbroker.console.access import ConsoleUser
 
 
 MEMBERS_MAX = 100
@@ -50,18 +50,22 @@ ROWS_MAX = 300
 
 
 async def show_seek(request: Request, refused: str = "") -> Response:
-    """`/group/seek?name=G&topic=T&partitions=0,3-5&to=offset&value=120`: a form, and with `to`, a preview."""
-    cluster = cluster_of(request)
-    visitor = visitor_of(request)
-    chosen = {key: request.query_params.get(key, "").strip() for key in ("topic", "partitions", "to", "value")}
+    """Show the form that moves a group's offsets, and with `to`, a preview.
+
+    The URL is `/group/seek?name=G&topic=T&partitions=0,3-5&to=offset&value=120`. `refused` is the reason why the last
+    move was rejected.
+    """
+    cluster = get_cluster(request)
+    user = get_user(request)
+    form = {key: request.query_params.get(key, "").strip() for key in ("topic", "partitions", "to", "value")}
     name = request.query_params.get("name", "")
-    visitor.require_change(Permission.READ_GROUP, name)
+    user.require_change(Permission.READ_GROUP, name)
     group = await snapshot(cluster, name)
-    topics = sorted({row["topic"] for row in group["partitions"] if visitor.sees_topic(row["topic"])})
-    values: dict[str, Any] = {
+    topics = sorted({row["topic"] for row in group["partitions"] if user.sees_topic(row["topic"])})
+    page_values: dict[str, Any] = {
         "group": group,
         "topics": topics,
-        "chosen": chosen,
+        "chosen": form,
         "rows": [],
         "left_out": [],
         "blocked": "",
@@ -74,52 +78,62 @@ async def show_seek(request: Request, refused: str = "") -> Response:
         await require_no_streams(cluster, name, f"streams reset {name} --to start")
         await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)
     except UsageError as error:
-        values["blocked"] = str(error)
+        page_values["blocked"] = str(error)
     except KafkaError as error:
         if error.code != ErrorCode.NON_EMPTY_GROUP:
             raise
-        values |= {"blocked": error.message, "members": group["members"][:MEMBERS_MAX]}
-    if chosen["to"] and not values["blocked"]:
+        page_values |= {"blocked": error.message, "members": group["members"][:MEMBERS_MAX]}
+    if form["to"] and not page_values["blocked"]:
         try:
-            values |= await _preview(cluster, visitor, name, chosen)
+            page_values |= await _build_preview(cluster, user, name, form)
         except UsageError as error:
-            values["refused"] = refused or str(error)
-    return page(request, "groups/group_seek.html", 409 if refused else 200, **values)
+            page_values["refused"] = refused or str(error)
+    return render_page(request, "groups/group_seek.html", 409 if refused else 200, **page_values)
 
 
-async def _preview(cluster: Cluster, visitor: Visitor, name: str, chosen: Mapping[str, str]) -> dict[str, Any]:
-    """What the chosen move would change."""
-    position = position_of(chosen["to"], chosen["value"])
-    words = []
-    if topic := chosen["topic"]:
-        visitor.require(Permission.READ_TOPIC, topic)
-        known = get_topic(cluster, topic)
-        numbers = partition_numbers(chosen["partitions"], known.partitions)
-        words = [f"{topic}:{number}" for number in numbers]
-    elif chosen["partitions"]:
+async def _build_preview(
+    cluster: Cluster, user: ConsoleUser, group_name: str, form: Mapping[str, str]
+) -> dict[str, Any]:
+    """Return the template values that show what the move in the form would change, with its `plan` as JSON.
+
+    Raise `UsageError` if the form is wrong, and `KafkaError` if the user may not read a topic.
+    """
+    position = parse_position(form["to"], form["value"])
+    selectors = []
+    if topic := form["topic"]:
+        user.require(Permission.READ_TOPIC, topic)
+        partition_count = get_topic(cluster, topic).partitions
+        chosen_partitions = parse_partitions(form["partitions"], partition_count)
+        selectors = [f"{topic}:{partition}" for partition in chosen_partitions]
+    elif form["partitions"]:
         raise UsageError("Choose the topic of these partitions.")
-    partitions, left_out = await select_partitions(cluster, name, words)
-    if not all(map(visitor.sees_topic, partitions)):
+    partitions, left_out = await select_partitions(cluster, group_name, selectors)
+    if not all(map(user.sees_topic, partitions)):
         raise UsageError("This group also reads topics that you may not see. Choose one of the others.")
-    for each in partitions:
-        visitor.require(Permission.READ_TOPIC, each)
-    rows = await plan_seek(cluster, name, position, partitions)
+    for topic_name in partitions:
+        user.require(Permission.READ_TOPIC, topic_name)
+    rows = await plan_seek(cluster, group_name, position, partitions)
     changes = [row["change"] or 0 for row in rows]
     offsets = get_target_offsets(rows)
     return {
-        "effects": await effects(cluster, "seek", name, offsets, emptied=offsets if position.kind == "end" else ()),
+        "effects": await effects(
+            cluster, "seek", group_name, offsets, emptied=offsets if position.kind == "end" else ()
+        ),
         "rows": rows[:ROWS_MAX],
         "count": len(rows),
-        "left_out": [*filter(visitor.sees_topic, left_out)],
+        "left_out": [*filter(user.sees_topic, left_out)],
         "note": position.future_warning,
-        "again": -sum(change for change in changes if change < 0),
+        "reread": -sum(change for change in changes if change < 0),
         "skipped": sum(change for change in changes if change > 0),
         "plan": orjson.dumps([[row["topic"], row["partition"], row["from"], row["to"]] for row in rows]).decode(),
     }
 
 
-def position_of(kind: str, value: str) -> Position:
-    """Return what a person has chosen. Browsers add the time zone to a time; without scripts, it is UTC."""
+def parse_position(kind: str, value: str) -> Position:
+    """Return the position that the fields `to` and `value` of the form name. Raise `UsageError` if it is invalid.
+
+    Browsers add the time zone to a time. Without scripts, it is UTC.
+    """
     if kind in ("start", "end"):
         return Position.parse(kind)
     if kind == "time":
@@ -135,82 +149,93 @@ def position_of(kind: str, value: str) -> Position:
     return Position("shift" if kind == "shift" else "last", int(number))
 
 
-def partition_numbers(text: str, count: int) -> list[int]:
-    """`0, 3-5` -> [0, 3, 4, 5]; an empty text means all of `count` partitions."""
-    found: set[int] = set()
+def parse_partitions(text: str, count: int) -> list[int]:
+    """Parse a list of partitions: `0, 3-5` becomes [0, 3, 4, 5]. An empty string means all `count` partitions."""
+    partitions: set[int] = set()
     for word in filter(None, re.split(r"[\s,;]+", text)):
-        match = re.fullmatch(r"(\d{1,9})(?:[-–](\d{1,9}))?", word)
-        if match is None or int(match[2] or match[1]) >= count:
+        match = re.fullmatch(r"(?P<first>\d{1,9})(?:[-–](?P<last>\d{1,9}))?", word)
+        last = int(match["last"] or match["first"]) if match else 0
+        if match is None or last >= count:
             raise UsageError(
                 f"{word!r} is not a partition of this topic: use numbers from 0 to {count - 1}, as in 0,3-5."
             )
-        found |= set(range(int(match[1]), int(match[2] or match[1]) + 1))
-    return sorted(found) if found else list(range(count))
+        partitions.update(range(int(match["first"]), last + 1))
+    return sorted(partitions) if partitions else list(range(count))
 
 
-async def move(request: Request) -> Response:
-    """`POST /group/seek?…` with the plan that the person saw. It is committed as it is, or refused."""
-    cluster = cluster_of(request)
-    visitor = visitor_of(request)
-    form = await form_of(request)
+async def move_offsets(request: Request) -> Response:
+    """Commit exactly the plan that the preview has shown, or show why not: `POST /group/seek?…`."""
+    cluster = get_cluster(request)
+    user = get_user(request)
+    form = await read_form(request)
     name = request.query_params.get("name", "")
-    visitor.require_change(Permission.READ_GROUP, name)
+    user.require_change(Permission.READ_GROUP, name)
     await require_no_streams(cluster, name, f"streams reset {name} --to start")
-    rows = _plan(form.get("plan", ""))
+    moves = _parse_plan(form.get("plan", ""))
     try:
-        await apply_plan(cluster, name, rows, remove_delayed=request.query_params.get("to") == "end")
+        await apply_plan(cluster, name, moves, remove_delayed=request.query_params.get("to") == "end")
     except UsageError as error:
         return await show_seek(request, str(error))
     except KafkaError as error:
         if error.code != ErrorCode.NON_EMPTY_GROUP:
             raise
         return await show_seek(request, "The group has members again. So nothing was moved.")
-    return RedirectResponse(f"/group?{urlencode({'name': name, 'result': len(rows)})}", 303)
+    return RedirectResponse(f"/group?{urlencode({'name': name, 'result': len(moves)})}", 303)
 
 
-def _plan(text: str) -> list[Move]:
-    """Read the plan that `_preview` has written."""
+def _parse_plan(text: str) -> list[Move]:
+    """Parse the plan of a preview: JSON rows of topic, partition, old and new offset. Raise `UsageError` if invalid."""
+    moves: list[Move] = []
     try:
-        rows = [(str(topic), int(number), old, int(to)) for topic, number, old, to in orjson.loads(text)]
-        if not rows:
+        for topic, partition, old_offset, new_offset in orjson.loads(text):
+            moves.append(
+                {
+                    "topic": str(topic),
+                    "partition": int(partition),
+                    "from": old_offset,
+                    "to": int(new_offset),
+                    "change": None,
+                }
+            )
+        if not moves:
             raise ValueError
     except (ValueError, TypeError):
         raise UsageError("The request has no valid plan. Open the page again.") from None
-    return [{"topic": topic, "partition": at, "from": old, "to": to, "change": None} for topic, at, old, to in rows]
+    return moves
 
 
 async def show_delete(request: Request) -> Response:
-    """`/group/delete?name=G`: what would be lost."""
-    cluster = cluster_of(request)
-    visitor = visitor_of(request)
+    """Show what the deletion of a group would lose, or why it cannot be deleted: `/group/delete?name=G`."""
+    cluster = get_cluster(request)
+    user = get_user(request)
     name = request.query_params.get("name", "")
-    visitor.require_change(Permission.DELETE_GROUP, name)
+    user.require_change(Permission.DELETE_GROUP, name)
     group = await snapshot(cluster, name)
-    blocked = ""
+    blocking_reason = ""
     try:
         await require_deletable(cluster, name)
     except (UsageError, KafkaError) as error:
-        blocked = sentence_of(error)
-    committed = [row for row in group["partitions"] if row["committed"] is not None]
-    seen = [row for row in committed if visitor.sees_topic(row["topic"])]
-    return page(
+        blocking_reason = format_error(error)
+    committed_rows = [row for row in group["partitions"] if row["committed"] is not None]
+    visible_rows = [row for row in committed_rows if user.sees_topic(row["topic"])]
+    return render_page(
         request,
         "groups/group_delete.html",
         group=group,
-        count=len(seen),
-        topics=sorted({row["topic"] for row in seen}),
-        lag=sum(row["lag"] for row in seen),
-        others=len(seen) < len(committed),
-        blocked=blocked,
+        count=len(visible_rows),
+        topics=sorted({row["topic"] for row in visible_rows}),
+        lag=sum(row["lag"] for row in visible_rows),
+        others=len(visible_rows) < len(committed_rows),
+        blocked=blocking_reason,
         effects=await effects(cluster, "delete group", name),
     )
 
 
-async def delete(request: Request) -> Response:
-    """`POST /group/delete?name=G`."""
+async def delete_group(request: Request) -> Response:
+    """Delete a group, and open the list: `POST /group/delete?name=G`. It is no error if the group is gone already."""
     name = request.query_params.get("name", "")
     try:
-        await delete_groups(cluster_of(request), [name])
+        await delete_groups(get_cluster(request), [name])
     except KafkaError as error:
         if error.code != ErrorCode.GROUP_ID_NOT_FOUND:  # a second click
             raise
@@ -219,7 +244,7 @@ async def delete(request: Request) -> Response:
 
 routes = [
     Route("/group/seek", show_seek),
-    Route("/group/seek", move, methods=["POST"]),
+    Route("/group/seek", move_offsets, methods=["POST"]),
     Route("/group/delete", show_delete),
-    Route("/group/delete", delete, methods=["POST"]),
+    Route("/group/delete", delete_group, methods=["POST"]),
 ]

@@ -14,9 +14,9 @@ from redbroker.admin.reports.groups import is_application, load_snapshot
 from redbroker.admin.reports.lag import LagRow, build_lag_rows
 from redbroker.base.errors import KafkaError
 from redbroker.console.access import Permission
-from redbroker.console.context import cluster_of, console_of, visitor_of
+from redbroker.console.context import get_cluster, get_console, get_user
 from redbroker.console.listing import Listing
-from redbroker.console.rendering import page
+from redbroker.console.rendering import render_page
 from redbroker.engine.log.log import values
 from redbroker.operations.wording import format_ranges
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
-    from redbroker.console.access import Visitor
+    from redbroker.console.access import ConsoleUser
     from redbroker.console.context import Console
 
 
@@ -44,96 +44,113 @@ COLUMNS: Mapping[str, Callable[[Any], Any]] = {
 }
 
 
-async def groups(request: Request) -> Response:
-    """`/groups?q=…&sort=…&page=…`."""
-    console = console_of(request)
-    visitor = visitor_of(request)
-    listing = Listing(request, GROUPS_MAX, COLUMNS, "-lag")
-    listed = {each.name: each.state for each in await console.engine.groups.list()}
-    names = [name for name in listed if visitor.sees_group(name)]
-    lags = await _lags(console, [name for name in names if listing.fits(name)])
-    rows = listing.page(_summary(name, listed[name], found, visitor) for name, found in lags.items())
-    members = await values(console.engine.groups.get(row["group"]) for row in rows)
-    for row, group in zip(rows, members, strict=True):
-        row["members"] = None if isinstance(group, KafkaError) else len(group.members) if group else 0
-        whole = visitor.sees_whole_group(row["group"], console.history.lag_rows)
-        row["trend"] = trend(console.history.lag(row["group"])) if whole else ""
-    return page(request, "groups/groups.html", rows=rows, listing=listing, total=len(names))
+async def show_groups(request: Request) -> Response:
+    """Show the list of groups with their lag: `/groups?q=…&sort=…&page=…`."""
+    console = get_console(request)
+    user = get_user(request)
+    listing = Listing(request, GROUPS_MAX, COLUMNS, sort="-lag")
+    all_groups = await console.engine.groups.list()
+    states = {group.name: group.state for group in all_groups}
+    names = [name for name in states if user.sees_group(name)]
+    lags = await _load_lag_rows(console, [name for name in names if listing.matches(name)])
+    rows = listing.select_page(_build_group_row(name, states[name], lag_rows, user) for name, lag_rows in lags.items())
+    stored_groups = await values(console.engine.groups.get(row["group"]) for row in rows)
+    for row, group in zip(rows, stored_groups, strict=True):
+        if isinstance(group, KafkaError):
+            row["members"] = None
+        elif group:
+            row["members"] = len(group.members)
+        else:
+            row["members"] = 0
+        sees_all_topics = user.sees_whole_group(row["group"], console.history.lag_rows)
+        row["trend"] = format_trend_line(console.history.get_lag(row["group"])) if sees_all_topics else ""
+    return render_page(request, "groups/groups.html", rows=rows, listing=listing, total=len(names))
 
 
-async def _lags(console: Console, names: list[str]) -> dict[str, list[LagRow] | None]:
-    """The rows of `redbroker lag` for each group. None if they are unknown."""
+async def _load_lag_rows(console: Console, names: list[str]) -> dict[str, list[LagRow] | None]:
+    """Return the lag rows of each group, or None where they are unknown.
+
+    They come from the newest sample. Up to `GROUPS_MAX` groups that it lacks are read from Redis.
+    """
     await console.history.refresh()
     by_group: defaultdict[str, list[LagRow]] = defaultdict(list)
     for row in console.history.lag_rows:
         by_group[row["group"]].append(row)
-    new = [name for name in names if name not in by_group][:GROUPS_MAX]
-    for name, lag in zip(new, await console.engine.lags.read(new), strict=True):
+    unsampled_names = [name for name in names if name not in by_group][:GROUPS_MAX]
+    for name, lag in zip(unsampled_names, await console.engine.lags.read(unsampled_names), strict=True):
         if not isinstance(lag, KafkaError):
             by_group[name] = [*build_lag_rows(name, lag)]
     return {name: by_group.get(name) for name in names}
 
 
-def _summary(name: str, state: str, lags: Sequence[LagRow] | None, visitor: Visitor) -> dict[str, Any]:
-    """One row per group. `lag` is None if it is unknown, or if a topic cannot be read."""
-    seen = [row for row in lags or () if row["topic"] and visitor.sees_lag(row)]
-    error = next((row["error"] for row in seen if row["error"]), None)
-    known = lags is not None and error is None
+def _build_group_row(name: str, state: str, lags: Sequence[LagRow] | None, user: ConsoleUser) -> dict[str, Any]:
+    """Return the row of a group in the list, with the sum of its lag in the topics that the user may see.
+
+    `lag` and `lag_s` are None if the lag is unknown, or if a topic cannot be read.
+    """
+    visible_rows = [row for row in lags or () if row["topic"] and user.sees_lag(row)]
+    error = next((row["error"] for row in visible_rows if row["error"]), None)
+    is_lag_known = lags is not None and error is None
     return {
         "group": name,
         "state": state,
         "error": error,
-        "topics": sorted(row["topic"] or "" for row in seen),
-        "lag": sum(row["lag"] or 0 for row in seen) if known else None,
-        "lag_s": max((row["lag_s"] or 0.0 for row in seen), default=0.0) if known else None,
+        "topics": sorted(row["topic"] or "" for row in visible_rows),
+        "lag": sum(row["lag"] or 0 for row in visible_rows) if is_lag_known else None,
+        "lag_s": max((row["lag_s"] or 0.0 for row in visible_rows), default=0.0) if is_lag_known else None,
     }
 
 
-def trend(samples: Sequence[tuple[float, float | None, float | None]]) -> str:
-    """The lag in records as the points of an SVG line; empty if there are fewer than two samples."""
-    known = [(time_s, records) for time_s, records, _ in samples if records is not None]
-    if len(known) < 2:
+def format_trend_line(samples: Sequence[tuple[float, float | None, float | None]]) -> str:
+    """Return the lag in records as the points of an SVG line, or an empty string with fewer than two samples."""
+    lags = [(time_s, records) for time_s, records, _ in samples if records is not None]
+    if len(lags) < 2:
         return ""
-    step = max(1, len(known) // TREND_WIDTH)
-    shown = [*known[:-1:step], known[-1]]
-    first_s = shown[0][0]
-    last_s = shown[-1][0]
-    most = max(1.0, *(records for _, records in shown))
-    return " ".join(
-        f"{(time_s - first_s) / (last_s - first_s) * TREND_WIDTH:.1f},{(1 - records / most) * TREND_HEIGHT:.1f}"
-        for time_s, records in shown
-    )
+    step = max(1, len(lags) // TREND_WIDTH)
+    drawn_lags = [*lags[:-1:step], lags[-1]]  # about one per pixel, and always the newest
+    first_s = drawn_lags[0][0]
+    last_s = drawn_lags[-1][0]
+    largest_lag = max(1.0, *(records for _, records in drawn_lags))
+    points = []
+    for time_s, records in drawn_lags:
+        x = (time_s - first_s) / (last_s - first_s) * TREND_WIDTH
+        y = (1 - records / largest_lag) * TREND_HEIGHT
+        points.append(f"{x:.1f},{y:.1f}")
+    return " ".join(points)
 
 
-async def group(request: Request) -> Response:
-    """`/group?name=…`. A group id may contain any character, so it is no part of the path."""
-    console = console_of(request)
-    visitor = visitor_of(request)
+async def show_group(request: Request) -> Response:
+    """Show the members and partitions of a group: `/group?name=…`.
+
+    A group id may contain any character, so it is no part of the path.
+    """
+    console = get_console(request)
+    user = get_user(request)
     name = request.query_params.get("name", "")
-    visitor.require(Permission.DESCRIBE_GROUP, name)
-    found = await load_snapshot(console.engine, Question(name, sees_topic=visitor.sees_topic))
-    if found is None:
-        raise await build_not_found_error(cluster_of(request), name)
-    partitions = found["partitions"]
-    members = [dict(member) for member in found["members"][:MEMBERS_MAX]]
-    for row, member in zip(members, found["members"], strict=False):
+    user.require(Permission.DESCRIBE_GROUP, name)
+    snapshot = await load_snapshot(console.engine, Question(name, sees_topic=user.sees_topic))
+    if snapshot is None:
+        raise await build_not_found_error(get_cluster(request), name)
+    partitions = snapshot["partitions"]
+    members = [dict(member) for member in snapshot["members"][:MEMBERS_MAX]]
+    for row, member in zip(members, snapshot["members"], strict=False):
         for role in ("assigned", "standby"):
             row[role] = {topic: format_ranges(numbers) for topic, numbers in member[role].items()}
-    behind = sorted(partitions, key=lambda row: -row["lag"])[:PARTITIONS_MAX]
-    return page(
+    furthest_behind = sorted(partitions, key=lambda row: -row["lag"])[:PARTITIONS_MAX]
+    return render_page(
         request,
         "groups/group.html",
-        group=found,
+        group=snapshot,
         members=members,
-        partitions=sorted(behind, key=lambda row: (row["topic"], row["partition"])),
+        partitions=sorted(furthest_behind, key=lambda row: (row["topic"], row["partition"])),
         partition_count=len(partitions),
-        lag=found["lag"],
-        lag_s=found["lag_s"],
-        charted=visitor.sees_whole_group(name, console.history.lag_rows),
-        may_move=visitor.changes(Permission.READ_GROUP, name),
-        may_delete=visitor.changes(Permission.DELETE_GROUP, name),
+        lag=snapshot["lag"],
+        lag_s=snapshot["lag_s"],
+        charted=user.sees_whole_group(name, console.history.lag_rows),
+        may_move=user.may_change(Permission.READ_GROUP, name),
+        may_delete=user.may_change(Permission.DELETE_GROUP, name),
         is_application=await is_application(console.engine, Question(name)),
     )
 
 
-routes = [Route("/groups", groups), Route("/group", group)]
+routes = [Route("/groups", show_groups), Route("/group", show_group)]

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 from starlette.routing import Route
 
 from redbroker.console.access import Permission
-from redbroker.console.context import console_of, topic_of
-from redbroker.console.rendering import page
-from redbroker.console.search.matching import pattern
+from redbroker.console.context import get_console, load_topic
+from redbroker.console.rendering import render_page
+from redbroker.console.search.matching import EVERYTHING
 from redbroker.console.search.scanning import Scan
-from redbroker.console.values import shown
+from redbroker.console.values import display_bytes
 from redbroker.engine.log.log import Bounds
 
 if TYPE_CHECKING:
@@ -27,26 +27,31 @@ PARTITIONS_MAX = 500
 ROWS = 20
 
 
-async def keys(request: Request) -> Response:
-    """`/topics/NAME/keys`."""
-    console = console_of(request)
-    topic = await topic_of(request, Permission.READ_TOPIC)
+async def show_keys(request: Request) -> Response:
+    """Show the most frequent keys among the newest `MESSAGES` of a topic: `/topics/NAME/keys`."""
+    console = get_console(request)
+    topic = await load_topic(request, Permission.READ_TOPIC)
     engine = console.engine
     partitions = range(min(topic.partitions, PARTITIONS_MAX))
-    found = await engine.log.bounds([(topic, each) for each in partitions], fail_fast=True)
-    bounds = {each: bound for each, bound in zip(partitions, found, strict=True) if isinstance(bound, Bounds)}
-    ends = {each: bound.last_stable_offset for each, bound in bounds.items()}
-    scan = Scan(engine, topic, ends, bounds, pattern("", "text", ignore_case=True), backwards=True)
-    messages = (await scan.page(MESSAGES, READ_S)).found
+    bounds_or_errors = await engine.log.bounds([(topic, partition) for partition in partitions], fail_fast=True)
+    bounds = {
+        partition: bound
+        for partition, bound in zip(partitions, bounds_or_errors, strict=True)
+        if isinstance(bound, Bounds)
+    }
+    ends = {partition: bound.last_stable_offset for partition, bound in bounds.items()}
+    scan = Scan(engine, topic, ends, bounds, EVERYTHING, backwards=True)
+    newest_page = await scan.read_page(MESSAGES, READ_S)
+    messages = newest_page.matches
     counts = Counter((record.key, partition) for partition, record in messages)
     await console.load_schemas(record._replace(value=None) for _, record in messages)
-    by_key = {record.key: record for _, record in messages}
+    record_by_key = {record.key: record for _, record in messages}
     rows = [
-        (shown(console.listed(by_key[key], "key")), partition, count)
+        (display_bytes(console.decode_for_row(record_by_key[key], "key")), partition, count)
         for (key, partition), count in counts.most_common(ROWS)
     ]
     times = [record.timestamp for _, record in messages]
-    return page(
+    return render_page(
         request,
         "topics/keys.html",
         topic=topic,
@@ -58,4 +63,4 @@ async def keys(request: Request) -> Response:
     )
 
 
-routes = [Route("/topics/{topic}/keys", keys)]
+routes = [Route("/topics/{topic}/keys", show_keys)]

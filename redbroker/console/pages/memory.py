@@ -8,9 +8,9 @@ from starlette.routing import Route
 
 from redbroker.admin.reports import Question
 from redbroker.admin.reports.memory import KINDS, measure_memory
-from redbroker.console.context import console_of, visitor_of
+from redbroker.console.context import get_console, get_user
 from redbroker.console.listing import Listing
-from redbroker.console.rendering import page
+from redbroker.console.rendering import render_page
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -19,13 +19,17 @@ if TYPE_CHECKING:
 ROWS_MAX = 100
 
 
-async def memory(request: Request) -> Response:
-    """`/memory?page=…`."""
-    visitor = visitor_of(request)
+async def show_memory(request: Request) -> Response:
+    """Measure and show the memory of all that the user may see: `/memory?page=…`."""
+    user = get_user(request)
     listing = Listing(request, ROWS_MAX)
-    asked = Question("", (), visitor.sees_topic, visitor.sees_group, shown=visitor.readable, allows=visitor.allows)
-    seen = await measure_memory(console_of(request).engine, asked)
-    return page(request, "memory.html", seen=seen, rows=listing.page(seen["parts"]), listing=listing, kinds=KINDS)
+    report_request = Question(
+        sees_topic=user.sees_topic, sees_group=user.sees_group, shown=user.redact, allows=user.allows
+    )
+    report = await measure_memory(get_console(request).engine, report_request)
+    return render_page(
+        request, "memory.html", report=report, rows=listing.select_page(report["parts"]), listing=listing, kinds=KINDS
+    )
 
 
-routes = [Route("/memory", memory)]
+routes = [Route("/memory", show_memory)]

@@ -11,11 +11,11 @@ from starlette.routing import Route
 from redbroker.base.errors import UsageError, raised
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.console.access import Permission
-from redbroker.console.context import console_of, from_console, topic_of, visitor_of
-from redbroker.console.rendering import page
+from redbroker.console.context import get_console, get_user, is_from_console, load_topic
+from redbroker.console.rendering import render_page
 from redbroker.console.search.matching import EVERYTHING
 from redbroker.console.search.scanning import Scan
-from redbroker.console.values import shown
+from redbroker.console.values import display_bytes
 from redbroker.engine.log.log import Read
 from redbroker.operations.records.payload import Payload
 from redbroker.wire.compression import NAMES
@@ -48,23 +48,26 @@ class Message(NamedTuple):
         return NAMES[self.header.codec]
 
 
-def place_of(request: Request) -> tuple[int, int]:
+def get_partition_and_offset(request: Request) -> tuple[int, int]:
     """Return partition and offset of a URL."""
     return request.path_params["partition"], request.path_params["offset"]
 
 
-async def message_at(engine: Engine, topic: Topic, partition: int, offset: int) -> Message | str:
+async def read_message(engine: Engine, topic: Topic, partition: int, offset: int) -> Message | str:
     """Return a message, or a sentence that says why there is none."""
     if not 0 <= partition < topic.partitions:
         raise UsageError(topic.partition_error(partition))
-    bound = raised((await engine.log.bounds([(topic, partition)]))[0])
+    [bound_or_error] = await engine.log.bounds([(topic, partition)])
+    bound = raised(bound_or_error)
     if offset < bound.log_start_offset:
         return f"The message at offset {offset} is deleted. The oldest one has offset {bound.log_start_offset} or more."
     if offset >= bound.high_watermark:
         return f"There is no message at offset {offset} yet. The next one gets offset {bound.log_end_offset}."
     if offset >= bound.last_stable_offset:
         return f"The message at offset {offset} cannot be read until open transactions end."
-    result = raised((await engine.log.read([Read(topic, partition, offset, 1, committed=True)], max_bytes=1))[0])
+    read = Read(topic, partition, offset, max_bytes=1, committed=True)  # the first batch is returned in any case
+    [result_or_error] = await engine.log.read([read], max_bytes=1)
+    result = raised(result_or_error)
     for stored in hide_aborted(result.batches, result.aborted):
         header = read_header(stored.batch)
         if header.control:
@@ -74,61 +77,70 @@ async def message_at(engine: Engine, topic: Topic, partition: int, offset: int) 
     return f"The message at offset {offset} is deleted, because a newer one has the same key."
 
 
-async def message(request: Request) -> Response:
-    """`/topics/NAME/messages/PARTITION/OFFSET`. With `?to=next` or `previous`, gaps in the log are skipped."""
-    console = console_of(request)
-    topic = await topic_of(request, Permission.READ_TOPIC)
+async def show_message(request: Request) -> Response:
+    """Show one message, or why there is none: `/topics/NAME/messages/PARTITION/OFFSET`.
+
+    With `?to=next` or `previous`, a gap in the log redirects to the nearest message in this direction.
+    """
+    console = get_console(request)
+    topic = await load_topic(request, Permission.READ_TOPIC)
     engine = console.engine
-    partition, offset = place_of(request)
-    found = await message_at(engine, topic, partition, offset)
+    partition, offset = get_partition_and_offset(request)
+    message_or_reason = await read_message(engine, topic, partition, offset)
     direction = request.query_params.get("to")
-    if isinstance(found, str) and direction:
-        neighbour = await _neighbour(engine, topic, partition, offset, backwards=direction == "previous")
+    if isinstance(message_or_reason, str) and direction:
+        neighbour = await _find_neighbour_offset(engine, topic, partition, offset, backwards=direction == "previous")
         if neighbour is not None:
             return RedirectResponse(f"/topics/{topic.name}/messages/{partition}/{neighbour}", 303)
-    may_send = visitor_of(request).changes(Permission.WRITE_TOPIC, topic.name)
-    values: dict[str, Any] = {"topic": topic, "partition": partition, "offset": offset, "may_send": may_send}
-    if isinstance(found, str):
-        return page(request, "messages/message.html", 404, message=None, sentence=found, **values)
-    return page(
+    may_send = get_user(request).may_change(Permission.WRITE_TOPIC, topic.name)
+    page_values: dict[str, Any] = {"topic": topic, "partition": partition, "offset": offset, "may_send": may_send}
+    if isinstance(message_or_reason, str):
+        return render_page(
+            request, "messages/message.html", status=404, message=None, sentence=message_or_reason, **page_values
+        )
+    return render_page(
         request,
         "messages/message.html",
-        message=found,
+        message=message_or_reason,
         headers_max=HEADERS_MAX,
-        shown=shown,
-        registry_problem=await console.load_schemas([found.record]),
-        key=console.shown(found.record, "key"),
-        value=console.shown(found.record, "value"),
-        sent="sent" in request.query_params and from_console(request),
-        **values,
+        display_bytes=display_bytes,
+        registry_problem=await console.load_schemas([message_or_reason.record]),
+        key=console.decode_for_display(message_or_reason.record, "key"),
+        value=console.decode_for_display(message_or_reason.record, "value"),
+        sent="sent" in request.query_params and is_from_console(request),
+        **page_values,
     )
 
 
-async def _neighbour(engine: Engine, topic: Topic, partition: int, offset: int, *, backwards: bool) -> int | None:
-    """Return the offset of the next message from this one on."""
-    bound = raised((await engine.log.bounds([(topic, partition)]))[0])
+async def _find_neighbour_offset(
+    engine: Engine, topic: Topic, partition: int, offset: int, *, backwards: bool
+) -> int | None:
+    """Return the offset of the first message from `offset` on in this direction, or None if none is found in time."""
+    [bound_or_error] = await engine.log.bounds([(topic, partition)])
+    bound = raised(bound_or_error)
     positions = {partition: offset + 1 if backwards else offset}
     scan = Scan(engine, topic, positions, {partition: bound}, EVERYTHING, backwards=backwards)
-    found = (await scan.page(1, FIND_S)).found
-    return found[0].record.offset if found else None
+    first_page = await scan.read_page(count=1, seconds=FIND_S)
+    return first_page.matches[0].record.offset if first_page.matches else None
 
 
 async def download(request: Request) -> Response:
-    """`…/key`, `…/value` and `…/header/NUMBER`: the exact bytes.
+    """Return the exact bytes of a part of a message as a file: `…/key`, `…/value` or `…/header/NUMBER`.
 
     Browsers save them and never show them, so foreign HTML cannot run.
     """
-    engine = console_of(request).engine
-    topic = await topic_of(request, Permission.READ_TOPIC)
-    partition, offset = place_of(request)
-    found = await message_at(engine, topic, partition, offset)
-    if isinstance(found, str):
-        raise HTTPException(404, found)
-    record = found.record
+    engine = get_console(request).engine
+    topic = await load_topic(request, Permission.READ_TOPIC)
+    partition, offset = get_partition_and_offset(request)
+    message_or_reason = await read_message(engine, topic, partition, offset)
+    if isinstance(message_or_reason, str):
+        raise HTTPException(404, message_or_reason)
+    record = message_or_reason.record
     part = request.path_params["part"]
-    number = request.path_params.get("number", 0)
+    index = request.path_params.get("number", 0)
     parts = {"key": [record.key], "value": [record.value], "header": [value for _, value in record.headers]}
-    data = dict(enumerate(parts.get(part, []))).get(number)
+    candidates = parts.get(part, [])
+    data = candidates[index] if index < len(candidates) else None
     if data is None:
         raise HTTPException(404, "There are no bytes to download.")
     headers = {
@@ -138,9 +150,9 @@ async def download(request: Request) -> Response:
     return Response(data, media_type="application/octet-stream", headers=headers)
 
 
-PATH = "/topics/{topic}/messages/{partition:int}/{offset:int}"
+MESSAGE_PATH = "/topics/{topic}/messages/{partition:int}/{offset:int}"
 routes = [
-    Route(PATH, message),
-    Route(PATH + "/{part}", download),
-    Route(PATH + "/{part}/{number:int}", download),
+    Route(MESSAGE_PATH, show_message),
+    Route(MESSAGE_PATH + "/{part}", download),
+    Route(MESSAGE_PATH + "/{part}/{number:int}", download),
 ]

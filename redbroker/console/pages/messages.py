@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, NamedTuple
 
 from starlette.routing import Route
 
@@ -14,14 +14,14 @@ from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.reports.topics import count_records_in_ranges
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.console.access import Permission
-from redbroker.console.context import console_of, from_console, topic_of, visitor_of
-from redbroker.console.pages.streams import visible_applications
-from redbroker.console.rendering import page
-from redbroker.console.search.fields import field_pattern
-from redbroker.console.search.matching import pattern
-from redbroker.console.search.query import UNKNOWN, Query
-from redbroker.console.search.scanning import Scan
-from redbroker.console.values import shown
+from redbroker.console.context import get_console, get_user, is_from_console, load_topic
+from redbroker.console.pages.streams import load_visible_applications
+from redbroker.console.rendering import render_page
+from redbroker.console.search.fields import build_field_pattern
+from redbroker.console.search.matching import Pattern, build_pattern
+from redbroker.console.search.query import UNKNOWN_OFFSET, Query
+from redbroker.console.search.scanning import Match, Scan
+from redbroker.console.values import display_bytes
 from redbroker.engine.health.status import COUNT_CALLS_MAX
 from redbroker.engine.log.log import Bounds, Read, ReadResult
 
@@ -35,108 +35,154 @@ if TYPE_CHECKING:
 
 
 ROWS = 50
-"""Messages per page. A search stops after so many, until the visitor continues it."""
+"""Messages per page. A search stops after so many, until the user continues it."""
 SEARCH_S = 1.2
 """How long one request reads. Then the page shows what it has found, and sends the next request."""
 PARTITIONS_MAX = 500
 """Topics with more partitions show one at a time, because the URL has an offset for each."""
 LIVE_WAIT_S = 1.5
 """How long a request for new messages waits for the first one."""
-LIVE_PAUSE_S = 0.5
+LIVE_COLLECT_S = 0.5
 """For so long, it collects further ones. So a busy topic does not change faster than people can read."""
 
 
-async def messages(request: Request) -> Response:
-    """`/topics/NAME`."""
-    console = console_of(request)
-    visitor = visitor_of(request)
-    topic = await topic_of(request)
-    query = Query.of(request.query_params)
-    if not from_console(request):
-        query = replace(query, read=0, found=0, ms=0)  # a link could say that a search has found nothing
+class ListPart(NamedTuple):
+    """What one request adds to a list of messages, and how the list continues."""
+
+    matches: list[Match]
+    registry_problem: str
+    """Why some schemas could not be loaded, or an empty string."""
+    preview: Callable[[Record, str], str]
+    """Returns one line of the "key" or "value" of a record, near the match."""
+    next_url: str
+    """Empty at the end of the list."""
+    continues: bool
+    """True if the page requests `next_url` by itself."""
+    new_only: bool
+    """True if a live view has asked for the messages since its last request."""
+    unread_count: int
+    aborted_count: int
+    note: str | None
+    unstable_count: int
+    """The messages at the end that cannot be read until open transactions end."""
+    faults: list[str]
+    read_count: int
+    """The offsets that this request and the earlier ones have read."""
+    match_count: int
+    """The messages that they have found."""
+    seconds: float
+    """How long they took."""
+
+
+async def show_messages(request: Request) -> Response:
+    """Show the messages of a topic that the URL asks for: `/topics/NAME`. `Query` has the parameters."""
+    console = get_console(request)
+    user = get_user(request)
+    topic = await load_topic(request)
+    query = Query.parse(request.query_params)
+    if not is_from_console(request):
+        query = replace(
+            query, read_count=0, match_count=0, elapsed_ms=0
+        )  # a link could say that a search has found nothing
     if topic.partitions > PARTITIONS_MAX and query.partition is None:
         query = replace(query, partition=0)
-    if not query.at:
+    if not query.next_offsets:
         await console.history.refresh()  # for the summary
     part = None
-    wrong = ""
+    query_error = ""
     try:
-        part = await _part(console, topic, query) if visitor.allows(Permission.READ_TOPIC, topic.name) else None
+        if user.allows(Permission.READ_TOPIC, topic.name):
+            part = await _read_part(console, topic, query)
     except UsageError as error:  # the form keeps what was typed
-        wrong = str(error)
-    return page(
+        query_error = str(error)
+    return render_page(
         request,
         "messages/messages.html",
-        400 if wrong else 200,
+        status=400 if query_error else 200,
         topic=topic,
         query=query,
         part=part,
-        wrong=wrong,
+        query_error=query_error,
         partitions_max=PARTITIONS_MAX,
-        applications=list(await visible_applications(request, topic.name)),
-        may_send=visitor.changes(Permission.WRITE_TOPIC, topic.name),
+        applications=list(await load_visible_applications(request, topic.name)),
+        may_send=user.may_change(Permission.WRITE_TOPIC, topic.name),
     )
 
 
-async def _part(console: Console, topic: Topic, query: Query) -> dict[str, Any]:
-    """Read the messages for one request, and say how the page continues."""
+async def _read_part(console: Console, topic: Topic, query: Query) -> ListPart:
+    """Read the next messages of a list, for at most about `SEARCH_S`. Raise `UsageError` if the query is wrong."""
     began_s = time.monotonic()
-    if query.by == "field":
-        wanted = field_pattern(console, query.field, query.q, ignore_case=not query.case)
-    else:
-        wanted = pattern(query.q, query.by, ignore_case=not query.case)
+    search_pattern = _build_search_pattern(console, query)
     if query.partition is not None and not 0 <= query.partition < topic.partitions:
         raise UsageError(topic.partition_error(query.partition))
     partitions = range(topic.partitions) if query.partition is None else [query.partition]
-    given = query.positions(partitions)
-    new_only = query.live and bool(query.at)
+    url_positions = query.get_positions(partitions)
+    new_only = query.live and bool(query.next_offsets)
     if new_only:
-        await _wait_for_new(console, topic, given)
-    bounds, faults = await _bounds(console, topic, partitions)
+        await _wait_for_new_messages(console, topic, url_positions)
+
+    # A live view reads backwards from the ends down to the positions in the URL. Other lists continue at these.
+    bounds, faults = await _load_bounds(console, topic, partitions)
     ends = {partition: bound.last_stable_offset for partition, bound in bounds.items()}
     backwards = query.start == "end"
     starts = dict(ends)
     if not backwards:
-        missing = bounds.keys() - given.keys()
-        starts |= await resolve_position(console.cluster, topic, Position.parse(query.start), missing, committed=True)
+        unstarted = bounds.keys() - url_positions.keys()
+        starts |= await resolve_position(console.cluster, topic, Position.parse(query.start), unstarted, committed=True)
     if not new_only:
-        starts |= {partition: offset for partition, offset in given.items() if partition in bounds}
-    floors = ends | given if new_only else None
-    within = await _until(console, topic, query, bounds) if query.until else bounds
-    scan = Scan(console.engine, topic, starts, within, wanted, backwards=backwards, floors=floors)
-    got = await scan.page(ROWS if query.live else ROWS - query.found % ROWS, SEARCH_S)
-    read = query.read + got.read
-    found = query.found + len(got.found)
-    ms = query.ms + round((time.monotonic() - began_s) * 1_000)
-    positions = dict.fromkeys(partitions, UNKNOWN) | given | (ends if query.live else got.positions)
-    counts = {} if query.live else {"read": read, "found": found, "ms": ms}
-    full = got.found and found % ROWS == 0
-    unstable = [(partition, ends[partition], bound.high_watermark) for partition, bound in bounds.items()]
+        starts |= {partition: offset for partition, offset in url_positions.items() if partition in bounds}
+    floors = ends | url_positions if new_only else None
+    scan_bounds = await _limit_to_end_time(console, topic, query, bounds) if query.until else bounds
+    scan = Scan(console.engine, topic, starts, scan_bounds, search_pattern, backwards=backwards, floors=floors)
+    free_rows = ROWS if query.live else ROWS - query.match_count % ROWS
+    scanned = await scan.read_page(free_rows, SEARCH_S)
+
+    read_count = query.read_count + scanned.read_count
+    match_count = query.match_count + len(scanned.matches)
+    elapsed_ms = query.elapsed_ms + round((time.monotonic() - began_s) * 1_000)
+    reached_positions = ends if query.live else scanned.positions
+    next_positions = dict.fromkeys(partitions, UNKNOWN_OFFSET) | url_positions | reached_positions
+    next_query = replace(query, next_offsets=tuple(next_positions.values()))
+    if not query.live:
+        next_query = replace(next_query, read_count=read_count, match_count=match_count, elapsed_ms=elapsed_ms)
+    is_page_full = scanned.matches and match_count % ROWS == 0
+    registry_problem = await console.load_schemas(record for _, record in scanned.matches)
+    note = Position.parse(query.start).future_warning
+    unstable_ranges = [(partition, ends[partition], bound.high_watermark) for partition, bound in bounds.items()]
+    unstable_counts = await count_records_in_ranges(console.engine, topic, unstable_ranges, COUNT_CALLS_MAX)
 
     def preview(record: Record, part: str) -> str:
-        text = console.listed(record, part) or b""
-        return shown(text).preview_at(wanted.place(text))
+        data = console.decode_for_row(record, part) or b""
+        return display_bytes(data).preview_at(search_pattern.locate(data))
 
-    return {
-        "found": got.found,
-        "registry_problem": await console.load_schemas(record for _, record in got.found),
-        "preview": preview,
-        "next": query.url(topic, at=tuple(positions.values()), **counts) if got.left or query.live else "",
-        "continues": query.live or bool(got.left and got.read and not full),
-        "new_only": new_only,
-        "left": got.left,
-        "hidden": got.hidden,
-        "note": Position.parse(query.start).future_warning,
-        "open": sum(await count_records_in_ranges(console.engine, topic, unstable, COUNT_CALLS_MAX)),
-        "faults": faults + got.faults,
-        "read": read,
-        "count": found,
-        "seconds": ms / 1_000,
-    }
+    return ListPart(
+        matches=scanned.matches,
+        registry_problem=registry_problem,
+        preview=preview,
+        next_url=next_query.build_url(topic) if scanned.unread_count or query.live else "",
+        continues=query.live or bool(scanned.unread_count and scanned.read_count and not is_page_full),
+        new_only=new_only,
+        unread_count=scanned.unread_count,
+        aborted_count=scanned.aborted_count,
+        note=note,
+        unstable_count=sum(unstable_counts),
+        faults=faults + scanned.faults,
+        read_count=read_count,
+        match_count=match_count,
+        seconds=elapsed_ms / 1_000,
+    )
 
 
-async def _until(console: Console, topic: Topic, query: Query, bounds: dict[int, Bounds]) -> dict[int, Bounds]:
-    """The logs as if each ended before its first message at or after the end time."""
+def _build_search_pattern(console: Console, query: Query) -> Pattern:
+    if query.by == "field":
+        return build_field_pattern(console, query.field, query.q, ignore_case=not query.case)
+    return build_pattern(query.q, query.by, ignore_case=not query.case)
+
+
+async def _limit_to_end_time(
+    console: Console, topic: Topic, query: Query, bounds: dict[int, Bounds]
+) -> dict[int, Bounds]:
+    """Return the bounds as if each log ended before its first message at or after `query.until`."""
     start = Position.parse(query.start)
     end = Position.parse(f"@{query.until}")
     if start.kind == "time" and start.value >= end.value:
@@ -148,14 +194,14 @@ async def _until(console: Console, topic: Topic, query: Query, bounds: dict[int,
     }
 
 
-async def _bounds(console: Console, topic: Topic, partitions: Iterable[int]) -> tuple[dict[int, Bounds], list[str]]:
-    """Where the logs begin and end, and sentences about those that cannot be read."""
-    wanted = list(partitions)
+async def _load_bounds(
+    console: Console, topic: Topic, partitions: Sequence[int]
+) -> tuple[dict[int, Bounds], list[str]]:
+    """Return where the logs begin and end, and a sentence about each one that cannot be read."""
+    results = await console.engine.log.bounds([(topic, partition) for partition in partitions], fail_fast=True)
     bounds = {}
     faults = []
-    for partition, bound in zip(
-        wanted, await console.engine.log.bounds([(topic, each) for each in wanted], fail_fast=True), strict=True
-    ):
+    for partition, bound in zip(partitions, results, strict=True):
         if isinstance(bound, KafkaError):
             faults.append(f"Partition {partition} cannot be read: {bound.message}")
         else:
@@ -163,15 +209,15 @@ async def _bounds(console: Console, topic: Topic, partitions: Iterable[int]) -> 
     return bounds, faults
 
 
-async def _wait_for_new(console: Console, topic: Topic, positions: dict[int, int]) -> None:
-    """Wait a moment until there are messages after these positions."""
+async def _wait_for_new_messages(console: Console, topic: Topic, positions: dict[int, int]) -> None:
+    """Wait up to `LIVE_WAIT_S` for a message after these positions, and then `LIVE_COLLECT_S` for further ones."""
     log = console.engine.log
-    reads = [Read(topic, partition, offset, 0, committed=True) for partition, offset in positions.items()]
+    reads = [Read(topic, partition, offset, max_bytes=0, committed=True) for partition, offset in positions.items()]
     results = zip(reads, await log.read(reads, max_bytes=0), strict=True)
-    known = [(read, result) for read, result in results if isinstance(result, ReadResult)]
-    if not any(result.last_stable_offset > read.offset for read, result in known):
-        await log.wait(known, 1, LIVE_WAIT_S)
-    await asyncio.sleep(LIVE_PAUSE_S)
+    successful_reads = [(read, result) for read, result in results if isinstance(result, ReadResult)]
+    if not any(result.last_stable_offset > read.offset for read, result in successful_reads):
+        await log.wait(successful_reads, 1, LIVE_WAIT_S)
+    await asyncio.sleep(LIVE_COLLECT_S)
 
 
-routes = [Route("/topics/{topic}", messages)]
+routes = [Route("/topics/{topic}", show_messages)]

@@ -17,20 +17,20 @@ from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.broker.authorizer import CLUSTER_NAME
 from redbroker.console.access import Permission
-from redbroker.console.context import cluster_of, console_of, visitor_of
-from redbroker.console.forms import form_of
-from redbroker.console.pages.counts import count_messages
-from redbroker.console.pages.dead_letters import USUAL_NAME
+from redbroker.console.context import get_cluster, get_console, get_user
+from redbroker.console.forms import read_form
+from redbroker.console.pages.counts import correct_message_counts
+from redbroker.console.pages.dead_letters import USUAL_DEAD_LETTER_TOPIC
 from redbroker.console.pages.problems import (
     Master,
     Verdict,
-    of_checks,
-    of_cluster,
-    of_groups,
-    of_letters,
-    without_names,
+    find_checkup_problems,
+    find_cluster_problems,
+    find_dead_letter_problems,
+    find_group_problems,
+    hide_cluster_details,
 )
-from redbroker.console.rendering import page
+from redbroker.console.rendering import render_page
 from redbroker.engine.quorum.overview import Overview
 from redbroker.engine.quorum.overview import overview as voters_overview
 from redbroker.operations.dead_letters.letters import count_dead_letters, find_dead_letter_topics
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
-    from redbroker.console.access import Visitor
+    from redbroker.console.access import ConsoleUser
     from redbroker.console.context import Console
     from redbroker.engine import Engine
     from redbroker.engine.health.status import MasterStatus
@@ -51,106 +51,109 @@ if TYPE_CHECKING:
 ROWS = 8
 """Topics, groups and workers that the page lists. The other pages have all."""
 WAIT_S = 1.0
-NEW_LETTERS_S = 600
+NEW_DEAD_LETTERS_S = 600
 """Older dead letters are no problem of now."""
 NO_VOTER = Health(STOPPED, "no voter replies, so no other master can be selected")
 
 
-async def overview(request: Request) -> Response:
-    """`/`."""
-    console = console_of(request)
-    visitor = visitor_of(request)
+async def show_overview(request: Request) -> Response:
+    """Show the problems of the cluster, and its workers, masters, topics and groups, as far as the user may: `/`."""
+    console = get_console(request)
+    user = get_user(request)
     engine = console.engine
     history = console.history
-    sees_cluster = visitor.sees_cluster
-    masters, shards, missing, _ = await asyncio.gather(
+    sees_cluster = user.sees_cluster
+    masters, shards, missing_workers, _ = await asyncio.gather(
         read_masters(engine), read_voters(engine), refresh_workers(console), history.refresh()
     )
-    groups = [row for row in history.lag_rows if visitor.sees_lag(row)]
-    cluster = of_cluster(
+    lag_rows = [row for row in history.lag_rows if user.sees_lag(row)]
+    cluster_problems = find_cluster_problems(
         masters,
-        voters_health(shards, expected=engine.storage.quorum is not None),
+        assess_voters(shards, expected=engine.storage.quorum is not None),
         lost=engine.topics.lost,
         live=len(engine.workers.live()),
-        missing=missing,
+        missing=missing_workers,
         certificates=find_expiring_certificates(engine.workers.certificates()),
         emptied=engine.workers.saw_loss(),
         any_topic=bool(engine.topics.all()),
     )
     findings: list[Finding] | str | None = []
     if sees_cluster:
-        state = [each.sentence for each in cluster], [each.rejects for each in masters]
-        findings = await console.checkup.newest(state, 0 if cluster else WAIT_S)
+        cluster_state = ([problem.sentence for problem in cluster_problems], [master.rejects for master in masters])
+        wait_s = 0 if cluster_problems else WAIT_S  # a page with problems to show does not wait for the checks
+        findings = await console.checkup.wait_for_findings(cluster_state, wait_s)
     verdict = Verdict(
-        cluster if sees_cluster else without_names(cluster),
-        of_checks(findings, cluster),
-        of_groups(groups, current=history.is_current),
-        of_letters(await new_letters(console, visitor)),
+        cluster_problems if sees_cluster else hide_cluster_details(cluster_problems),
+        find_checkup_problems(findings, cluster_problems),
+        find_group_problems(lag_rows, current=history.is_current),
+        find_dead_letter_problems(await count_new_dead_letters(console, user)),
     )
-    topics = busiest(console, visitor)
-    await count_messages(console, topics[:ROWS], "topic")
-    late = sorted((row for row in groups if row["lag"]), key=lambda row: -(row["lag_s"] or 0))
-    return page(
+    topics = list_busiest_topics(console, user)
+    await correct_message_counts(console, topics[:ROWS], topic_field="topic")
+    lagging_rows = sorted((row for row in lag_rows if row["lag"]), key=lambda row: -(row["lag_s"] or 0))
+    return render_page(
         request,
         "overview.html",
         sees_cluster=sees_cluster,
         verdict=verdict,
         workers=engine.workers.live(),
-        missing=missing or {},
-        workers_known=missing is not None,
+        missing=missing_workers or {},
+        workers_known=missing_workers is not None,
         current=history.is_current,
-        may_forget=visitor.changes(Permission.ALTER_CLUSTER, CLUSTER_NAME),
+        may_forget=user.may_change(Permission.ALTER_CLUSTER, CLUSTER_NAME),
         masters=masters,
         shards=shards,
         topics=topics[:ROWS],
         topic_count=len(topics),
         any_topic=not sees_cluster or bool(engine.topics.all()),
         rate=sum(row["rate"] or 0 for row in topics),
-        group_count=len({row["group"] for row in groups}),
-        late=late[:ROWS],
-        late_count=len({row["group"] for row in late}),
+        group_count=len({row["group"] for row in lag_rows}),
+        late=lagging_rows[:ROWS],
+        late_count=len({row["group"] for row in lagging_rows}),
         findings=group_alike_findings(findings) if isinstance(findings, list) else [],
         rows=ROWS,
     )
 
 
 async def forget_worker(request: Request) -> Response:
-    """`POST /workers/forget`: expect a missing worker no longer. A second click changes nothing."""
-    visitor_of(request).require_change(Permission.ALTER_CLUSTER, CLUSTER_NAME)
-    await cluster_of(request).forget_worker((await form_of(request)).get("address", ""))
+    """Stop expecting a missing worker: `POST /workers/forget`. A second click changes nothing."""
+    get_user(request).require_change(Permission.ALTER_CLUSTER, CLUSTER_NAME)
+    form = await read_form(request)
+    await get_cluster(request).forget_worker(form.get("address", ""))
     return RedirectResponse("/", 303)
 
 
-def busiest(console: Console, visitor: Visitor) -> list[dict[str, Any]]:
-    """Return the topics that the visitor may see, those with the most messages per second first."""
+def list_busiest_topics(console: Console, user: ConsoleUser) -> list[dict[str, Any]]:
+    """Return the topics that the user may see, those with the most messages per second first."""
     rows = [
         {"topic": name, "rate": state.rate, "messages": state.messages}
         for name, state in console.history.topics.items()
-        if visitor.sees_topic(name)
+        if user.sees_topic(name)
     ]
     return sorted(rows, key=lambda row: (-(row["rate"] or 0), -(row["messages"] or 0), row["topic"]))
 
 
-async def new_letters(console: Console, visitor: Visitor) -> dict[str, int] | None:
-    """Return topics with new dead letters, and how many of their letters were not resent; None after an error.
+async def count_new_dead_letters(console: Console, user: ConsoleUser) -> dict[str, int] | None:
+    """Return how many dead letters were not resent in each topic that has new ones; None after an error.
 
     Only topics with a usual name such as orders.dlq are checked, because the page is loaded every few seconds.
     """
-    since_ms = (time.time() - NEW_LETTERS_S) * 1_000
-    found = {}
-    usual = [
-        topic
-        for name, state in console.history.topics.items()
-        if USUAL_NAME.search(name) and (state.newest_ms or 0) > since_ms and visitor.allows(Permission.READ_TOPIC, name)
-        if (topic := console.engine.topics.get(name))
-    ]
+    since_ms = (time.time() - NEW_DEAD_LETTERS_S) * 1_000
+    waiting_counts = {}
+    candidates = []
+    for name, state in console.history.topics.items():
+        has_new_messages = (state.newest_ms or 0) > since_ms
+        if USUAL_DEAD_LETTER_TOPIC.search(name) and has_new_messages and user.allows(Permission.READ_TOPIC, name):
+            topic = console.engine.topics.get(name)
+            if topic is not None:
+                candidates.append(topic)
     with contextlib.suppress(KafkaError, TimeoutError):
         async with timeout(WAIT_S):
-            for topic in await find_dead_letter_topics(console.cluster, usual[:ROWS]):
-                waiting, _ = await count_dead_letters(console.cluster, topic)
-                if waiting:
-                    found[topic.name] = waiting
-        return found
+            for topic in await find_dead_letter_topics(console.cluster, candidates[:ROWS]):
+                waiting_count, _ = await count_dead_letters(console.cluster, topic)
+                if waiting_count:
+                    waiting_counts[topic.name] = waiting_count
+        return waiting_counts
     return None
 
 
@@ -159,22 +162,22 @@ async def read_masters(engine: Engine) -> list[Master]:
     slots = engine.storage.slots()
     masters, rejections = await asyncio.gather(engine.status.masters(WAIT_S), engine.storage.rejections(WAIT_S))
     return [
-        master_of(engine, address, slots.get(address), found)._replace(rejects=rejections.get(address, ""))
-        for address, found in masters.items()
+        build_master(engine, address, slots.get(address), status)._replace(rejects=rejections.get(address, ""))
+        for address, status in masters.items()
     ]
 
 
-def master_of(engine: Engine, address: str, slot: int | None, found: MasterStatus | None) -> Master:
+def build_master(engine: Engine, address: str, slot: int | None, status: MasterStatus | None) -> Master:
     """Return a master with its memory and replicas."""
-    if found is None:
+    if status is None:
         return Master(address, replies=False)
-    info = found.info
+    info = status.info
     pressure = engine.pressure
     loses_records = info.get("maxmemory_policy", "").startswith("allkeys")
     return Master(
         address,
         replies=True,
-        seconds=found.seconds,
+        seconds=status.seconds,
         used=int(info.get("used_memory", 0)),
         limit=int(info.get("maxmemory", 0)),
         share=pressure.shares.get(address, 0.0),
@@ -195,22 +198,26 @@ async def read_voters(engine: Engine) -> Overview | None:
     return None
 
 
-def voters_health(seen: Overview | None, *, expected: bool) -> Health | None:
+def assess_voters(shards: Overview | None, *, expected: bool) -> Health | None:
     """Return whether the voters and copies are well; None if there should be no voters."""
-    if seen is not None:
-        return assess_health(seen)
+    if shards is not None:
+        return assess_health(shards)
     return NO_VOTER if expected else None
 
 
 async def refresh_workers(console: Console) -> dict[str, int] | None:
-    """Read the live workers, and return the missing ones. None: Redis does not reply, or lacks their heartbeats."""
+    """Read the live workers again, and return when each missing one was last seen, by its address.
+
+    Return None if that is unknown: Redis does not reply, or it lacks the heartbeats of workers that may still run.
+    """
     workers = console.engine.workers
     with contextlib.suppress(KafkaError, TimeoutError):
         async with timeout(WAIT_S):
             await workers.refresh()
-            if not (workers.silent and (console.access.through_worker or await workers.hindered())):
+            lacks_heartbeats = workers.silent and (console.access.through_worker or await workers.hindered())
+            if not lacks_heartbeats:
                 return await workers.missing()
     return None
 
 
-routes = [Route("/", overview), Route("/workers/forget", forget_worker, methods=["POST"])]
+routes = [Route("/", show_overview), Route("/workers/forget", forget_worker, methods=["POST"])]

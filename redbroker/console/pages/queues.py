@@ -13,11 +13,11 @@ from redbroker.admin.reports import Question
 from redbroker.admin.reports.queues import load_rows, load_snapshot, topic_names
 from redbroker.base.errors import UsageError
 from redbroker.console.access import Permission
-from redbroker.console.context import cluster_of, console_of, visitor_of
-from redbroker.console.faults import sentence_of
-from redbroker.console.forms import form_of
+from redbroker.console.context import get_cluster, get_console, get_user
+from redbroker.console.faults import format_error
+from redbroker.console.forms import read_form
 from redbroker.console.listing import Listing
-from redbroker.console.rendering import page
+from redbroker.console.rendering import render_page
 from redbroker.jobs.activity import running_of
 from redbroker.jobs.listing import STATES, list_jobs
 
@@ -30,7 +30,7 @@ QUEUES_MAX = 50
 JOBS_MAX = 50
 ROWS_MAX = 100
 """On a page: queues, jobs, and functions, schedules or processes."""
-DONE = {
+RESULT_MESSAGES = {
     "cancel": "It is cancelled. A function that runs in a thread goes on until it asks, or its process stops.",
     "run": "The job starts as soon as a process has room for it, unless the queue is paused.",
     "pause": "The queue is paused. Jobs that run now will finish.",
@@ -38,86 +38,115 @@ DONE = {
 }
 
 
-async def queues(request: Request) -> Response:
-    """`/queues?q=…&page=…`."""
-    cluster = cluster_of(request)
+async def show_queues(request: Request) -> Response:
+    """Show the list of queues: `/queues?q=…&page=…`."""
+    cluster = get_cluster(request)
     listing = Listing(request, QUEUES_MAX)
     names = await admin.list_queue_names(cluster)
-    rows = await load_rows(cluster.engine, listing.page(filter(listing.fits, names)), _question(request))
-    dlq_of = cluster.engine.topics.configs.letters_of
-    return page(request, "queues/queues.html", rows=rows, listing=listing, total=len(names), dlq_of=dlq_of)
+    rows = await load_rows(
+        cluster.engine, listing.select_page(filter(listing.matches, names)), _build_report_request(request)
+    )
+    get_dead_letter_topic = cluster.engine.topics.configs.letters_of
+    return render_page(
+        request,
+        "queues/queues.html",
+        rows=rows,
+        listing=listing,
+        total=len(names),
+        get_dead_letter_topic=get_dead_letter_topic,
+    )
 
 
-async def queue(request: Request, refused: str = "") -> Response:
-    """`/queues/{queue}`, and with `?state=waiting&after=…` its jobs."""
-    console = console_of(request)
-    visitor = visitor_of(request)
+async def show_queue(request: Request, refused: str = "") -> Response:
+    """Show a queue: `/queues/{queue}`. With `?state=waiting&after=…`, show its jobs in this state.
+
+    `refused` is the reason why the last change was rejected.
+    """
+    console = get_console(request)
+    user = get_user(request)
     name = request.path_params["queue"]
-    engine, state, after = console.engine, *(request.query_params.get(key, "") for key in ("state", "after"))
-    visitor.require(Permission.DESCRIBE_GROUP, name)
+    engine = console.engine
+    state = request.query_params.get("state", "")
+    after = request.query_params.get("after", "")
+    user.require(Permission.DESCRIBE_GROUP, name)
     await engine.topics.reload()
     topics = topic_names(engine.topics.all(), name)
-    for each in topics:
-        visitor.require(Permission.READ_TOPIC if state else Permission.DESCRIBE_TOPIC, each)
-    if (seen := await load_snapshot(engine, _question(request, name))) is None:
-        raise await admin.build_not_found_error(cluster_of(request), name)
-    values: dict[str, Any] = {
-        "queue": seen,
+    for topic in topics:
+        user.require(Permission.READ_TOPIC if state else Permission.DESCRIBE_TOPIC, topic)
+    snapshot = await load_snapshot(engine, _build_report_request(request, name))
+    if snapshot is None:
+        raise await admin.build_not_found_error(get_cluster(request), name)
+    is_allowed = {}
+    for change_name in RESULT_MESSAGES:
+        needed_permissions = admin.permissions_for(change_name, name, topics)
+        is_allowed[change_name] = all(
+            user.may_change(permission, resource) for permission, resource in needed_permissions
+        )
+    page_values: dict[str, Any] = {
+        "queue": snapshot,
         "state": state,
         "states": STATES,
         "refused": refused,
-        "done": DONE,
+        "done": RESULT_MESSAGES,
         "dlq": engine.topics.configs.letters_of(name),
-        "reads": all(visitor.allows(Permission.READ_TOPIC, each) for each in topics),
-        "may": {
-            change: all(visitor.changes(*each) for each in admin.permissions_for(change, name, topics))
-            for change in DONE
-        },
+        "may_read_jobs": all(user.allows(Permission.READ_TOPIC, topic) for topic in topics),
+        "may": is_allowed,
     }
     if state:
-        found = await list_jobs(engine, name, state, after=after, limit=JOBS_MAX)
-        return page(request, "queues/jobs.html", 409 if refused else 200, after=after, **found, **values)
-    members = seen["members"][:ROWS_MAX]
-    running = await running_of(engine, name, [each["member"] for each in members if each["running"]])
-    return page(
+        job_page = await list_jobs(engine, name, state, after=after, limit=JOBS_MAX)
+        return render_page(request, "queues/jobs.html", 409 if refused else 200, after=after, **job_page, **page_values)
+    members = snapshot["members"][:ROWS_MAX]
+    busy_member_ids = [member["member"] for member in members if member["running"]]
+    running = await running_of(engine, name, busy_member_ids)
+    return render_page(
         request,
         "queues/queue.html",
         409 if refused else 200,
         members=members,
         running=running,
-        most=ROWS_MAX,
-        charted=visitor.sees_whole_group(name, console.history.lag_rows),
-        **values,
+        rows_max=ROWS_MAX,
+        charted=user.sees_whole_group(name, console.history.lag_rows),
+        **page_values,
     )
 
 
-async def change(request: Request) -> Response:
-    """`POST` to the page that the person sees, with `change` and perhaps `job`."""
-    cluster = cluster_of(request)
+async def change_queue(request: Request) -> Response:
+    """Pause or resume a queue, or cancel or start a job, as the fields `change_queue` and `job` of the form say.
+
+    The form is posted to the page that the user sees, and the response redirects to it again.
+    """
+    cluster = get_cluster(request)
     name = request.path_params["queue"]
-    form = await form_of(request)
-    if (kind := form.get("change", "")) not in DONE:
+    form = await read_form(request)
+    change_name = form.get("change", "")
+    if change_name not in RESULT_MESSAGES:
         raise UsageError("The form does not say what to change. Open the page again.")
-    if kind in ("pause", "resume"):
-        await (admin.pause_queue if kind == "pause" else admin.resume_queue)(cluster, name)
+    if change_name == "pause":
+        await admin.pause_queue(cluster, name)
+    elif change_name == "resume":
+        await admin.resume_queue(cluster, name)
     else:
-        for each in admin.permissions_for(kind, name, cluster.topics()):
-            cluster.caller.require_change(*each)
+        for permission, resource in admin.permissions_for(change_name, name, cluster.topics()):
+            cluster.caller.require_change(permission, resource)
+        change_job = admin.cancel_job if change_name == "cancel" else admin.run_job
         try:
-            await (admin.cancel_job if kind == "cancel" else admin.run_job)(cluster, name, form.get("job", ""))
+            await change_job(cluster, name, form.get("job", ""))
         except UsageError as error:  # the page was out of date
-            return await queue(request, sentence_of(error))
-    place = {key: value for key in ("state", "after") if (value := request.query_params.get(key))}
-    return RedirectResponse(f"/queues/{name}?{urlencode(place | {'result': kind})}", 303)
+            return await show_queue(request, refused=format_error(error))
+    query = request.query_params
+    parameters = {key: query[key] for key in ("state", "after") if query.get(key)}
+    parameters["result"] = change_name
+    return RedirectResponse(f"/queues/{name}?{urlencode(parameters)}", 303)
 
 
-def _question(request: Request, name: str = "") -> Question:
-    visitor = visitor_of(request)
-    return Question(name, sees_topic=visitor.sees_topic, shown=visitor.readable, allows=visitor.allows)
+def _build_report_request(request: Request, name: str = "") -> Question:
+    """Return a request for a report about a queue, or about all, limited to what the user may see."""
+    user = get_user(request)
+    return Question(name, sees_topic=user.sees_topic, shown=user.redact, allows=user.allows)
 
 
 routes = [
-    Route("/queues", queues),
-    Route("/queues/{queue}", queue),
-    Route("/queues/{queue}", change, methods=["POST"]),
+    Route("/queues", show_queues),
+    Route("/queues/{queue}", show_queue),
+    Route("/queues/{queue}", change_queue, methods=["POST"]),
 ]

@@ -10,12 +10,12 @@ from starlette.routing import Route
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.console.access import Permission
-from redbroker.console.context import cluster_of
-from redbroker.console.faults import sentence_of, status_of
-from redbroker.console.forms import form_of
+from redbroker.console.context import get_cluster
+from redbroker.console.faults import format_error, get_http_status
+from redbroker.console.forms import read_form
 from redbroker.console.listing import Listing
-from redbroker.console.pages.security import ROWS_MAX, as_field, security_of
-from redbroker.console.rendering import page
+from redbroker.console.pages.security import ROWS_MAX, format_field_label, load_security
+from redbroker.console.rendering import render_page
 from redbroker.operations.names import check_single_name, check_typable
 from redbroker.operations.quotas import DEFAULT_ENTITY, QUOTA_NAMES, format_quota, parse_entity, parse_quota
 from redbroker.security.quotas import (
@@ -35,138 +35,170 @@ if TYPE_CHECKING:
     from starlette.responses import Response
 
 
-async def quotas(request: Request, form: Mapping[str, str] | None = None, error: Exception | None = None) -> Response:
-    """`/access/quotas?q=…&page=…`. With `user=…`, the form for a new quota is open, and has this user."""
-    stored = unpack_quotas((await security_of(request, Permission.DESCRIBE_CONFIGS_CLUSTER)).quotas)
+async def show_quotas(
+    request: Request, form: Mapping[str, str] | None = None, error: Exception | None = None
+) -> Response:
+    """Show the list of quotas: `/access/quotas?q=…&page=…`. With `user=…`, the form for a new one is open.
+
+    After a rejected change, the `form` appears again with its `error`.
+    """
+    security = await load_security(request, Permission.DESCRIBE_CONFIGS_CLUSTER)
+    quotas_by_entity = unpack_quotas(security.quotas)
     listing = Listing(request, ROWS_MAX)
-    found = (
-        entity for entity in stored if any(listing.fits(name or DEFAULT_ENTITY) for name in entity if name is not None)
+    matching_entities = []
+    for entity in quotas_by_entity:
+        names = [name or DEFAULT_ENTITY for name in entity if name is not None]
+        if any(listing.matches(name) for name in names):
+            matching_entities.append(entity)
+    entities = listing.select_page(
+        sorted(matching_entities, key=lambda entity: [(name is None, name) for name in entity])
     )
-    entities = listing.page(sorted(found, key=lambda entity: [(name is None, name) for name in entity]))
-    return page(
+    return render_page(
         request,
         "security/quotas.html",
-        status_of(error),
-        rows=[(entity, texts_of(stored[entity])) for entity in entities],
+        get_http_status(error),
+        rows=[(entity, format_quotas(quotas_by_entity[entity])) for entity in entities],
         listing=listing,
         names=QUOTA_NAMES.values(),
         form=form or request.query_params,
-        error=sentence_of(error),
+        error=format_error(error),
     )
 
 
-def texts_of(values: Mapping[str, float]) -> dict[str, str]:
+def format_quotas(values: Mapping[str, float]) -> dict[str, str]:
     """Return amounts as forms accept them, by the name of the field."""
     return {name: format_quota(key, values[key]) or "" for key, name in QUOTA_NAMES.items() if key in values}
 
 
-def keys_of(entity: QuotaEntity) -> dict[str, str]:
+def get_quota_fields(entity: QuotaEntity) -> dict[str, str]:
     """Return the quotas that an entity can have, with the names of their fields."""
-    return {key: name for key, name in QUOTA_NAMES.items() if key in (CLIENT_KEYS if entity.ip is None else IP_KEYS)}
+    possible_keys = CLIENT_KEYS if entity.ip is None else IP_KEYS
+    return {key: name for key, name in QUOTA_NAMES.items() if key in possible_keys}
 
 
-def limits_of(fields: Mapping[str, bytes], user: str) -> list[tuple[str, dict[str, str]]]:
-    """Return the limits of a user for each client id with an own quota, and last for all others, without a name."""
-    stored = unpack_quotas(fields)
-    table = QuotaTable(stored)
-    clients = sorted({each.client_id for each in stored if each.client_id and each.user in (user, DEFAULT, None)})
+def compute_user_limits(fields: Mapping[str, bytes], user: str) -> list[tuple[str, dict[str, str]]]:
+    """Return the limits that apply to a user, as pairs of a client id and its formatted limits.
+
+    First come the client ids whose limits differ from the default. The last pair has an empty client id, and stands for
+    all others. Pairs without a limit are left out. `fields` are the quotas as Redis stores them.
+    """
+    quotas_by_entity = unpack_quotas(fields)
+    table = QuotaTable(quotas_by_entity)
+
+    def format_limits(client_id: str) -> dict[str, str]:
+        limits = {key: table.limit(key, user, client_id) for key in CLIENT_KEYS}
+        return format_quotas({key: limit.rate for key, limit in limits.items() if limit})
+
+    entities = [entity for entity in quotas_by_entity if entity.user in (user, DEFAULT, None)]
+    client_ids = sorted({entity.client_id for entity in entities if entity.client_id})
+    default_limits = format_limits(DEFAULT)
     rows = []
-    for client in (*clients, DEFAULT):
-        limits = {key: table.limit(key, user, client) for key in CLIENT_KEYS}
-        rows.append((client, texts_of({key: limit.rate for key, limit in limits.items() if limit})))
-    *special, usual = rows
-    return [row for row in (*[each for each in special if each[1] != usual[1]][:ROWS_MAX], usual) if row[1]]
+    for client_id in client_ids:
+        client_limits = format_limits(client_id)
+        if client_limits != default_limits:
+            rows.append((client_id, client_limits))
+    rows = [*rows[:ROWS_MAX], (DEFAULT, default_limits)]
+    return [(client_id, limits) for client_id, limits in rows if limits]
 
 
-def value_of(entity: QuotaEntity, key: str, text: str) -> float:
+def parse_quota_field(entity: QuotaEntity, key: str, text: str) -> float:
     """Return the amount in a field. Raises `UsageError` if the entity cannot have it."""
-    value = parse_quota(text, key, as_field)
-    if key not in keys_of(entity):
+    value = parse_quota(text, key, format_field_label)
+    if key not in get_quota_fields(entity):
         whom = "an address" if key in IP_KEYS else "a user or a client id"
-        raise UsageError(f"{as_field(QUOTA_NAMES[key])} is a quota only for {whom}")
+        raise UsageError(f"{format_field_label(QUOTA_NAMES[key])} is a quota only for {whom}")
     try:
         check_quota(entity, key, value)
     except KafkaError as error:
-        raise UsageError(error.message.replace(key, as_field(QUOTA_NAMES[key]))) from None
+        raise UsageError(error.message.replace(key, format_field_label(QUOTA_NAMES[key]))) from None
     return value
 
 
-async def add(request: Request) -> Response:
-    """`POST /access/quotas`: set the amounts that the form has. The other quotas of the entity stay."""
-    await security_of(request, Permission.ALTER_CONFIGS_CLUSTER, change=True)
-    form = {name: text for name, value in (await form_of(request)).items() if (text := value.strip())}
+async def add_quotas(request: Request) -> Response:
+    """Set the quotas that the form has: `POST /access/quotas`. The other quotas of the entity stay."""
+    await load_security(request, Permission.ALTER_CONFIGS_CLUSTER, change=True)
+    all_fields = await read_form(request)
+    form = {name: value.strip() for name, value in all_fields.items() if value.strip()}
     try:
-        entity = parse_entity(form.get("user"), form.get("client-id"), form.get("ip"), as_field)
-        check_typable(entity.user or "", as_field("user"), user=True)
-        check_typable(entity.client_id or "", as_field("client-id"))
+        entity = parse_entity(form.get("user"), form.get("client-id"), form.get("ip"), format_field_label)
+        check_typable(entity.user or "", format_field_label("user"), user=True)
+        check_typable(entity.client_id or "", format_field_label("client-id"))
         for kind in KINDS:
             if form.get(kind, DEFAULT_ENTITY) != DEFAULT_ENTITY:
-                check_single_name(form[kind], as_field(kind), allow_commas=kind == "client-id")
-        values = {key: value_of(entity, key, form[name]) for key, name in QUOTA_NAMES.items() if name in form}
+                check_single_name(form[kind], format_field_label(kind), allow_commas=kind == "client-id")
+        values = {key: parse_quota_field(entity, key, form[name]) for key, name in QUOTA_NAMES.items() if name in form}
         if not values:
-            raise UsageError(f"no quota is given; fill in a limit, such as {as_field('produce')}")
+            raise UsageError(f"no quota is given; fill in a limit, such as {format_field_label('produce')}")
     except (KafkaError, UsageError) as error:
-        return await quotas(request, form, error)
-    return await store(request, entity, values, "set")
+        return await show_quotas(request, form, error)
+    return await _store_and_redirect(request, entity, values, result="set")
 
 
-async def store(request: Request, entity: QuotaEntity, values: Mapping[str, float | None], result: str) -> Response:
-    """Change quotas of an entity, and open the list."""
-    await cluster_of(request).security.change(
+async def _store_and_redirect(
+    request: Request, entity: QuotaEntity, values: Mapping[str, float | None], result: str
+) -> Response:
+    """Store quotas of an entity, where None removes one, and redirect to the list, which reports `result`."""
+    await get_cluster(request).security.change(
         quotas=pack_quotas({(entity, key): value for key, value in values.items()})
     )
     return RedirectResponse(f"/access/quotas?result={result}", 303)
 
 
-async def entity_to_change(request: Request) -> tuple[QuotaEntity, Mapping[str, float]]:
-    """Return the entity in the URL, and its quotas. Raises if it has none, or if the visitor may not change them."""
-    security = await security_of(request, Permission.ALTER_CONFIGS_CLUSTER, change=True)
+async def load_entity_to_change(request: Request) -> tuple[QuotaEntity, Mapping[str, float]]:
+    """Return the entity in the URL, and its quotas. Raises if it has none, or if the user may not change them."""
+    security = await load_security(request, Permission.ALTER_CONFIGS_CLUSTER, change=True)
     for entity, values in unpack_quotas(security.quotas).items():
         if entity.pack() == request.query_params.get("of"):
             return entity, values
     raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, "These quotas do not exist. They may be removed already.")
 
 
-async def edit(request: Request, form: Mapping[str, str] | None = None, error: Exception | None = None) -> Response:
-    """`/access/quota?of=…`: the form for the quotas of one entity."""
-    entity, values = await entity_to_change(request)
-    await security_of(request, Permission.DESCRIBE_CONFIGS_CLUSTER)
-    texts = texts_of(values)
-    return page(
+async def show_quota_form(
+    request: Request, form: Mapping[str, str] | None = None, error: Exception | None = None
+) -> Response:
+    """Show the form for the quotas of one entity: `/access/quota?of=…`.
+
+    Hidden fields `was-…` keep the values that it began with, so that only changed ones are stored.
+    """
+    entity, values = await load_entity_to_change(request)
+    await load_security(request, Permission.DESCRIBE_CONFIGS_CLUSTER)
+    texts = format_quotas(values)
+    return render_page(
         request,
         "security/quota.html",
-        status_of(error),
+        get_http_status(error),
         entity=entity,
-        names=keys_of(entity).values(),
+        names=get_quota_fields(entity).values(),
         form=form or texts | {f"was-{name}": text for name, text in texts.items()},
-        error=sentence_of(error),
+        error=format_error(error),
     )
 
 
-async def change(request: Request) -> Response:
-    """`POST /access/quota?of=…`: an empty field removes a quota, and `remove` all of them.
+async def change_quotas(request: Request) -> Response:
+    """Change the quotas of an entity: `POST /access/quota?of=…`. An empty field removes one, and `remove` all.
 
     Only fields that differ from `was-…` are stored, so a change that another person has made meanwhile stays.
     """
-    form = await form_of(request)
-    entity, stored = await entity_to_change(request)
+    form = await read_form(request)
+    entity, stored = await load_entity_to_change(request)
     if "remove" in form:
-        return await store(request, entity, dict.fromkeys(stored), "removed")
+        return await _store_and_redirect(request, entity, dict.fromkeys(stored), result="removed")
     values: dict[str, float | None] = {}
     try:
-        for key, name in keys_of(entity).items():
-            if (text := form.get(name, "").strip()) != form.get(f"was-{name}", ""):
-                values[key] = value_of(entity, key, text) if text else None
+        for key, name in get_quota_fields(entity).items():
+            text = form.get(name, "").strip()
+            if text != form.get(f"was-{name}", ""):
+                values[key] = parse_quota_field(entity, key, text) if text else None
         if not values:
             raise UsageError("no limit was changed")
     except UsageError as error:
-        return await edit(request, form, error)
-    return await store(request, entity, values, "set")
+        return await show_quota_form(request, form, error)
+    return await _store_and_redirect(request, entity, values, result="set")
 
 
 routes = [
-    Route("/access/quotas", quotas),
-    Route("/access/quotas", add, methods=["POST"]),
-    Route("/access/quota", edit),
-    Route("/access/quota", change, methods=["POST"]),
+    Route("/access/quotas", show_quotas),
+    Route("/access/quotas", add_quotas, methods=["POST"]),
+    Route("/access/quota", show_quota_form),
+    Route("/access/quota", change_quotas, methods=["POST"]),
 ]

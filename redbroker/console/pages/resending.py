@@ -1,7 +1,7 @@
 """Resends dead letters from the console.
 
 A request works for a short time only. Its page then sends the next one by itself, with the offsets where to continue.
-Letters that were sent are stored in Redis, so neither a second click nor a reload sends them again.
+Redis stores which dead letters were sent, so neither a second click nor a reload sends them again.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from starlette.routing import Route
 
 from redbroker.base.errors import UsageError
 from redbroker.console.access import Permission
-from redbroker.console.context import console_of, topic_of, visitor_of
-from redbroker.console.forms import form_of
-from redbroker.console.pages.dead_letters import RECENT_MAX, RECENT_S, letter_page, offsets_of, offsets_text
-from redbroker.console.pages.produce import data_of
-from redbroker.console.rendering import page
+from redbroker.console.context import get_console, get_user, load_topic
+from redbroker.console.forms import read_form
+from redbroker.console.pages.dead_letters import RECENT_MAX, RECENT_S, format_offsets, parse_offsets, render_dead_letter
+from redbroker.console.pages.produce import parse_bytes
+from redbroker.console.rendering import render_page
 from redbroker.operations.dead_letters.letters import (
     count_dead_letters,
     generalize_cause,
@@ -38,126 +38,138 @@ if TYPE_CHECKING:
 
 
 REQUEST_S = 1.0
-PLACE = re.compile(r"letter-(\d{1,9}):(\d{1,18})")
+SELECTION_FIELD = re.compile(r"letter-(\d{1,9}):(\d{1,18})")
 
 
-async def ask(request: Request) -> Response:
-    """`/dead-letters/NAME/resend?cause=KIND`: how many letters would be sent, and where."""
-    console = console_of(request)
-    topic = await topic_of(request, Permission.READ_TOPIC, change=True)
+async def show_resend_preview(request: Request) -> Response:
+    """Show how many dead letters would be resent, and to which topics: `/dead-letters/NAME/resend?cause=KIND`."""
+    console = get_console(request)
+    topic = await load_topic(request, Permission.READ_TOPIC, change=True)
     cause = request.query_params.get("cause", "")
     starts, ends = await resolve_span(console.cluster, topic, ())
-    found = await read_recent(console.cluster, topic, ends, RECENT_MAX, RECENT_S)
-    resent = await load_resent_offsets(console.cluster, topic)
-    targets = Counter(
-        letter.history.topic
-        for letter in found.letters
-        if letter.record.offset not in resent[letter.partition]
-        and (not cause or generalize_cause(letter.get_failure_header("cause")) == cause)
-    )
-    waiting, _ = await count_dead_letters(console.cluster, topic)
-    return page(
+    recent = await read_recent(console.cluster, topic, ends, RECENT_MAX, RECENT_S)
+    resent_offsets = await load_resent_offsets(console.cluster, topic)
+    count_by_topic = Counter[str]()
+    for dead_letter in recent.letters:
+        if dead_letter.record.offset in resent_offsets[dead_letter.partition]:
+            continue
+        if not cause or generalize_cause(dead_letter.get_failure_header("cause")) == cause:
+            count_by_topic[dead_letter.history.topic] += 1
+    waiting_count, _ = await count_dead_letters(console.cluster, topic)
+    return render_page(
         request,
         "dead_letters/resend.html",
         topic=topic,
         cause=cause,
-        targets=targets.most_common(),
-        waiting=waiting,
-        complete=found.find_ends_after(len(found.letters)) is None,
-        next=offsets_text(starts),
-        ends=offsets_text(ends),
+        targets=count_by_topic.most_common(),
+        waiting=waiting_count,
+        complete=recent.find_ends_after(len(recent.letters)) is None,
+        next=format_offsets(starts),
+        ends=format_offsets(ends),
     )
 
 
-async def send(request: Request) -> Response:
-    """`POST /dead-letters/NAME/resend`, with fields `letter-PARTITION:OFFSET`, or `next` and `ends` for all.
+async def resend_dead_letters(request: Request) -> Response:
+    """Resend dead letters for up to `REQUEST_S`, and return a page that continues with the rest.
 
-    `cause` selects letters with this kind of cause. `value` replaces the value of a single letter, and
-    `value_as=json` checks it first: apps without a dead-letter topic stop at a value that they cannot read.
+    The form of `POST /dead-letters/NAME/resend` has fields `letter-PARTITION:OFFSET`, or `next` and `ends` for all dead
+    letters between these offsets. `cause` selects those with this kind of cause. `value` replaces the value of a single
+    one, and `value_as=json` checks it first: apps without a dead-letter topic stop at a value that they cannot read.
+    `first`, `sent` and `left` carry the progress of the earlier requests.
     """
-    console = console_of(request)
-    visitor = visitor_of(request)
-    topic = await topic_of(request, Permission.READ_TOPIC, change=True)
-    form = await form_of(request)
-    places = {(int(match[1]), int(match[2])) for match in map(PLACE.fullmatch, form) if match}
-    if not places and "ends" not in form:
-        raise UsageError("Select the letters to resend first.")
-    if any(partition >= topic.partitions for partition, _ in places) or ("value" in form and len(places) != 1):
+    console = get_console(request)
+    user = get_user(request)
+    topic = await load_topic(request, Permission.READ_TOPIC, change=True)
+    form = await read_form(request)
+    selected_offsets = {(int(match[1]), int(match[2])) for match in map(SELECTION_FIELD.fullmatch, form) if match}
+    if not selected_offsets and "ends" not in form:
+        raise UsageError("Select the dead letters to resend first.")
+    has_unknown_partition = any(partition >= topic.partitions for partition, _ in selected_offsets)
+    is_value_ambiguous = "value" in form and len(selected_offsets) != 1
+    if has_unknown_partition or is_value_ambiguous:
         raise UsageError("The request names no dead letter. Open the page again.")
     try:
-        corrected = _value(form)
+        corrected = _parse_corrected_value(form)
     except UsageError as error:
         typed = form["value"].replace("\r\n", "\n")
-        return await letter_page(request, topic, places.pop(), fault=str(error), typed=typed)
-    starts, ends = await resolve_span(console.cluster, topic, places)
+        [(partition, offset)] = selected_offsets
+        return await render_dead_letter(request, topic, partition, offset, fault=str(error), typed=typed)
+    starts, ends = await resolve_span(console.cluster, topic, selected_offsets)
     if "ends" in form:
-        ends = offsets_of(form["ends"], ends)
-        starts = {each: max(offset, starts[each]) for each, offset in offsets_of(form.get("next", ""), ends).items()}
-    sent = _counts(form.get("sent", ""))
-    left = _counts(form.get("left", ""))
+        ends = parse_offsets(form["ends"], ends)
+        resume_offsets = parse_offsets(form.get("next", ""), ends)
+        starts = {partition: max(offset, starts[partition]) for partition, offset in resume_offsets.items()}
+    sent_by_topic = _parse_counts(form.get("sent", ""))
+    skipped_by_reason = _parse_counts(form.get("left", ""))
 
-    def refusal(name: str) -> str:
-        allowed = visitor.allows(Permission.WRITE_TOPIC, name)
-        return "" if allowed else Permission.WRITE_TOPIC.missing(visitor.session.principal, name)
+    def explain_refusal(topic_name: str) -> str:
+        allowed = user.allows(Permission.WRITE_TOPIC, topic_name)
+        return "" if allowed else Permission.WRITE_TOPIC.missing(user.session.principal, topic_name)
 
-    selection = Selection(frozenset(places), cause=form.get("cause", ""), corrected=corrected)
-    busy = ""
-    following = dict(starts)
+    selection = Selection(frozenset(selected_offsets), cause=form.get("cause", ""), corrected=corrected)
+    busy_reason = ""
+    next_offsets = dict(starts)
     try:
-        sender = RedisSender(console.connection, topic, visitor)
-        outcome = await resend(sender, selection, span=(starts, ends), seconds_max=REQUEST_S, refusal=refusal)
+        sender = RedisSender(console.connection, topic, user)
+        outcome = await resend(sender, selection, span=(starts, ends), seconds_max=REQUEST_S, refusal=explain_refusal)
     except BusyError as error:
-        busy = str(error)
+        busy_reason = str(error)
     else:
-        sent = sent + outcome.sent
-        left = left + outcome.skipped
-        following = outcome.next_offsets
-    done = not busy and all(following[partition] >= end for partition, end in ends.items())
-    if done and (gone := len(places) - sent.total() - left.total()) > 0:
-        left["no longer in the topic"] += gone
-    first = offsets_of(form.get("first", ""), ends) if "first" in form else starts
-    return page(
+        sent_by_topic = sent_by_topic + outcome.sent
+        skipped_by_reason = skipped_by_reason + outcome.skipped
+        next_offsets = outcome.next_offsets
+    is_done = not busy_reason and all(next_offsets[partition] >= end for partition, end in ends.items())
+    deleted_count = len(selected_offsets) - sent_by_topic.total() - skipped_by_reason.total()
+    if is_done and deleted_count > 0:
+        skipped_by_reason["no longer in the topic"] += deleted_count
+    first_offsets = parse_offsets(form.get("first", ""), ends) if "first" in form else starts
+    next_form = {
+        "first": format_offsets(first_offsets),
+        "next": format_offsets(next_offsets),
+        "ends": format_offsets(ends),
+        "cause": selection.cause,
+        "sent": orjson.dumps(sent_by_topic).decode(),
+        "left": orjson.dumps(skipped_by_reason).decode(),
+    }
+    if "value" in form:
+        next_form["value"] = form["value"]
+    return render_page(
         request,
         "dead_letters/resending.html",
         topic=topic,
-        done=done,
-        busy=busy,
-        sent=sent,
-        left=left,
-        places=sorted(places),
-        total=sum(ends.values()) - sum(first.values()),
-        reached=sum(following.values()) - sum(first.values()),
-        state={
-            "first": offsets_text(first),
-            "next": offsets_text(following),
-            "ends": offsets_text(ends),
-            "cause": selection.cause,
-            "sent": orjson.dumps(sent).decode(),
-            "left": orjson.dumps(left).decode(),
-        }
-        | ({"value": form["value"]} if "value" in form else {}),
+        done=is_done,
+        busy=busy_reason,
+        sent=sent_by_topic,
+        left=skipped_by_reason,
+        selected_offsets=sorted(selected_offsets),
+        total=sum(ends.values()) - sum(first_offsets.values()),
+        reached=sum(next_offsets.values()) - sum(first_offsets.values()),
+        state=next_form,
     )
 
 
-def _value(form: Mapping[str, str]) -> bytes | None:
-    """The corrected value. Browsers send each line break of a text field as CR LF. Raises `UsageError`."""
+def _parse_corrected_value(form: Mapping[str, str]) -> bytes | None:
+    """Return the corrected value in the form, or None if it has none. Raise `UsageError` if it is invalid.
+
+    Browsers send each line break of a text field as CR LF. That becomes LF, unless the original value had CR LF.
+    """
     if "value" not in form:
         return None
     if form.get("breaks") == "crlf":
         return form["value"].encode()
-    return data_of(form["value"], form.get("value_as", "text"), "value")
+    return parse_bytes(form["value"], form.get("value_as", "text"), "value")
 
 
-def _counts(text: str) -> Counter[str]:
-    """The counts of the requests before this one."""
+def _parse_counts(text: str) -> Counter[str]:
+    """Parse the counts of the earlier requests, a JSON object. If it is missing or invalid, there are none."""
     try:
-        found: Any = orjson.loads(text or "{}")
-        return Counter({str(name): int(count) for name, count in found.items()})
+        counts: Any = orjson.loads(text or "{}")
+        return Counter({str(name): int(count) for name, count in counts.items()})
     except (ValueError, TypeError, AttributeError):
         return Counter()
 
 
 routes = [
-    Route("/dead-letters/{topic}/resend", ask),
-    Route("/dead-letters/{topic}/resend", send, methods=["POST"]),
+    Route("/dead-letters/{topic}/resend", show_resend_preview),
+    Route("/dead-letters/{topic}/resend", resend_dead_letters, methods=["POST"]),
 ]

@@ -1,11 +1,11 @@
-"""What the pages of users, ACLs and quotas share: reading these with a right, and changing them."""
+"""What the pages of users, ACLs and quotas share: reading these with a permission, and changing them."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from redbroker.console.context import console_of, visitor_of
+from redbroker.console.context import get_console, get_user
 from redbroker.security.acls import CLUSTER_NAME, AclBinding, unpack_acls
 
 if TYPE_CHECKING:
@@ -19,30 +19,34 @@ ROWS_MAX = 100
 """Users, ACLs or quotas on one page."""
 
 
-def as_field(name: str) -> str:
-    """The `Label` of forms: `client-id` -> `“Client id”`."""
-    return f"“{'Address' if name == 'ip' else name.replace('-', ' ').capitalize()}”"
+def format_field_label(name: str) -> str:
+    """Return how an error message names a field of a form: `client-id` becomes `“Client id”`."""
+    label = "Address" if name == "ip" else name.replace("-", " ").capitalize()
+    return f"“{label}”"
 
 
-async def security_of(request: Request, permission: Permission, *, change: bool = False) -> Security:
-    """Return the current users, ACLs and quotas. Raises if the visitor does not have the right on the cluster.
+async def load_security(request: Request, permission: Permission, *, change: bool = False) -> Security:
+    """Load and return the users, ACLs and quotas. Raise if the user lacks the permission on the cluster.
 
-    `change`: the visitor must also be able to change them here.
+    With `change`, also raise if the user cannot change them in this console.
     """
-    visitor = visitor_of(request)
-    security = console_of(request).engine.security
+    user = get_user(request)
+    security = get_console(request).engine.security
     if change:
-        visitor.require_managing(permission)
+        user.require_managing(permission)
     else:
-        visitor.require(permission, CLUSTER_NAME)
+        user.require(permission, CLUSTER_NAME)
     await security.load()
     return security
 
 
-def stored_acls(request: Request) -> Collection[AclBinding]:
-    """Return all ACLs, after `security_of`. If they are off, there are none, as at the Kafka port."""
-    console = console_of(request)
-    rules = visitor_of(request).authorizer.rules
+def get_stored_acls(request: Request) -> Collection[AclBinding]:
+    """Return the ACLs that `load_security` has loaded. If they are off, there are none, as at the Kafka port."""
+    console = get_console(request)
+    rules = get_user(request).authorizer.rules
     if rules is not None:
         return rules.acls
-    return () if console.access.acls_off else [*filter(None, unpack_acls(console.engine.security.acls).values())]
+    if console.access.acls_off:
+        return ()
+    unpacked_acls = unpack_acls(console.engine.security.acls).values()
+    return [acl for acl in unpacked_acls if acl is not None]  # without those of a newer version

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any
 from starlette.routing import Route
 
 from redbroker.admin.reports.applications import get_application_store
-from redbroker.admin.reports.streams import snapshot
+from redbroker.admin.reports.streams import TaskRow, snapshot
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.console.access import Permission
-from redbroker.console.context import console_of, visitor_of
-from redbroker.console.graph import arranged
+from redbroker.console.context import get_console, get_user
+from redbroker.console.graph import arrange_steps
 from redbroker.console.listing import Listing
-from redbroker.console.rendering import page
+from redbroker.console.rendering import render_page
 from redbroker.streams.description import Application, read_application
 
 if TYPE_CHECKING:
@@ -32,7 +32,7 @@ TASKS_MAX = 50
 """Rows on a page."""
 LISTED_TASKS_MAX = 2_000
 """After so many tasks, the other applications of the list have no numbers."""
-COLUMNS: Mapping[str, Callable[[Any], Any]] = {
+COLUMNS: Mapping[str, Callable[[TaskRow], Any]] = {
     "task": lambda row: (row["subtopology"], row["partition"]),
     "owner": lambda row: row["owner"] or "",
     "time": lambda row: row["stream_time_ms"] or 0,
@@ -41,69 +41,81 @@ COLUMNS: Mapping[str, Callable[[Any], Any]] = {
 }
 
 
-async def visible_applications(request: Request, topic: str = "") -> dict[str, bytes]:
-    """Return the descriptions that the visitor may know, by name. With a topic, only of those that use it."""
-    found = await get_application_store(console_of(request).engine).all()
-    sees = visitor_of(request).sees_group
-    part = f'"topic":"{topic}"'.encode() if topic else b""
-    return {name: text for name, text in sorted(found.items()) if part in text and sees(name)}
+async def load_visible_applications(request: Request, topic: str = "") -> dict[str, bytes]:
+    """Return the descriptions that the user may know, by name. With a topic, only of those that use it."""
+    descriptions = await get_application_store(get_console(request).engine).all()
+    sees_group = get_user(request).sees_group
+    topic_marker = f'"topic":"{topic}"'.encode() if topic else b""
+    return {
+        name: description
+        for name, description in sorted(descriptions.items())
+        if topic_marker in description and sees_group(name)
+    }
 
 
-def _is_whole(request: Request, application: Application) -> bool:
-    """Return True if the visitor may know all topics of the application."""
-    topics = {each.topic for part in application.parts for each in part.operations if each.topic}
-    topics.update(*(part.topics for part in application.parts))
-    return all(map(visitor_of(request).sees_topic, topics))
+def _sees_all_topics(request: Request, application: Application) -> bool:
+    """Return True if the user may know all topics of the application."""
+    topics = set[str]()
+    for part in application.parts:
+        topics.update(part.topics)
+        topics.update(operation.topic for operation in part.operations if operation.topic)
+    return all(map(get_user(request).sees_topic, topics))
 
 
-async def applications(request: Request) -> Response:
-    """`/streams?q=…&page=…`."""
-    engine = console_of(request).engine
+async def show_applications(request: Request) -> Response:
+    """Show the list of stream applications: `/streams?q=…&page=…`."""
+    engine = get_console(request).engine
     listing = Listing(request, APPLICATIONS_MAX)
     await engine.topics.reload()
-    texts = await visible_applications(request)
+    descriptions = await load_visible_applications(request)
     rows = []
-    tasks = 0
-    for name in listing.page(filter(listing.fits, texts)):
-        seen = None
+    task_count = 0
+    for name in listing.select_page(filter(listing.matches, descriptions)):
+        report = None
         error = ""
         try:
-            if tasks < LISTED_TASKS_MAX and _is_whole(request, found := read_application(name, texts[name])):
-                seen = await snapshot(engine, found)
-                tasks += len(seen["tasks"])
+            if task_count < LISTED_TASKS_MAX:
+                application = read_application(name, descriptions[name])
+                if _sees_all_topics(request, application):
+                    report = await snapshot(engine, application)
+                    task_count += len(report["tasks"])
         except KafkaError as failure:
             error = failure.message
-        rows.append((name, seen, error))
-    return page(request, "streams/streams.html", rows=rows, listing=listing, total=len(texts))
+        rows.append((name, report, error))
+    return render_page(request, "streams/streams.html", rows=rows, listing=listing, total=len(descriptions))
 
 
-async def application(request: Request) -> Response:
-    """`/stream?name=…&sort=…&page=…`."""
-    engine = console_of(request).engine
+async def show_application(request: Request) -> Response:
+    """Show the graph, stores and tasks of a stream application: `/stream?name=…&sort=…&page=…`."""
+    engine = get_console(request).engine
     name = request.query_params.get("name", "")
-    visitor_of(request).require(Permission.DESCRIBE_GROUP, name)
-    if (text := await get_application_store(engine).read(name)) is None:
+    get_user(request).require(Permission.DESCRIBE_GROUP, name)
+    description = await get_application_store(engine).read(name)
+    if description is None:
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"There is no stream application {name!r}.")
-    values: dict[str, Any] = {"name": name, "has_group": await engine.groups.get(name) is not None, "seen": None}
-    if _is_whole(request, found := read_application(name, text)):
+    group = await engine.groups.get(name)
+    page_values: dict[str, Any] = {"name": name, "has_group": group is not None, "report": None}
+    application = read_application(name, description)
+    if _sees_all_topics(request, application):
         await engine.topics.reload()
-        seen = await snapshot(engine, found)
-        lags = Counter[str]()
-        for each in (each for row in seen["tasks"] for each in row["inputs"]):
-            lags[each["topic"]] += each["lag"] or 0
-        measured = await console_of(request).stores.of(engine, found)
-        listing = Listing(request, TASKS_MAX, COLUMNS, "-lag")
-        values.update(
-            seen=seen,
-            parts=found.parts,
-            steps=arranged(found),
-            lags=lags,
-            measured=measured,
+        report = await snapshot(engine, application)
+        lag_by_topic = Counter[str]()
+        for task in report["tasks"]:
+            for task_input in task["inputs"]:
+                lag_by_topic[task_input["topic"]] += task_input["lag"] or 0
+        measurement = await get_console(request).stores.load(engine, application)
+        listing = Listing(request, TASKS_MAX, COLUMNS, sort="-lag")
+        page_values.update(
+            report=report,
+            parts=application.parts,
+            steps=arrange_steps(application),
+            lags=lag_by_topic,
+            measured=measurement,
             listing=listing,
-            tasks=listing.page(seen["tasks"]),
-            dropped={each["operation"]: each for each in seen["dropped"]},
+            tasks=listing.select_page(report["tasks"]),
+            dropped={row["operation"]: row for row in report["dropped"]},
         )
-    return page(request, "streams/stream.html", **values)
+    return render_page(request, "streams/stream.html", **page_values)
 
 
-routes = [Route("/streams", applications), Route("/stream", application)]
+routes = [Route("/streams", show_applications), Route("/stream", show_application)]

@@ -12,13 +12,13 @@ from redbroker.admin.reports.topics import count_records_in_ranges
 from redbroker.admin.topics import alter_configs, describe_configs_for_people
 from redbroker.base.errors import KafkaError
 from redbroker.console.access import Permission
-from redbroker.console.context import cluster_of, console_of, topic_of, visitor_of
-from redbroker.console.faults import sentence_of, status_of
-from redbroker.console.forms import form_of
+from redbroker.console.context import get_cluster, get_console, get_user, load_topic
+from redbroker.console.faults import format_error, get_http_status
+from redbroker.console.forms import read_form
 from redbroker.console.listing import Listing
-from redbroker.console.pages.streams import visible_applications
-from redbroker.console.rendering import page
-from redbroker.console.summary import duration
+from redbroker.console.pages.streams import load_visible_applications
+from redbroker.console.rendering import render_page
+from redbroker.console.summary import format_duration_ms
 from redbroker.engine.health.status import COUNT_CALLS_MAX
 from redbroker.operations.wording import format_size
 from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
@@ -33,121 +33,128 @@ PARTITIONS_SHOWN = 500
 """Partitions on one page."""
 
 
-async def partitions(request: Request) -> Response:
-    """`/topics/NAME/partitions?page=…`."""
-    topic = await topic_of(request)
-    console = console_of(request)
+async def show_partitions(request: Request) -> Response:
+    """Show the offsets, size and rate of each partition: `/topics/NAME/partitions?page=…`."""
+    topic = await load_topic(request)
+    console = get_console(request)
     listing = Listing(request, PARTITIONS_SHOWN)
-    shown = listing.page(range(topic.partitions))
+    listed_partitions = listing.select_page(range(topic.partitions))
     await console.history.refresh()
-    rates = console.history.rates(topic.name)
+    rates = console.history.get_partition_rates(topic.name)
     workers = console.engine.workers
     memory = dict(enumerate(console.history.memory.get(topic.name, ())))
-    logs = await console.engine.status.partitions([(topic, index) for index in shown])
-    known = {index: log for index, log in zip(shown, logs, strict=True) if log}
-    ranges = [(index, log.log_start_offset, log.log_end_offset) for index, log in known.items()]
-    counts = dict(
-        zip(known, await count_records_in_ranges(console.engine, topic, ranges, COUNT_CALLS_MAX), strict=True)
-    )
+    logs = await console.engine.status.partitions([(topic, partition) for partition in listed_partitions])
+    readable_logs = {partition: log for partition, log in zip(listed_partitions, logs, strict=True) if log}
+    ranges = [(partition, log.log_start_offset, log.log_end_offset) for partition, log in readable_logs.items()]
+    record_counts = await count_records_in_ranges(console.engine, topic, ranges, COUNT_CALLS_MAX)
+    count_by_partition = dict(zip(readable_logs, record_counts, strict=True))
     rows = [
         {
-            "partition": index,
+            "partition": partition,
             "log": log,
-            "messages": counts.get(index),
-            "memory": memory.get(index),
-            "rate": rates[index] if index < len(rates) else None,
-            "leader": workers.leader(topic.name, index) if workers.live() else None,
+            "messages": count_by_partition.get(partition),
+            "memory": memory.get(partition),
+            "rate": rates[partition] if partition < len(rates) else None,
+            "leader": workers.leader(topic.name, partition) if workers.live() else None,
         }
-        for index, log in zip(shown, logs, strict=True)
+        for partition, log in zip(listed_partitions, logs, strict=True)
     ]
-    return page(request, "topics/partitions.html", topic=topic, rows=rows, listing=listing)
+    return render_page(request, "topics/partitions.html", topic=topic, rows=rows, listing=listing)
 
 
-async def groups(request: Request) -> Response:
-    """`/topics/NAME/groups`. The other pages of the topic renew their summary from this one."""
-    topic = await topic_of(request)
-    await console_of(request).history.refresh()
-    applications = list(await visible_applications(request, topic.name))
-    return page(request, "topics/topic_groups.html", topic=topic, applications=applications)
+async def show_groups(request: Request) -> Response:
+    """Show the groups that read a topic: `/topics/NAME/groups`. Its other pages renew their summary from here."""
+    topic = await load_topic(request)
+    await get_console(request).history.refresh()
+    applications = list(await load_visible_applications(request, topic.name))
+    return render_page(request, "topics/topic_groups.html", topic=topic, applications=applications)
 
 
-def meaning(name: str, value: str | None) -> str:
+def explain_config_value(name: str, value: str | None) -> str:
     """Return a time or a size as people read it; empty for other configs."""
+    if value == "-1" and name in ("retention.ms", "retention.bytes"):
+        return "no limit"
     if not value or not value.isdecimal():
-        return "no limit" if value == "-1" and name in ("retention.ms", "retention.bytes") else ""
+        return ""
     if int(value) in (INT_MAX, LONG_MAX):
         return "no limit"
     if name.endswith(".ms"):
-        return duration(int(value))
+        return format_duration_ms(int(value))
     return format_size(int(value)) if name.endswith(".bytes") else ""
 
 
-async def configs(request: Request) -> Response:
-    """`/topics/NAME/configs?edit=CONFIG`: all configs, and a form for one of them."""
-    topic = await topic_of(request, Permission.DESCRIBE_CONFIGS_TOPIC)
+async def show_configs(request: Request) -> Response:
+    """Show all configs of a topic, and a form for one of them: `/topics/NAME/configs?edit=CONFIG`."""
+    topic = await load_topic(request, Permission.DESCRIBE_CONFIGS_TOPIC)
     edited = request.query_params.get("edit", "")
-    deletes = edited in ("retention.ms", "retention.bytes", "cleanup.policy")
-    said = await effects(cluster_of(request), "configure", topic.name) if deletes else []
-    return await listed(request, edited=edited, warnings=said)
+    can_delete_messages = edited in ("retention.ms", "retention.bytes", "cleanup.policy")
+    warnings = await effects(get_cluster(request), "configure", topic.name) if can_delete_messages else []
+    return await render_configs(request, edited=edited, warnings=warnings)
 
 
 async def change_config(request: Request) -> Response:
-    """`POST /topics/NAME/configs`: set a config, or use its default again.
+    """Set a config of a topic, or use its default again: `POST /topics/NAME/configs`.
 
-    If that harms jobs or streams, the form returns with the warnings, unless it has `seen` them, or lacks this field.
+    If that harms jobs or streams, the form first returns with the warnings, and with the change in its field `seen`.
+    A form whose `seen` equals the change has confirmed it. One without this field needs no confirmation.
     """
-    topic = await topic_of(request, Permission.ALTER_CONFIGS_TOPIC, change=True)
-    form = await form_of(request)
+    topic = await load_topic(request, Permission.ALTER_CONFIGS_TOPIC, change=True)
+    form = await read_form(request)
     name = form.get("config", "")
     value = form.get("value", "")
-    unset = "default" in form
-    cluster = cluster_of(request)
-    put = {} if unset else {name: value}
-    wanted = "default" if unset else f"={value}"
+    uses_default = "default" in form
+    cluster = get_cluster(request)
+    configs_to_set = {} if uses_default else {name: value}
+    configs_to_unset = [name] if uses_default else []
+    change = "default" if uses_default else f"={value}"
     try:
-        after = await alter_configs(cluster, topic.name, put, [name] * unset, dry_run=True)
-        if form.get("seen", wanted) != wanted and (
-            said := await effects(cluster, "configure", topic.name, after=after)
-        ):
-            return await listed(request, edited=name, value=value, warnings=said, seen=wanted)
-        await alter_configs(cluster, topic.name, put, [name] * unset)
+        new_configs = await alter_configs(cluster, topic.name, configs_to_set, configs_to_unset, dry_run=True)
+        is_confirmed = form.get("seen", change) == change
+        if not is_confirmed:
+            warnings = await effects(cluster, "configure", topic.name, after=new_configs)
+            if warnings:
+                return await render_configs(request, edited=name, value=value, warnings=warnings, seen=change)
+        await alter_configs(cluster, topic.name, configs_to_set, configs_to_unset)
     except KafkaError as error:
         if name not in TOPIC_CONFIGS:  # the page has no form for it that could show the error
             raise
-        return await listed(request, edited=name, value=value, error=error)
+        return await render_configs(request, edited=name, value=value, error=error)
     return RedirectResponse(f"/topics/{topic.name}/configs#{name}", 303)
 
 
-async def listed(
-    request: Request, *, edited: str, value: str | None = None, error: Exception | None = None, **more: Any
+async def render_configs(
+    request: Request, *, edited: str, value: str | None = None, error: Exception | None = None, **page_values: Any
 ) -> Response:
-    """Return the configs. Those that are set on the topic come first, and those without an effect last."""
-    topic = await topic_of(request, Permission.DESCRIBE_CONFIGS_TOPIC)
-    visitor = visitor_of(request)
-    described = sorted(
-        describe_configs_for_people(console_of(request).engine, topic),
-        key=lambda each: ("No effect" in each.documentation, each.source != ConfigSource.TOPIC, each.name),
+    """Return the page of configs: first those that are set on the topic, and last those without an effect.
+
+    The config `edited` has a form, which shows `value` and `error` after a rejected change.
+    """
+    topic = await load_topic(request, Permission.DESCRIBE_CONFIGS_TOPIC)
+    user = get_user(request)
+    all_configs = sorted(
+        describe_configs_for_people(get_console(request).engine, topic),
+        key=lambda config: ("No effect" in config.documentation, config.source != ConfigSource.TOPIC, config.name),
     )
-    return page(
+    return render_page(
         request,
         "topics/configs.html",
-        status_of(error),
+        get_http_status(error),
         topic=topic,
         edited=edited,
         value=value,
-        error=sentence_of(error),
-        meaning=meaning,
-        **more,
-        useful=[each for each in described if "No effect" not in each.documentation],
-        useless=[each for each in described if "No effect" in each.documentation],
-        own=topic.configs,
-        may_change=visitor.changes(Permission.ALTER_CONFIGS_TOPIC, topic.name),
+        error=format_error(error),
+        meaning=explain_config_value,
+        **page_values,
+        useful=[config for config in all_configs if "No effect" not in config.documentation],
+        useless=[config for config in all_configs if "No effect" in config.documentation],
+        topic_configs=topic.configs,
+        may_change=user.may_change(Permission.ALTER_CONFIGS_TOPIC, topic.name),
     )
 
 
 routes = [
-    Route("/topics/{topic}/partitions", partitions),
-    Route("/topics/{topic}/groups", groups),
-    Route("/topics/{topic}/configs", configs),
+    Route("/topics/{topic}/partitions", show_partitions),
+    Route("/topics/{topic}/groups", show_groups),
+    Route("/topics/{topic}/configs", show_configs),
     Route("/topics/{topic}/configs", change_config, methods=["POST"]),
 ]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
@@ -15,10 +15,10 @@ from redbroker.admin.topics import bounds_of, count_all_records, plan_trim
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.types import TopicPartition
 from redbroker.console.access import Permission
-from redbroker.console.context import cluster_of, topic_of, visitor_of
-from redbroker.console.faults import sentence_of, status_of
-from redbroker.console.forms import form_of
-from redbroker.console.rendering import page
+from redbroker.console.context import get_cluster, get_user, load_topic
+from redbroker.console.faults import format_error, get_http_status
+from redbroker.console.forms import read_form
+from redbroker.console.rendering import render_page
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -29,111 +29,137 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-async def change(request: Request) -> Response:
-    """`/topics/NAME/change`: the forms for all changes. With `?before=…&partition=…`, also a preview of a deletion."""
-    topic = await topic_of(request)
-    cluster = cluster_of(request)
+class TrimRow(NamedTuple):
+    """What a deletion of old messages would do in one partition."""
+
+    partition: int
+    first_kept_offset: int
+    deleted_count: int
+
+
+async def show_change_forms(request: Request) -> Response:
+    """Show the forms for all changes of a topic: `/topics/NAME/change`.
+
+    With `?before=…&partition=…`, also show which messages a deletion before this position would remove.
+    """
+    topic = await load_topic(request)
+    cluster = get_cluster(request)
     query = request.query_params
     if "before" not in query:
-        return await forms(request)
-    text = query.get("partition", "").strip()
+        return await render_change_forms(request)
+    typed_partition = query.get("partition", "").strip()
     try:
-        if text and not re.fullmatch(r"\d{1,9}", text, re.ASCII):
-            raise UsageError(f"{text!r} is not a partition. Write its number, or nothing for all.")
+        if typed_partition and not re.fullmatch(r"\d{1,9}", typed_partition, re.ASCII):
+            raise UsageError(f"{typed_partition!r} is not a partition. Write its number, or nothing for all.")
         position = Position.parse(query["before"].strip())
-        targets, lost = await plan_trim(cluster, topic, position, [int(text)] if text else range(topic.partitions))
+        partitions = [int(typed_partition)] if typed_partition else range(topic.partitions)
+        targets, lost_counts = await plan_trim(cluster, topic, position, partitions)
     except (KafkaError, UsageError) as error:
-        return await forms(request, failed="messages", error=error)
-    offsets = {TopicPartition(topic.name, index): to for index, to in targets.items()}
+        return await render_change_forms(request, failed="messages", error=error)
+    offsets = {TopicPartition(topic.name, partition): offset for partition, offset in targets.items()}
     empties = position.kind == "end"
-    said = await effects(cluster, "trim", topic.name, offsets, emptied=offsets if empties else ())
-    preview = [(index, to, lost[index]) for index, to in targets.items() if lost[index] or (empties and said)]
-    return await forms(request, preview=preview, effects=said, empties=empties)
+    warnings = await effects(cluster, "trim", topic.name, offsets, emptied=offsets if empties else ())
+    preview = [
+        TrimRow(partition, offset, lost_counts[partition])
+        for partition, offset in targets.items()
+        if lost_counts[partition] or (empties and warnings)
+    ]
+    return await render_change_forms(request, preview=preview, effects=warnings, empties=empties)
 
 
-async def forms(
-    request: Request, *, failed: str = "", error: Exception | None = None, preview: Any = None, **more: Any
+async def render_change_forms(
+    request: Request,
+    *,
+    failed: str = "",
+    error: Exception | None = None,
+    preview: list[TrimRow] | None = None,
+    **page_values: Any,
 ) -> Response:
-    """Return the forms. `failed` names the one with an `error`. `preview`: (partition, first offset kept, messages)."""
-    topic = await topic_of(request)
-    cluster = cluster_of(request)
-    visitor = visitor_of(request)
-    return page(
+    """Return the page with the forms. `failed` names the form that shows `error`."""
+    topic = await load_topic(request)
+    cluster = get_cluster(request)
+    user = get_user(request)
+    return render_page(
         request,
         "topics/topic_change.html",
-        status_of(error),
+        get_http_status(error),
         topic=topic,
         records=await count_all_records(cluster, topic),
         warnings=await effects(cluster, "delete topic", topic.name),
-        **more,
-        may_grow=visitor.changes(Permission.ALTER_TOPIC, topic.name),
-        may_delete=visitor.changes(Permission.DELETE_TOPIC, topic.name),
+        **page_values,
+        may_grow=user.may_change(Permission.ALTER_TOPIC, topic.name),
+        may_delete=user.may_change(Permission.DELETE_TOPIC, topic.name),
         failed=failed,
-        error=sentence_of(error),
+        error=format_error(error),
         preview=preview,
         query=request.query_params,
     )
 
 
 async def add_partitions(request: Request) -> Response:
-    """`POST /topics/NAME/partitions`."""
-    topic = await topic_of(request, Permission.ALTER_TOPIC, change=True)
-    form = await form_of(request)
+    """Raise the number of partitions to the field `count`: `POST /topics/NAME/partitions`."""
+    topic = await load_topic(request, Permission.ALTER_TOPIC, change=True)
+    form = await read_form(request)
     text = form.get("count", "").strip()
     try:
         if not re.fullmatch(r"\d{1,9}", text, re.ASCII):
             raise UsageError(f"{text!r} is not a number of partitions.")
-        await topics.add_partitions(cluster_of(request), topic.name, int(text))
+        await topics.add_partitions(get_cluster(request), topic.name, int(text))
     except (KafkaError, UsageError) as error:
-        return await forms(request, failed="partitions", error=error)
+        return await render_change_forms(request, failed="partitions", error=error)
     return RedirectResponse(f"/topics/{topic.name}/partitions", 303)
 
 
 async def delete_messages(request: Request) -> Response:
-    """`POST /topics/NAME/delete-messages`: delete what the preview has shown."""
-    topic = await topic_of(request, Permission.DELETE_TOPIC, change=True)
-    form = await form_of(request)
-    require_same(topic, form)
-    cluster = cluster_of(request)
-    targets = read_targets(topic, form.get("targets", ""))
-    before = await bounds_of(cluster, topic)
-    offsets = {TopicPartition(topic.name, number): to for number, to in targets.items()}
-    starts = await topics.trim(cluster, offsets, emptied=offsets if "empties" in form else ())
-    deleted = sum(start - before[at.partition].log_start_offset for at, start in starts.items())
-    return RedirectResponse(f"/topics/{topic.name}/change?result={deleted}", 303)
+    """Delete the messages that the preview has shown: `POST /topics/NAME/delete-messages`."""
+    topic = await load_topic(request, Permission.DELETE_TOPIC, change=True)
+    form = await read_form(request)
+    require_same_topic(topic, form)
+    cluster = get_cluster(request)
+    targets = parse_targets(topic, form.get("targets", ""))
+    old_bounds = await bounds_of(cluster, topic)
+    offsets = {TopicPartition(topic.name, partition): offset for partition, offset in targets.items()}
+    new_starts = await topics.trim(cluster, offsets, emptied=offsets if "empties" in form else ())
+    deleted_count = sum(
+        start - old_bounds[topic_partition.partition].log_start_offset for topic_partition, start in new_starts.items()
+    )
+    return RedirectResponse(f"/topics/{topic.name}/change?result={deleted_count}", 303)
 
 
-def require_same(topic: Topic, form: Mapping[str, str]) -> None:
+def require_same_topic(topic: Topic, form: Mapping[str, str]) -> None:
     """Raise if the page was about another topic, which had the same name."""
     if form.get("id") != str(topic.id):
         raise UsageError(f"{topic.name} was created again meanwhile. So nothing was deleted; preview again.")
 
 
-def read_targets(topic: Topic, text: str) -> dict[int, int]:
+def parse_targets(topic: Topic, text: str) -> dict[int, int]:
     """Read `PARTITION:OFFSET PARTITION:OFFSET …`, as the preview has written it."""
     if not re.fullmatch(r"(\d{1,9}:\d{1,18} ?)*", text, re.ASCII):
         raise UsageError("The form is damaged. Preview the deletion again.")
-    found = {int(index): int(offset) for index, _, offset in (each.partition(":") for each in text.split())}
-    if found and max(found) >= topic.partitions:
-        raise UsageError(topic.partition_error(max(found)))
-    return found
+    targets = {}
+    for pair in text.split():
+        partition, _, offset = pair.partition(":")
+        targets[int(partition)] = int(offset)
+    if targets and max(targets) >= topic.partitions:
+        raise UsageError(topic.partition_error(max(targets)))
+    return targets
 
 
-async def delete(request: Request) -> Response:
-    """`POST /topics/NAME/delete`: needs the name of the topic in the form, too."""
-    topic = await topic_of(request, Permission.DELETE_TOPIC, change=True)
-    form = await form_of(request)
+async def delete_topic(request: Request) -> Response:
+    """Delete a topic, if the form confirms its name: `POST /topics/NAME/delete`."""
+    topic = await load_topic(request, Permission.DELETE_TOPIC, change=True)
+    form = await read_form(request)
     if form.get("name", "").strip() != topic.name:
         error = UsageError(f"Nothing was deleted. Type {topic.name} to confirm.")
-        return await forms(request, failed="topic", error=error)
-    require_same(topic, form)
-    await topics.delete_topic(cluster_of(request), topic.name)
+        return await render_change_forms(request, failed="topic", error=error)
+    require_same_topic(topic, form)
+    await topics.delete_topic(get_cluster(request), topic.name)
     return RedirectResponse(f"/topics?result={topic.name}", 303)
 
 
 routes = [
-    Route("/topics/{topic}/change", change),
+    Route("/topics/{topic}/change", show_change_forms),
     Route("/topics/{topic}/partitions", add_partitions, methods=["POST"]),
     Route("/topics/{topic}/delete-messages", delete_messages, methods=["POST"]),
-    Route("/topics/{topic}/delete", delete, methods=["POST"]),
+    Route("/topics/{topic}/delete", delete_topic, methods=["POST"]),
 ]

@@ -16,19 +16,20 @@ from redbroker.admin.topics import create_topic
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.broker.authorizer import CLUSTER_NAME
 from redbroker.console.access import Permission
-from redbroker.console.context import cluster_of, console_of, visitor_of
-from redbroker.console.faults import sentence_of, status_of
-from redbroker.console.forms import form_of
+from redbroker.console.context import get_cluster, get_console, get_user
+from redbroker.console.faults import format_error, get_http_status
+from redbroker.console.forms import read_form
 from redbroker.console.history import TopicState
 from redbroker.console.listing import Listing
-from redbroker.console.pages.counts import count_messages
-from redbroker.console.rendering import page
+from redbroker.console.pages.counts import correct_message_counts
+from redbroker.console.rendering import render_page
 
 if TYPE_CHECKING:
     from starlette.requests import Request
     from starlette.responses import Response
 
-    from redbroker.console.access import Visitor
+    from redbroker.admin.reports.lag import LagRow
+    from redbroker.console.access import ConsoleUser
     from redbroker.console.history import History
     from redbroker.engine.metadata.topic import Topic
 
@@ -52,28 +53,28 @@ COLUMNS: Mapping[str, Callable[[Row], Any]] = {
 }
 
 
-async def topics(request: Request) -> Response:
-    """`/topics?q=…&sort=…&page=…&internal=1`."""
-    return await listed(request)
+async def show_topics(request: Request) -> Response:
+    """Show the list of topics: `/topics?q=…&sort=…&page=…&internal=1`."""
+    return await render_topics(request)
 
 
 async def create(request: Request) -> Response:
-    """`POST /topics`: create a topic. If a value is wrong, the form appears again with the reason."""
-    form = await form_of(request)
-    visitor = visitor_of(request)
+    """Create a topic: `POST /topics`. If a value is wrong, the form appears again with the reason."""
+    form = await read_form(request)
+    user = get_user(request)
     name = form.get("name", "").strip()
-    if not visitor.allows(Permission.CREATE_CLUSTER, CLUSTER_NAME) or not visitor.may_change:
-        visitor.require_change(Permission.CREATE_TOPIC, name)
+    if not user.allows(Permission.CREATE_CLUSTER, CLUSTER_NAME) or not user.console_is_writable:
+        user.require_change(Permission.CREATE_TOPIC, name)
     try:
-        partitions = count_of(form.get("partitions", ""))
-        configs = configs_of(form.get("configs", ""))
-        await create_topic(cluster_of(request), name, partitions, configs)
+        partitions = parse_partition_count(form.get("partitions", ""))
+        configs = parse_configs(form.get("configs", ""))
+        await create_topic(get_cluster(request), name, partitions, configs)
     except (KafkaError, UsageError) as error:
-        return await listed(request, form, error)
+        return await render_topics(request, form, error)
     return RedirectResponse(f"/topics/{name}", 303)
 
 
-def count_of(text: str) -> int | None:
+def parse_partition_count(text: str) -> int | None:
     """Return a number of partitions; None if the field is empty."""
     if not text.strip():
         return None
@@ -82,66 +83,71 @@ def count_of(text: str) -> int | None:
     return int(text)
 
 
-def configs_of(text: str) -> dict[str, str]:
+def parse_configs(text: str) -> dict[str, str]:
     """Read configs, one `NAME=VALUE` per line, for example `retention.ms=7d`."""
-    found = {}
+    configs = {}
     for line in filter(None, map(str.strip, text.splitlines())):
         name, equals, value = line.partition("=")
         if not equals:
             raise UsageError(f"{line!r} is not a config. Write NAME=VALUE, one per line.")
-        found[name.strip()] = value.strip()
-    return found
+        configs[name.strip()] = value.strip()
+    return configs
 
 
-async def listed(request: Request, form: Mapping[str, str] | None = None, error: Exception | None = None) -> Response:
-    """Return the list, and the form for a new topic if the visitor can create one."""
-    console = console_of(request)
-    visitor = visitor_of(request)
+async def render_topics(
+    request: Request, form: Mapping[str, str] | None = None, error: Exception | None = None
+) -> Response:
+    """Return the list, and the form for a new topic if the user can create one."""
+    console = get_console(request)
+    user = get_user(request)
     await console.history.refresh()
-    listing = Listing(request, ROWS_MAX, COLUMNS, "name")
-    internal = request.query_params.get("internal") == "1"
-    known = console.engine.topics.all().values()
-    fitting = [each for each in known if listing.fits(each.name) and visitor.sees_topic(each.name)]
-    seen = fitting if internal or listing.part else [each for each in fitting if not INTERNAL.fullmatch(each.name)]
-    rows = listing.page(rows_of(seen, console.history, visitor))
-    await count_messages(console, rows, "name")
-    return page(
+    listing = Listing(request, ROWS_MAX, COLUMNS, sort="name")
+    shows_internal = request.query_params.get("internal") == "1"
+    all_topics = console.engine.topics.all().values()
+    matching_topics = [topic for topic in all_topics if listing.matches(topic.name) and user.sees_topic(topic.name)]
+    if shows_internal or listing.name_filter:
+        listed_topics = matching_topics
+    else:
+        listed_topics = [topic for topic in matching_topics if not INTERNAL.fullmatch(topic.name)]
+    rows = listing.select_page(build_topic_rows(listed_topics, console.history, user))
+    await correct_message_counts(console, rows, topic_field="name")
+    return render_page(
         request,
         "topics/topics.html",
-        status_of(error),
+        get_http_status(error),
         rows=rows,
         listing=listing,
-        hidden=len(fitting) - len(seen),
-        internal=internal,
-        may_create=visitor.may_change and may_create(visitor),
+        hidden=len(matching_topics) - len(listed_topics),
+        internal=shows_internal,
+        may_create=user.console_is_writable and may_create(user),
         form=form or {},
-        error=sentence_of(error),
+        error=format_error(error),
         default_partitions=console.engine.settings.num_partitions,
     )
 
 
-def may_create(visitor: Visitor) -> bool:
-    """Return True if there can be a topic that the visitor may create."""
-    return visitor.allows(Permission.CREATE_CLUSTER, CLUSTER_NAME) or visitor.authorizer.allows_any(
-        visitor.session, Permission.CREATE_TOPIC
-    )
+def may_create(user: ConsoleUser) -> bool:
+    """Return True if there can be a topic that the user may create."""
+    if user.allows(Permission.CREATE_CLUSTER, CLUSTER_NAME):
+        return True
+    return user.authorizer.allows_any(user.session, Permission.CREATE_TOPIC)
 
 
-def rows_of(topics: Iterable[Topic], history: History, visitor: Visitor) -> list[dict[str, Any]]:
+def build_topic_rows(topics: Iterable[Topic], history: History, user: ConsoleUser) -> list[dict[str, Any]]:
     """Return the rows of the list. Values of topics that are not sampled yet are None."""
-    groups: dict[str, list[Row]] = {}
+    lag_rows_by_topic: dict[str, list[LagRow]] = {}
     for row in history.lag_rows:
-        if visitor.sees_lag(row) and row["topic"] is not None:
-            groups.setdefault(row["topic"], []).append(row)
+        if user.sees_lag(row) and row["topic"] is not None:
+            lag_rows_by_topic.setdefault(row["topic"], []).append(row)
     return [
         {
             "name": topic.name,
             "partitions": topic.partitions,
-            "groups": groups.get(topic.name, ()),
+            "groups": lag_rows_by_topic.get(topic.name, ()),
             **history.topics.get(topic.name, TopicState())._asdict(),
         }
         for topic in topics
     ]
 
 
-routes = [Route("/topics", topics), Route("/topics", create, methods=["POST"])]
+routes = [Route("/topics", show_topics), Route("/topics", create, methods=["POST"])]

@@ -12,6 +12,7 @@ from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
 from redbroker.admin.reports.transactions import (
+    TransactionRow,
     build_transaction_row,
     check_abortable,
     load_partition_rows,
@@ -21,11 +22,11 @@ from redbroker.admin.reports.transactions import (
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.types import TopicPartition
 from redbroker.console.access import Permission
-from redbroker.console.context import cluster_of, console_of, visitor_of
-from redbroker.console.faults import sentence_of
-from redbroker.console.forms import form_of
+from redbroker.console.context import get_cluster, get_console, get_user
+from redbroker.console.faults import format_error
+from redbroker.console.forms import read_form
 from redbroker.console.listing import Listing
-from redbroker.console.rendering import page
+from redbroker.console.rendering import render_page
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -44,146 +45,189 @@ EXAMINED_MAX = 10
 """For so many open transactions, the list shows whom they hold up."""
 HANGS_S = 300
 """As in the alert TransactionOpenTooLong."""
-COLUMNS: Mapping[str, Callable[[Any], Any]] = {
-    "name": lambda each: each["transactional_id"],
-    "state": lambda each: each["state"],
-    "open": lambda each: -1 if each["open_s"] is None else each["open_s"],
+
+
+class ListedTransaction(TransactionRow):
+    """A transaction as the pages show it."""
+
+    hangs: bool
+    partitions: int
+    held_up: list[str] | None
+    """The groups that wait for it. None if that was not examined."""
+
+
+COLUMNS: Mapping[str, Callable[[ListedTransaction], Any]] = {
+    "name": lambda row: row["transactional_id"],
+    "state": lambda row: row["state"],
+    "open": lambda row: -1 if row["open_s"] is None else row["open_s"],
 }
 
 
-async def transactions(request: Request) -> Response:
-    """`/transactions?q=…&open=1&sort=…&page=…`: first the open ones, the oldest first."""
-    engine = console_of(request).engine
-    visitor = visitor_of(request)
-    listing = Listing(request, ROWS_MAX, COLUMNS, "-open")
+async def show_transactions(request: Request) -> Response:
+    """Show the list of transactions, the oldest open one first: `/transactions?q=…&open=1&sort=…&page=…`."""
+    engine = get_console(request).engine
+    user = get_user(request)
+    listing = Listing(request, ROWS_MAX, COLUMNS, sort="-open")
     only_open = request.query_params.get("open") == "1"
-    names = sorted(name for name in await engine.transactions.names() if listing.fits(name))
-    names = [name for name in names if visitor.sees_transaction(name)]
+    names = sorted(name for name in await engine.transactions.names() if listing.matches(name))
+    names = [name for name in names if user.sees_transaction(name)]
     await engine.topics.reload()
-    found = await engine.transactions.get_all(names[:READ_MAX])
-    seen = {name: visible_part(request, each) for name, each in found.items() if each.is_open or not only_open}
-    summaries = [summary(request, name, each) for name, each in seen.items()]
-    rows = listing.page(summaries)
-    for each in sorted((each for each in rows if each["open_s"]), key=lambda each: -each["open_s"])[:EXAMINED_MAX]:
+    stored_transactions = await engine.transactions.get_all(names[:READ_MAX])
+    visible_transactions = {
+        name: restrict_to_visible(request, transaction)
+        for name, transaction in stored_transactions.items()
+        if transaction.is_open or not only_open
+    }
+    all_rows = [
+        build_listed_transaction(request, name, transaction) for name, transaction in visible_transactions.items()
+    ]
+    rows = listing.select_page(all_rows)
+    open_rows = [row for row in rows if row["open_s"]]
+    open_rows.sort(key=lambda row: row["open_s"] or 0, reverse=True)
+    for row in open_rows[:EXAMINED_MAX]:
         with contextlib.suppress(KafkaError):  # its own page has the reason
-            each["held_up"] = await held_up(request, seen[each["transactional_id"]])
-    return page(
+            row["held_up"] = await find_held_up_groups(request, visible_transactions[row["transactional_id"]])
+    return render_page(
         request,
         "transactions/transactions.html",
         rows=rows,
         listing=listing,
         only_open=only_open,
-        hanging=sum(each["hangs"] for each in summaries),
+        hanging=sum(row["hangs"] for row in all_rows),
         unread=max(0, len(names) - READ_MAX),
         renewed=len(names) <= RENEWED_MAX,
     )
 
 
-def visible_part(request: Request, found: Transaction) -> Transaction:
-    """Return a transaction without the topics and groups that the visitor may not know."""
-    topics = console_of(request).engine.topics
-    visitor = visitor_of(request)
-    ids = {each for each, _ in found.partitions}
-    seen = {each for each in ids if (topic := topics.by_id(UUID(each))) and visitor.sees_topic(topic.name)}
-    return found._replace(
-        partitions=frozenset(each for each in found.partitions if each[0] in seen),
-        groups=frozenset(filter(visitor.sees_group, found.groups)),
+def restrict_to_visible(request: Request, transaction: Transaction) -> Transaction:
+    """Return a transaction without the topics and groups that the user may not know."""
+    topics = get_console(request).engine.topics
+    user = get_user(request)
+    topic_ids = {topic_id for topic_id, _ in transaction.partitions}
+    visible_ids = set()
+    for topic_id in topic_ids:
+        topic = topics.by_id(UUID(topic_id))
+        if topic and user.sees_topic(topic.name):
+            visible_ids.add(topic_id)
+    return transaction._replace(
+        partitions=frozenset(
+            (topic_id, partition) for topic_id, partition in transaction.partitions if topic_id in visible_ids
+        ),
+        groups=frozenset(filter(user.sees_group, transaction.groups)),
     )
 
 
-def summary(request: Request, name: str, found: Transaction) -> dict[str, Any]:
+def build_listed_transaction(request: Request, name: str, transaction: Transaction) -> ListedTransaction:
     """Return the row of a transaction. It hangs if it is open for a long time, or for longer than its time-out."""
-    known = build_transaction_row(console_of(request).engine, name, found)
-    hangs = (known["open_s"] or 0) > min(HANGS_S, known["timeout_s"])
-    return known | {"hangs": hangs, "partitions": len(found.partitions), "held_up": None}
+    row = build_transaction_row(get_console(request).engine, name, transaction)
+    hangs = (row["open_s"] or 0) > min(HANGS_S, row["timeout_s"])
+    return {**row, "hangs": hangs, "partitions": len(transaction.partitions), "held_up": None}
 
 
-def first_partitions(found: Transaction) -> Transaction:
+def limit_partitions(transaction: Transaction) -> Transaction:
     """Return a transaction with no more partitions than a page examines."""
-    return found._replace(partitions=frozenset(sorted(found.partitions)[:ROWS_MAX]))
+    return transaction._replace(partitions=frozenset(sorted(transaction.partitions)[:ROWS_MAX]))
 
 
-async def held_up(request: Request, found: Transaction) -> list[str]:
+async def find_held_up_groups(request: Request, transaction: Transaction) -> list[str]:
     """Return the groups with offsets in the transaction, and those that have not read past its beginning.
 
     Redis does not know which consumers use read_committed. But the others read past it.
     """
-    console = console_of(request)
-    visitor = visitor_of(request)
-    places = await load_transaction_starts(console.engine, first_partitions(found))
-    firsts = {TopicPartition(topic.name, number): first for topic, number, first in places if first is not None}
-    topics = {at.topic for at in firsts}
+    console = get_console(request)
+    user = get_user(request)
+    starts = await load_transaction_starts(console.engine, limit_partitions(transaction))
+    first_offsets = {
+        TopicPartition(topic.name, partition): offset for topic, partition, offset in starts if offset is not None
+    }
+    topics = {topic_partition.topic for topic_partition in first_offsets}
     await console.history.refresh()
-    readers = {each["group"] for each in console.history.lag_rows if each["topic"] in topics and visitor.sees_lag(each)}
+    readers = {row["group"] for row in console.history.lag_rows if row["topic"] in topics and user.sees_lag(row)}
     names = sorted(readers)[:ROWS_MAX]
-    groups = set(found.groups)
+    groups = set(transaction.groups)
     for name, lags in zip(names, await console.engine.lags.read(names), strict=True):
-        for at, lag in () if isinstance(lags, KafkaError) else lags.partitions.items():
-            if at in firsts and not isinstance(lag, KafkaError) and lag.next_offset <= firsts[at]:
+        if isinstance(lags, KafkaError):
+            continue
+        for topic_partition, lag in lags.partitions.items():
+            if (
+                topic_partition in first_offsets
+                and not isinstance(lag, KafkaError)
+                and lag.next_offset <= first_offsets[topic_partition]
+            ):
                 groups.add(name)
     return sorted(groups)
 
 
-async def transaction_of(request: Request) -> tuple[str, Transaction]:
-    """Return the transactional id in the URL, and what the visitor may know of its last transaction."""
-    engine = console_of(request).engine
-    visitor = visitor_of(request)
+async def load_requested_transaction(request: Request) -> tuple[str, Transaction]:
+    """Return the transactional id in the URL, and what the user may know of its last transaction."""
+    engine = get_console(request).engine
+    user = get_user(request)
     name = request.query_params.get("id", "")
-    visitor.require(Permission.DESCRIBE_TRANSACTIONAL_ID, name)
+    user.require(Permission.DESCRIBE_TRANSACTIONAL_ID, name)
     await engine.topics.reload()
-    return name, visible_part(request, await load_transaction(engine, name, visitor.sees_transaction))
+    return name, restrict_to_visible(request, await load_transaction(engine, name, user.sees_transaction))
 
 
-async def transaction(request: Request) -> Response:
-    """`/transaction?id=…`. An id may contain any character, so it is no part of the path."""
-    name, found = await transaction_of(request)
+async def show_transaction(request: Request) -> Response:
+    """Show the last transaction of an id, and the groups that it holds up: `/transaction?id=…`.
+
+    An id may contain any character, so it is no part of the path.
+    """
+    name, transaction = await load_requested_transaction(request)
     try:
-        rows = await load_partition_rows(console_of(request).engine, first_partitions(found))
-        groups = await held_up(request, found)
+        rows = await load_partition_rows(get_console(request).engine, limit_partitions(transaction))
+        groups = await find_held_up_groups(request, transaction)
         error = ""
     except KafkaError as failure:  # a Redis master that does not reply is a usual reason why a transaction hangs
-        groups, rows, error = [], [], sentence_of(failure)
-    return page(
+        groups = []
+        rows = []
+        error = format_error(failure)
+    return render_page(
         request,
         "transactions/transaction.html",
-        transaction=summary(request, name, found),
+        transaction=build_listed_transaction(request, name, transaction),
         held_up=groups,
         partitions=rows,
         error=error,
-        may_abort=found.deadline_ms is not None
-        and visitor_of(request).changes(Permission.WRITE_TRANSACTIONAL_ID, name),
+        may_abort=transaction.deadline_ms is not None
+        and get_user(request).may_change(Permission.WRITE_TRANSACTIONAL_ID, name),
     )
 
 
-async def ask_to_abort(request: Request) -> Response:
-    """`/transaction/abort?id=…`: what an abort does."""
-    visitor_of(request).require_change(Permission.WRITE_TRANSACTIONAL_ID, request.query_params.get("id", ""))
-    name, found = await transaction_of(request)
-    check_abortable(name, found)
-    return page(
-        request, "transactions/transaction_abort.html", transaction=summary(request, name, found), number=found.number
+async def show_abort_form(request: Request) -> Response:
+    """Show what an abort does, and the form that confirms it: `/transaction/abort?id=…`."""
+    get_user(request).require_change(Permission.WRITE_TRANSACTIONAL_ID, request.query_params.get("id", ""))
+    name, transaction = await load_requested_transaction(request)
+    check_abortable(name, transaction)
+    return render_page(
+        request,
+        "transactions/transaction_abort.html",
+        transaction=build_listed_transaction(request, name, transaction),
+        number=transaction.number,
     )
 
 
-async def abort(request: Request) -> Response:
-    """`POST /transaction/abort?id=…`: abort the transaction that the page has shown, and never a later one.
+async def abort_transaction(request: Request) -> Response:
+    """Abort the transaction that the page has shown, and never a later one: `POST /transaction/abort?id=…`.
 
-    It needs the right of InitProducerId, with which Kafka's admin clients end a transaction and fence its producer.
+    It needs the permission of InitProducerId, with which Kafka's admin clients end a transaction and fence its
+    producer.
     """
-    engine = console_of(request).engine
-    visitor = visitor_of(request)
+    engine = get_console(request).engine
+    user = get_user(request)
     name = request.query_params.get("id", "")
-    visitor.require_change(Permission.WRITE_TRANSACTIONAL_ID, name)
-    form = await form_of(request)
-    found = await load_transaction(engine, name, visitor.sees_transaction)
-    if form.get("number") != str(found.number) or not await cluster_of(request).abort_transaction(name, found.number):
+    user.require_change(Permission.WRITE_TRANSACTIONAL_ID, name)
+    form = await read_form(request)
+    transaction = await load_transaction(engine, name, user.sees_transaction)
+    is_same_transaction = form.get("number") == str(transaction.number)
+    if not is_same_transaction or not await get_cluster(request).abort_transaction(name, transaction.number):
         raise UsageError("This transaction has ended meanwhile, so nothing was aborted.")
     return RedirectResponse(f"/transaction?{urlencode({'id': name, 'result': 'aborted'})}", 303)
 
 
 routes = [
-    Route("/transactions", transactions),
-    Route("/transaction", transaction),
-    Route("/transaction/abort", ask_to_abort),
-    Route("/transaction/abort", abort, methods=["POST"]),
+    Route("/transactions", show_transactions),
+    Route("/transaction", show_transaction),
+    Route("/transaction/abort", show_abort_form),
+    Route("/transaction/abort", abort_transaction, methods=["POST"]),
 ]

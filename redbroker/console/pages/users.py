@@ -14,14 +14,14 @@ from starlette.routing import Route
 from redbroker.admin.users import build_password_fields, build_removal_fields, check_password
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.console.access import Permission
-from redbroker.console.context import cluster_of, console_of, visitor_of
-from redbroker.console.faults import sentence_of, status_of
-from redbroker.console.forms import form_of
+from redbroker.console.context import get_cluster, get_console, get_user
+from redbroker.console.faults import format_error, get_http_status
+from redbroker.console.forms import read_form
 from redbroker.console.listing import Listing
-from redbroker.console.pages.acls import rows_of
-from redbroker.console.pages.quotas import limits_of
-from redbroker.console.pages.security import ROWS_MAX, as_field, security_of, stored_acls
-from redbroker.console.rendering import page
+from redbroker.console.pages.acls import build_acl_rows
+from redbroker.console.pages.quotas import compute_user_limits
+from redbroker.console.pages.security import ROWS_MAX, format_field_label, get_stored_acls, load_security
+from redbroker.console.rendering import render_page
 from redbroker.operations.acls import group_acls
 from redbroker.operations.names import check_typable, check_unquoted, parse_user_name
 from redbroker.security.acls import ANY_USER, CLUSTER_NAME, AclBinding
@@ -44,89 +44,111 @@ if TYPE_CHECKING:
 COLUMNS: Mapping[str, Callable[[Any], Any]] = {"name": lambda row: row["name"], "acls": lambda row: row["acls"]}
 
 
-async def users(request: Request) -> Response:
-    """`/access?q=…&sort=…&page=…`. A visitor who may see only quotas gets these."""
-    visitor = visitor_of(request)
-    if not visitor.sees_cluster and visitor.sees_quotas:
+async def show_users(request: Request) -> Response:
+    """Show the list of users: `/access?q=…&sort=…&page=…`. Redirect to the quotas if only these may be seen."""
+    requester = get_user(request)
+    if not requester.sees_cluster and requester.sees_quotas:
         return RedirectResponse("/access/quotas", 303)
-    return await listed(request)
+    return await render_users(request)
 
 
-async def listed(request: Request, form: Mapping[str, str] | None = None, error: Exception | None = None) -> Response:
+async def render_users(
+    request: Request, form: Mapping[str, str] | None = None, error: Exception | None = None
+) -> Response:
     """Return the users with a password or an ACL, and the form for a new one."""
-    stored = (await security_of(request, Permission.DESCRIBE_CLUSTER)).users
-    listing = Listing(request, ROWS_MAX, COLUMNS, "name")
-    acls = Counter(acl.principal for acl in stored_acls(request))
-    names = {field.partition(":")[2] for field in stored}
-    names.update(each.removeprefix("User:") for each in acls if each.startswith("User:") and each != ANY_USER)
-    rows = listing.page({"name": name, "acls": acls[f"User:{name}"]} for name in names if listing.fits(name))
+    security = await load_security(request, Permission.DESCRIBE_CLUSTER)
+    stored_users = security.users
+    listing = Listing(request, ROWS_MAX, COLUMNS, sort="name")
+    acl_counts = Counter(acl.principal for acl in get_stored_acls(request))
+    names = {field.partition(":")[2] for field in stored_users}
+    for principal in acl_counts:
+        if principal.startswith("User:") and principal != ANY_USER:
+            names.add(principal.removeprefix("User:"))
+    matching_names = [name for name in names if listing.matches(name)]
+    rows: list[dict[str, Any]] = listing.select_page(
+        {"name": name, "acls": acl_counts[f"User:{name}"]} for name in matching_names
+    )
     for row in rows:
-        row["mechanisms"] = mechanisms_of(stored, row["name"])
-    kept = {name: (form or {}).get(name, "") for name in ("name", "mechanism")}
-    return page(
+        row["mechanisms"] = get_mechanisms(stored_users, row["name"])
+    fields_without_password = {name: (form or {}).get(name, "") for name in ("name", "mechanism")}
+    return render_page(
         request,
         "security/users.html",
-        status_of(error),
+        get_http_status(error),
         rows=rows,
         listing=listing,
-        form=kept,
-        error=sentence_of(error),
+        form=fields_without_password,
+        error=format_error(error),
     )
 
 
-def mechanisms_of(stored: Users, name: str) -> dict[str, int]:
+def get_mechanisms(stored_users: Users, name: str) -> dict[str, int]:
     """Return the iterations of each mechanism that a user can use."""
-    return {each.sasl_name: found.iterations for each in Mechanism if (found := find(stored, each, name))}
+    iterations = {}
+    for mechanism in Mechanism:
+        if credential := find(stored_users, mechanism, name):
+            iterations[mechanism.sasl_name] = credential.iterations
+    return iterations
 
 
-async def user(request: Request, error: Exception | None = None) -> Response:
-    """`/access/user?name=…`. Users with a token or a certificate are not stored, so each name has a page."""
-    security = await security_of(request, Permission.DESCRIBE_CLUSTER)
-    visitor = visitor_of(request)
+async def show_user(request: Request, error: Exception | None = None) -> Response:
+    """Show the login, ACLs and quotas of a user: `/access/user?name=…`.
+
+    Users with a token or a certificate are not stored, so each name has a page.
+    """
+    security = await load_security(request, Permission.DESCRIBE_CLUSTER)
+    requester = get_user(request)
     name = request.query_params.get("name", "")
     listing = Listing(request, ROWS_MAX)
     if not name:
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, "The address of this page names no user.")
-    acls = group_acls(acl for acl in stored_acls(request) if acl.principal in (f"User:{name}", ANY_USER))
-    acls.sort(key=lambda same: same[0].principal == ANY_USER)
-    return page(
+    acls = group_acls(acl for acl in get_stored_acls(request) if acl.principal in (f"User:{name}", ANY_USER))
+    acls.sort(key=lambda row_acls: row_acls[0].principal == ANY_USER)
+    return render_page(
         request,
         "security/user.html",
-        status_of(error),
+        get_http_status(error),
         name=name,
-        mechanisms=mechanisms_of(security.users, name),
+        mechanisms=get_mechanisms(security.users, name),
         has_password=bool(fields_of(security.users, name)),
-        rows=rows_of(listing.page(acls)),
+        rows=build_acl_rows(listing.select_page(acls)),
         listing=listing,
-        limits=limits_of(security.quotas, name) if visitor.sees_quotas else None,
-        error=sentence_of(error),
-        may_change=visitor.manages(Permission.ALTER_CLUSTER) and not protected(request, name),
+        limits=compute_user_limits(security.quotas, name) if requester.sees_quotas else None,
+        error=format_error(error),
+        may_change=requester.may_manage(Permission.ALTER_CLUSTER) and not is_protected_from_requester(request, name),
     )
 
 
-def protected(request: Request, name: str) -> bool:
-    """Return True if the user is a super user, and the visitor is none."""
-    return is_protected(name, visitor_of(request).session.principal, console_of(request).engine.settings.super_users)
+def is_protected_from_requester(request: Request, name: str) -> bool:
+    """Return True if `name` is a super user, and the sender of the request is none, so they may not change it."""
+    return is_protected(name, get_user(request).session.principal, get_console(request).engine.settings.super_users)
 
 
-async def users_to_change(request: Request, name: str, *, exists: bool) -> Users:
-    """Return the stored users. Raises if the visitor may not change this one, or if `exists` is wrong."""
-    stored = (await security_of(request, Permission.ALTER_CLUSTER, change=True)).users
-    if protected(request, name):
-        visitor_of(request).deny(Permission.ALTER_CLUSTER, CLUSTER_NAME, "the user is a super user", ONLY_SUPER_USERS)
-    if exists and not fields_of(stored, name):
+async def load_users_to_change(request: Request, name: str, *, exists: bool) -> Users:
+    """Load and return the stored users. Raise if the sender of the request may not change the user `name`.
+
+    `exists` says whether this user must have a password already, or must not have one. Raise if it is otherwise.
+    """
+    security = await load_security(request, Permission.ALTER_CLUSTER, change=True)
+    stored_users = security.users
+    if is_protected_from_requester(request, name):
+        get_user(request).deny(Permission.ALTER_CLUSTER, CLUSTER_NAME, "the user is a super user", ONLY_SUPER_USERS)
+    if exists and not fields_of(stored_users, name):
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f'There is no user "{name}" with a password.')
-    if not exists and fields_of(stored, name):
+    if not exists and fields_of(stored_users, name):
         raise UsageError(f"The user {name} exists; fix: change the password on its page.")
-    return stored
+    return stored_users
 
 
 async def set_password(request: Request, name: str, form: Mapping[str, str], *, exists: bool) -> None:
-    """Store the password of a form. Raises `UsageError` if it is not accepted."""
-    if not console_of(request).access.takes_passwords:
+    """Replace all passwords of a user with that in the form. Raise `UsageError` if it is not accepted.
+
+    `exists` says whether the user must have a password already, or must be new.
+    """
+    if not get_console(request).access.takes_passwords:
         raise UsageError("others could read the password on its way; fix: set http_tls, or use redbroker user create")
     password = form.get("password", "")
-    mechanisms = [each for each in Mechanism if form.get("mechanism", "") in ("", each.sasl_name)]
+    mechanisms = [mechanism for mechanism in Mechanism if form.get("mechanism", "") in ("", mechanism.sasl_name)]
     if not mechanisms:
         raise UsageError("the mechanism is not SCRAM-SHA-256 or SCRAM-SHA-512")
     if problem := password_problem(password):
@@ -135,74 +157,81 @@ async def set_password(request: Request, name: str, form: Mapping[str, str], *, 
     if password != form.get("again"):
         raise UsageError("the two passwords differ; fix: type both again")
     fields = await anyio.to_thread.run_sync(build_password_fields, name, password, mechanisms)
-    old = build_removal_fields(await users_to_change(request, name, exists=exists), [name])
-    await cluster_of(request).security.change(users=old | {field: new for field, new in fields.items() if new})
+    stored_users = await load_users_to_change(request, name, exists=exists)
+    removed_fields = build_removal_fields(stored_users, [name])
+    new_fields = {field: value for field, value in fields.items() if value}
+    await get_cluster(request).security.change(users=removed_fields | new_fields)
 
 
-async def create(request: Request) -> Response:
-    """`POST /access/users`. If a value is wrong, the form appears again with the reason."""
-    visitor_of(request).require_managing(Permission.ALTER_CLUSTER)
-    form = await form_of(request)
+async def create_user(request: Request) -> Response:
+    """Create a user: `POST /access/users`. If a value is wrong, the form appears again with the reason."""
+    get_user(request).require_managing(Permission.ALTER_CLUSTER)
+    form = await read_form(request)
     name = parse_user_name(form.get("name", "").strip())
     try:
         if problem := name_problem(name):
             raise UsageError(problem)
-        check_unquoted(name, as_field("name"))
-        check_typable(name, as_field("name"), user=True)
+        check_unquoted(name, format_field_label("name"))
+        check_typable(name, format_field_label("name"), user=True)
         await set_password(request, name, form, exists=False)
     except UsageError as error:
-        return await listed(request, form, error)
-    return to_user(name, "created")
+        return await render_users(request, form, error)
+    return redirect_to_user(name, "created")
 
 
 async def change_password(request: Request) -> Response:
-    """`POST /access/user?name=…`: replace the password."""
+    """Replace the password of a user: `POST /access/user?name=…`."""
     name = request.query_params.get("name", "")
-    await users_to_change(request, name, exists=True)
+    await load_users_to_change(request, name, exists=True)
     try:
-        await set_password(request, name, await form_of(request), exists=True)
+        await set_password(request, name, await read_form(request), exists=True)
     except UsageError as error:
-        return await user(request, error)
-    return to_user(name, "password")
+        return await show_user(request, error)
+    return redirect_to_user(name, "password")
 
 
-def to_user(name: str, result: str) -> Response:
+def redirect_to_user(name: str, result: str) -> Response:
     """Open the page of a user after a change."""
     return RedirectResponse(f"/access/user?{urlencode({'name': name, 'result': result})}", 303)
 
 
-def own_acls(request: Request, name: str) -> list[AclBinding]:
+def get_user_acls(request: Request, name: str) -> list[AclBinding]:
     """Return the ACLs that name this user."""
-    return sorted(acl for acl in stored_acls(request) if acl.principal == f"User:{name}")
+    return sorted(acl for acl in get_stored_acls(request) if acl.principal == f"User:{name}")
 
 
-async def ask_to_delete(request: Request, error: Exception | None = None) -> Response:
-    """`/access/user/delete?name=…`: what a deletion does."""
+async def show_delete_form(request: Request, error: Exception | None = None) -> Response:
+    """Show what the deletion of a user does, and the form that confirms it: `/access/user/delete?name=…`."""
     name = request.query_params.get("name", "")
-    await users_to_change(request, name, exists=True)
-    acls = own_acls(request, name) if visitor_of(request).sees_cluster else []
-    return page(
-        request, "security/user_delete.html", status_of(error), name=name, acls=len(acls), error=sentence_of(error)
+    await load_users_to_change(request, name, exists=True)
+    acls = get_user_acls(request, name) if get_user(request).sees_cluster else []
+    return render_page(
+        request,
+        "security/user_delete.html",
+        get_http_status(error),
+        name=name,
+        acls=len(acls),
+        error=format_error(error),
     )
 
 
-async def delete(request: Request) -> Response:
-    """`POST /access/user/delete?name=…`: needs the name in the form, too. With `acls`, these are removed with it."""
+async def delete_user(request: Request) -> Response:
+    """Delete a user, if the form confirms the name: `POST /access/user/delete?name=…`. `acls` removes its ACLs, too."""
     name = request.query_params.get("name", "")
-    form = await form_of(request)
-    stored = await users_to_change(request, name, exists=True)
+    form = await read_form(request)
+    stored_users = await load_users_to_change(request, name, exists=True)
     if form.get("confirm", "").strip() != name.strip():
-        return await ask_to_delete(request, UsageError(f"Nothing was deleted. Type {name} to confirm."))
-    acls = dict.fromkeys(acl.pack() for acl in own_acls(request, name)) if "acls" in form else {}
-    await cluster_of(request).security.change(users=build_removal_fields(stored, [name]), acls=acls)
+        return await show_delete_form(request, UsageError(f"Nothing was deleted. Type {name} to confirm."))
+    removed_acls = dict.fromkeys(acl.pack() for acl in get_user_acls(request, name)) if "acls" in form else {}
+    await get_cluster(request).security.change(users=build_removal_fields(stored_users, [name]), acls=removed_acls)
     return RedirectResponse(f"/access?{urlencode({'result': name})}", 303)
 
 
 routes = [
-    Route("/access", users),
-    Route("/access/users", create, methods=["POST"]),
-    Route("/access/user", user),
+    Route("/access", show_users),
+    Route("/access/users", create_user, methods=["POST"]),
+    Route("/access/user", show_user),
     Route("/access/user", change_password, methods=["POST"]),
-    Route("/access/user/delete", ask_to_delete),
-    Route("/access/user/delete", delete, methods=["POST"]),
+    Route("/access/user/delete", show_delete_form),
+    Route("/access/user/delete", delete_user, methods=["POST"]),
 ]

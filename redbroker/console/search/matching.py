@@ -44,53 +44,60 @@ class Pattern:
     """Returns where the next record may match, from a position on in the bytes of records; or -1."""
     matches: Callable[[Record], bool]
     """Checks a record."""
-    place: Callable[[bytes], int] = lambda data: 0
+    locate: Callable[[bytes], int] = lambda data: 0
     """Returns where a key or value matches, or -1."""
     prepare: Callable[[list[Record]], Awaitable[None]] | None = None
     """Loads what `matches` needs for these records. Raises KafkaError if it cannot."""
 
 
-EVERYTHING = Pattern(lambda data, at: at if at < len(data) else -1, lambda record: True)
+EVERYTHING = Pattern(lambda data, start: start if start < len(data) else -1, lambda record: True)
 """Matches all records."""
 
 
-def pattern(words: str, kind: str = "text", *, ignore_case: bool = True) -> Pattern:
-    """Return what finds these words in keys, values, and names and values of headers; for `key`, exactly this key.
+def build_pattern(search_term: str, kind: str = "text", *, ignore_case: bool = True) -> Pattern:
+    """Return a pattern that finds a string or regular expression in keys, values, and names and values of headers.
 
-    Raises `UsageError` if a regular expression is wrong. It has the syntax of RE2, which needs linear time.
+    With the kind `key`, it finds exactly this key. An empty search term matches all records. Raise `UsageError` if a
+    regular expression is wrong. It has the syntax of RE2, which needs linear time.
     """
     if kind not in get_args(Kind):
         raise UsageError(f"by = {kind} is unknown; fix: use {', '.join(get_args(Kind))} or field")
-    if len(words) > CHARS_MAX:
+    if len(search_term) > CHARS_MAX:
         raise UsageError(
             f"The text to search for is longer than {CHARS_MAX:,} characters; fix: search for a part of it."
         )
-    if not words:
+    if not search_term:
         return EVERYTHING
     if kind == "key":
-        key = words.encode()
-        return Pattern(_finder(re2.escape(to_varint(len(key)) + key), False), lambda record: record.key == key)
-    expression = words if kind == "regex" else re2.escape(words)
-    found = _finder(expression, ignore_case)
+        key = search_term.encode()
+        stored_key = to_varint(len(key)) + key
+        return Pattern(_compile_finder(re2.escape(stored_key), ignore_case=False), lambda record: record.key == key)
+    expression = search_term if kind == "regex" else re2.escape(search_term)
+    find = _compile_finder(expression, ignore_case)
 
     def matches(record: Record) -> bool:
         _, _, key, value, headers = record
-        if (value and found(value, 0) >= 0) or (key and found(key, 0) >= 0):
+        if (value and find(value, 0) >= 0) or (key and find(key, 0) >= 0):
             return True
-        return any(found(name.encode(), 0) >= 0 or (data and found(data, 0) >= 0) for name, data in headers)
+        return any(find(name.encode(), 0) >= 0 or (data and find(data, 0) >= 0) for name, data in headers)
 
-    def place(data: bytes) -> int:
-        return found(data, 0)
+    def locate(data: bytes) -> int:
+        return find(data, 0)
 
     if kind == "text":
-        return Pattern(found, matches, place)
+        return Pattern(find, matches, locate)
     if r"\Q" in expression:  # quotes a part of the expression, where `^` is a character
-        return Pattern(EVERYTHING.find, matches, place)
+        return Pattern(EVERYTHING.find, matches, locate)
     # In the bytes of a batch, `^` or `\b` do not match at the borders of a field. Without them, more records match.
-    return Pattern(_finder(ASSERTION.sub(lambda each: each[1] or "(?:)", expression), ignore_case), matches, place)
+    without_assertions = ASSERTION.sub(lambda match: match[1] or "(?:)", expression)
+    return Pattern(_compile_finder(without_assertions, ignore_case), matches, locate)
 
 
-def _finder(expression: str | bytes, ignore_case: bool) -> Callable[[bytes, int], int]:
+def _compile_finder(expression: str | bytes, ignore_case: bool) -> Callable[[bytes, int], int]:
+    """Compile an expression into a function that returns where it first matches from a position on, or -1.
+
+    Raise `UsageError` if the expression is wrong or too large. The function raises it if a search is too slow.
+    """
     options = re2.Options()
     options.log_errors = False
     options.never_capture = True
@@ -100,24 +107,24 @@ def _finder(expression: str | bytes, ignore_case: bool) -> Callable[[bytes, int]
         options.encoding = re2.Options.Encoding.LATIN1
     try:
         compiled = re2.compile(expression, options)
-    except re2.error as wrong:
-        reason = wrong.args[0].decode() if isinstance(wrong.args[0], bytes) else wrong.args[0]
+    except re2.error as error:
+        reason = error.args[0].decode() if isinstance(error.args[0], bytes) else error.args[0]
         raise UsageError(f"This is not a regular expression: {reason}.") from None
     if compiled.programsize > PROGRAM_MAX:
         raise UsageError(TOO_SLOW)
     search: Callable[..., Any] = compiled.search
-    require_fast = _speed_check(search) if compiled.programsize > PROGRAM_CHECKED else None
+    require_fast = _build_speed_check(search) if compiled.programsize > PROGRAM_CHECKED else None
 
-    def find(data: bytes, at: int) -> int:
+    def find(data: bytes, start: int) -> int:
         if require_fast:
-            require_fast(data, at)
-        found = search(data, at)
-        return found.start() if found else -1
+            require_fast(data, start)
+        match = search(data, start)
+        return match.start() if match else -1
 
     return find
 
 
-def _speed_check(search: Callable[..., Any]) -> Callable[[bytes, int], None]:
+def _build_speed_check(search: Callable[..., Any]) -> Callable[[bytes, int], None]:
     """Return a function that raises `UsageError` if a search in these bytes would block the console.
 
     It searches in small slices up to the first match. A call of RE2 cannot be interrupted.
@@ -125,18 +132,18 @@ def _speed_check(search: Callable[..., Any]) -> Callable[[bytes, int], None]:
     spent_s = 0.0
     nbytes = 0.0
 
-    def check(data: bytes, at: int) -> None:
+    def check(data: bytes, start: int) -> None:
         nonlocal spent_s, nbytes
         size = SLICE_MIN
-        found = None
-        while at < len(data) and not found:
+        match = None
+        while start < len(data) and not match:
             began_s = time.thread_time()
-            found = search(data, at, at + size)
+            match = search(data, start, start + size)
             spent_s += time.thread_time() - began_s
-            nbytes += min(size, len(data) - at)
+            nbytes += min(size, len(data) - start)
             if spent_s > SLOW_S and nbytes / spent_s < BYTES_PER_S_MIN:
                 raise UsageError(TOO_SLOW)
-            at += size
+            start += size
             size = min(2 * size, SLICE_MAX)
 
     return check

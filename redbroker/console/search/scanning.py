@@ -3,7 +3,7 @@
 A scan is a series of pages. Each page reads for a limited time, and returns the positions where the next one begins. So
 a search through millions of messages needs no state in the console.
 
-    Scan.page ── windows of all partitions, those with the newest messages first
+    read_page ── windows of all partitions, those with the newest messages first
                  └─ Log.read ── batches, without aborted transactions
                                 └─ decompress one, find the words in its bytes, decode only records near them
 
@@ -46,15 +46,15 @@ HELD_BYTES_MAX = 64 << 20
 """A page ends after messages with so many bytes."""
 RECORDS_MAX = 2_000_000
 """Batches with more are not searched. It takes a second to find where so many begin."""
-BLOCK = 64
+BLOCK_RECORDS = 64
 """Records that are searched at once, if their batch contains a match."""
 TURN_S = 0.02
 """Other requests wait for so long, or for one batch."""
-SHRINK = 8
+SHRINK_FACTOR = 8
 """How much smaller a window is when it has more bytes than expected."""
 
 
-class Found(NamedTuple):
+class Match(NamedTuple):
     """A message that matches."""
 
     partition: int
@@ -65,37 +65,51 @@ class Found(NamedTuple):
 class Page:
     """What one page has found, and where the next one begins."""
 
-    found: list[Found]
+    matches: list[Match]
     positions: dict[int, int]
-    read: int
+    read_count: int
     """How many offsets this page has read."""
-    left: int
+    unread_count: int
     """How many are left."""
-    hidden: int
+    aborted_count: int
     """Records of aborted transactions."""
     faults: list[str]
     """Sentences about batches and partitions that cannot be read."""
 
 
 @dataclass
-class Lane:
-    """One partition of a scan. Backwards, `at` is the offset after the next message, and `end` the last one."""
+class Cursor:
+    """One partition of a scan. It moves from `position` to `end`.
+
+    Forwards, `position` is the next offset to read, and `end` is the one after the last. Backwards, `position` is the
+    offset after the next message, and `end` is the last one to read.
+    """
 
     partition: int
-    at: int
+    position: int
     end: int
     record_bytes: float
     """The average size of a record where the scan is now."""
     window_bytes: int = WINDOW_BYTES_MIN
     edge_ms: float = -inf
-    """The time of the messages at `at`, negative for a scan backwards. Those that are not read yet are later."""
-    found: deque[Record] = field(default_factory=deque)
+    """The time of the messages at `position`, negative for a scan backwards. Those that are not read yet are later."""
+    matches: deque[Record] = field(default_factory=deque)
+    """The records that were found, but not returned in a page yet."""
     failed: bool = False
 
     @property
-    def left(self) -> int:
+    def unread_count(self) -> int:
         """How many offsets are not read yet."""
-        return abs(self.end - self.at)
+        return abs(self.end - self.position)
+
+
+class Window(NamedTuple):
+    """A range of offsets in one partition, and the batches that contain it. These can reach beyond the range."""
+
+    start: int
+    end: int
+    """The offset after the last one."""
+    batches: list[StoredBatch]
 
 
 class Scan:
@@ -122,211 +136,276 @@ class Scan:
         self._backwards = backwards
         self._now = now
         self._sign = -1 if backwards else 1
-        self._hidden = 0
+        """Timestamps are multiplied by this, so that smaller ones come first in both directions."""
+        self._aborted_count = 0
         self._faults: list[str] = []
         self.nbytes = 0
-        self._held = 0
-        self._lanes = []
+        self._held_bytes = 0
+        self._cursors = []
         for partition, position in positions.items():
             bound = bounds[partition]
             first = bound.log_start_offset
             last = bound.last_stable_offset
-            at = min(max(position, first), last)
-            end = min(max(first, (floors or {}).get(partition, 0)), at) if backwards else last
-            size = bound.nbytes / max(1, bound.log_end_offset - first)
-            self._lanes.append(Lane(partition, at, end, max(1.0, size)))
+            start = min(max(position, first), last)
+            if backwards:
+                floor = floors.get(partition, 0) if floors else 0
+                end = min(max(first, floor), start)
+            else:
+                end = last
+            record_bytes = bound.nbytes / max(1, bound.log_end_offset - first)
+            self._cursors.append(Cursor(partition, start, end, max(1.0, record_bytes)))
 
-    async def page(self, count: int, seconds: float) -> Page:
-        """Return the next `count` messages that match, or those found after this time."""
+    async def read_page(self, count: int, seconds: float) -> Page:
+        """Return the next `count` messages that match, or fewer if the time or a limit of bytes is reached first."""
         deadline_s = self._now() + seconds
-        before = sum(lane.left for lane in self._lanes)
-        while self.nbytes < PAGE_BYTES and self._held <= HELD_BYTES_MAX:
-            due = sorted((each for each in self._lanes if each.left and not each.failed), key=lambda each: each.edge_ms)
-            if not due or self._known(due[0].edge_ms) >= count:
+        unread_before = sum(cursor.unread_count for cursor in self._cursors)
+        while self.nbytes < PAGE_BYTES and self._held_bytes <= HELD_BYTES_MAX:
+            unfinished = [cursor for cursor in self._cursors if cursor.unread_count and not cursor.failed]
+            unfinished.sort(key=lambda cursor: cursor.edge_ms)
+            if not unfinished or self._count_settled_matches(unfinished[0].edge_ms) >= count:
                 break
             # Partitions without a time have not been read at all. All of them are needed to know the newest message.
-            unread = sum(lane.edge_ms == -inf for lane in due)
-            some = due[: min(max(unread, 1), UNREAD_AT_ONCE)]
-            await asyncio.gather(*(self._advance(lane, count, deadline_s) for lane in some))
+            unstarted_count = sum(cursor.edge_ms == -inf for cursor in unfinished)
+            next_cursors = unfinished[: min(max(unstarted_count, 1), UNREAD_AT_ONCE)]
+            await asyncio.gather(*(self._advance(cursor, count, deadline_s) for cursor in next_cursors))
             if self._now() > deadline_s:
                 break
-        found = list(self._merged(count))
-        positions = {lane.partition: self._resume(lane) for lane in self._lanes}
-        left = sum(abs(lane.end - positions[lane.partition]) for lane in self._lanes)
-        return Page(found, positions, before - left, left, self._hidden, self._faults)
+        matches = list(self._pop_matches(count))
+        positions = {cursor.partition: self._get_resume_offset(cursor) for cursor in self._cursors}
+        unread_count = sum(abs(cursor.end - positions[cursor.partition]) for cursor in self._cursors)
+        return Page(
+            matches=matches,
+            positions=positions,
+            read_count=unread_before - unread_count,
+            unread_count=unread_count,
+            aborted_count=self._aborted_count,
+            faults=self._faults,
+        )
 
-    def _known(self, edge_ms: float) -> int:
-        """How many of the found messages come before all that are not read yet."""
-        return sum(self._sign * record.timestamp <= edge_ms for lane in self._lanes for record in lane.found)
+    def _count_settled_matches(self, edge_ms: float) -> int:
+        """Count the matches up to `edge_ms`. All partitions are read that far, so no unread message precedes them."""
+        settled_count = 0
+        for cursor in self._cursors:
+            settled_count += sum(self._sign * record.timestamp <= edge_ms for record in cursor.matches)
+        return settled_count
 
-    def _merged(self, count: int) -> Iterator[Found]:
-        """Remove the next messages by time. Those of one partition stay in the order of their offsets."""
+    def _pop_matches(self, count: int) -> Iterator[Match]:
+        """Remove and yield the next `count` matches by time. Within a partition, they stay in the order of offsets."""
         for _ in range(count):
-            lanes = [lane for lane in self._lanes if lane.found]
-            if not lanes:
+            with_matches = [cursor for cursor in self._cursors if cursor.matches]
+            if not with_matches:
                 return
-            lane = min(lanes, key=lambda each: self._sign * each.found[0].timestamp)
-            yield Found(lane.partition, lane.found.popleft())
+            next_cursor = min(with_matches, key=lambda cursor: self._sign * cursor.matches[0].timestamp)
+            yield Match(next_cursor.partition, next_cursor.matches.popleft())
 
-    def _resume(self, lane: Lane) -> int:
-        """Where the next page begins: at the first message that this one has found but does not show."""
-        if lane.found:
-            return lane.found[0].offset + self._backwards
-        return lane.at
+    def _get_resume_offset(self, cursor: Cursor) -> int:
+        """Return where the next page begins: at the first match that this page does not show, or else at the cursor."""
+        if not cursor.matches:
+            return cursor.position
+        offset = cursor.matches[0].offset
+        return offset + 1 if self._backwards else offset
 
     # --- one window --------------------------------------------------------------------------------------------
 
-    async def _advance(self, lane: Lane, count: int, deadline_s: float) -> None:
-        """Read and search the next window of a partition, or its part with the next `count` messages that match."""
+    async def _advance(self, cursor: Cursor, count: int, deadline_s: float) -> None:
+        """Read and search the next window of a partition. If it cannot be read, the cursor is marked as failed."""
         try:
-            first, last, batches = await (self._before(lane) if self._backwards else self._after(lane))
-        except KafkaError as error:
-            if error.code != ErrorCode.OFFSET_OUT_OF_RANGE:
-                lane.failed = True
-                self._faults.append(f"Partition {lane.partition} cannot be read: {error.message}")
-                return
-            # Retention has deleted these records meanwhile.
-            [bound] = await self._engine.log.bounds([(self._topic, lane.partition)])
-            if isinstance(bound, KafkaError) or (self._backwards and lane.at <= bound.log_start_offset):
-                lane.end = lane.at
-            elif self._backwards:
-                lane.end = bound.log_start_offset
+            if self._backwards:
+                window = await self._read_window_backwards(cursor)
             else:
-                lane.at = min(max(lane.at, bound.log_start_offset), lane.end)
+                window = await self._read_window_forwards(cursor)
+        except KafkaError as error:
+            if error.code == ErrorCode.OFFSET_OUT_OF_RANGE:
+                await self._skip_deleted(cursor)
+            else:
+                cursor.failed = True
+                self._faults.append(f"Partition {cursor.partition} cannot be read: {error.message}")
             return
-        span = range(first, last)
-        enough = len(lane.found) + count
-        paused_s = self._now()
-        for stored in reversed(batches) if self._backwards else batches:
-            for found, border in self._search(lane.partition, stored, span):
-                inside = await self._matching(lane, [record for record in found if record.offset in span])
-                if lane.failed:
+        await self._search_window(cursor, window, count, deadline_s)
+
+    async def _skip_deleted(self, cursor: Cursor) -> None:
+        """Limit the cursor to the offsets that still exist, after retention has deleted records during the scan."""
+        [bound] = await self._engine.log.bounds([(self._topic, cursor.partition)])
+        if isinstance(bound, KafkaError) or (self._backwards and cursor.position <= bound.log_start_offset):
+            cursor.end = cursor.position  # nothing is left to read
+        elif self._backwards:
+            cursor.end = bound.log_start_offset
+        else:
+            cursor.position = min(max(cursor.position, bound.log_start_offset), cursor.end)
+
+    async def _search_window(self, cursor: Cursor, window: Window, count: int, deadline_s: float) -> None:
+        """Add the matches in a window to the cursor, and move it past what was searched.
+
+        Stop early after `count` new matches, at the deadline, or when the matches have too many bytes. After a whole
+        window, the next one is twice as large.
+        """
+        offsets = range(window.start, window.end)
+        enough_matches = len(cursor.matches) + count
+        turn_began_s = self._now()
+        batches = reversed(window.batches) if self._backwards else window.batches
+        for stored in batches:
+            for candidates, last_record in self._search_batch(cursor.partition, stored, offsets):
+                in_window = [record for record in candidates if record.offset in offsets]
+                matches = await self._filter_matches(cursor, in_window)
+                if cursor.failed:
                     return
-                lane.found.extend(inside)
-                self._held += sum(len(record.value or b"") for record in inside)
-                lane.at = min(max(first, border.offset + (not self._backwards)), last)
-                lane.edge_ms = self._sign * border.timestamp
-                if len(lane.found) >= enough or self._held > HELD_BYTES_MAX or self._now() > deadline_s:
+                cursor.matches.extend(matches)
+                self._held_bytes += sum(len(record.value or b"") for record in matches)
+                past_block = last_record.offset if self._backwards else last_record.offset + 1
+                cursor.position = min(max(window.start, past_block), window.end)
+                cursor.edge_ms = self._sign * last_record.timestamp
+                if (
+                    len(cursor.matches) >= enough_matches
+                    or self._held_bytes > HELD_BYTES_MAX
+                    or self._now() > deadline_s
+                ):
                     return
-            lane.at = min(max(first, stored.base_offset if self._backwards else stored.next_offset), last)
-            lane.edge_ms = self._edge_ms(stored, lane.edge_ms)
+            past_batch = stored.base_offset if self._backwards else stored.next_offset
+            cursor.position = min(max(window.start, past_batch), window.end)
+            cursor.edge_ms = self._get_edge_ms(stored, cursor.edge_ms)
             if self._now() > deadline_s:
                 return
-            if self._now() > paused_s + TURN_S:
-                await asyncio.sleep(0)
-                paused_s = self._now()
-        lane.at = first if self._backwards else last
-        lane.window_bytes = min(2 * lane.window_bytes, WINDOW_BYTES_MAX)
+            if self._now() > turn_began_s + TURN_S:
+                await asyncio.sleep(0)  # other requests have a turn
+                turn_began_s = self._now()
+        cursor.position = window.start if self._backwards else window.end
+        cursor.window_bytes = min(2 * cursor.window_bytes, WINDOW_BYTES_MAX)
 
-    async def _matching(self, lane: Lane, records: list[Record]) -> list[Record]:
-        """The records that match. If that cannot be known, the partition stays where it is for the next page."""
+    async def _filter_matches(self, cursor: Cursor, records: list[Record]) -> list[Record]:
+        """Return the records that match.
+
+        If their schemas cannot be loaded, mark the cursor as failed. The next page then continues at the same offset.
+        """
         try:
             if self._pattern.prepare:
                 await self._pattern.prepare(records)
         except KafkaError as error:
-            lane.failed = True
-            self._faults.append(f"Partition {lane.partition} cannot be searched: {error.message}")
+            cursor.failed = True
+            self._faults.append(f"Partition {cursor.partition} cannot be searched: {error.message}")
             return []
-        found = []
+        matches = []
         for record in records:
             try:
-                found += [record] * self._pattern.matches(record)
+                if self._pattern.matches(record):
+                    matches.append(record)
             except MemoryError:
-                self._faults.append(f"Message {lane.partition}:{record.offset} is too large to be searched.")
-        return found
+                self._faults.append(f"Message {cursor.partition}:{record.offset} is too large to be searched.")
+        return matches
 
-    def _edge_ms(self, stored: StoredBatch, known: float) -> float:
-        """The time up to which a partition is read, if this batch is the last one of a window."""
+    def _get_edge_ms(self, stored: StoredBatch, previous_edge_ms: float) -> float:
+        """Return the time up to which a partition is read after this batch, negative for a scan backwards.
+
+        If the header of the batch is damaged, return `previous_edge_ms`.
+        """
         try:
             header = read_header(stored.batch)
         except KafkaError:
-            return known
-        return (
-            -header.first_timestamp
-            if self._backwards and not header.log_append_time
-            else self._sign * header.max_timestamp
-        )
+            return previous_edge_ms
+        if self._backwards and not header.log_append_time:
+            return -header.first_timestamp
+        return self._sign * header.max_timestamp
 
-    async def _after(self, lane: Lane) -> tuple[int, int, list[StoredBatch]]:
-        """The batches from `lane.at` on, and their first and last offset."""
-        batches = await self._read(lane, lane.at, lane.window_bytes)
-        return lane.at, min(batches[-1].next_offset, lane.end) if batches else lane.end, batches
+    async def _read_window_forwards(self, cursor: Cursor) -> Window:
+        """Read the window that begins at the position of the cursor."""
+        batches = await self._read(cursor, cursor.position, cursor.window_bytes)
+        end = min(batches[-1].next_offset, cursor.end) if batches else cursor.end
+        return Window(cursor.position, end, batches)
 
-    async def _before(self, lane: Lane) -> tuple[int, int, list[StoredBatch]]:
-        """The batches that end at `lane.at`."""
-        count = max(1, int(lane.window_bytes / lane.record_bytes))
+    async def _read_window_backwards(self, cursor: Cursor) -> Window:
+        """Read the window that ends at the position of the cursor, and update its average size of a record.
+
+        The log can only be read forwards, so this estimates from that size where the window begins. If twice the bytes
+        of a window do not reach the position, it tries again with fewer offsets.
+        """
+        offset_count = max(1, int(cursor.window_bytes / cursor.record_bytes))
         while True:
-            first = at = max(lane.end, lane.at - count)
+            start = max(cursor.end, cursor.position - offset_count)
+            next_offset = start
             batches: list[StoredBatch] = []
             nbytes = 0
-            while at < lane.at and nbytes <= 2 * lane.window_bytes:
-                more = await self._read(lane, at, int((lane.at - at) * lane.record_bytes) + 1)
-                if not more:
-                    at = lane.at  # compaction has removed the rest
+            while next_offset < cursor.position and nbytes <= 2 * cursor.window_bytes:
+                missing_bytes = int((cursor.position - next_offset) * cursor.record_bytes) + 1
+                new_batches = await self._read(cursor, next_offset, missing_bytes)
+                if not new_batches:
+                    next_offset = cursor.position  # compaction has removed the rest
                     break
-                batches += more
-                nbytes += sum(len(each.batch) for each in more)
-                at = more[-1].next_offset
-            if at >= lane.at or count == 1:
+                batches += new_batches
+                nbytes += sum(len(stored.batch) for stored in new_batches)
+                next_offset = new_batches[-1].next_offset
+            if next_offset >= cursor.position or offset_count == 1:
                 break
-            lane.record_bytes = nbytes / (at - first)
-            count = max(1, min(count // SHRINK, int(lane.window_bytes / lane.record_bytes)))
+            cursor.record_bytes = nbytes / (next_offset - start)
+            offset_count = max(1, min(offset_count // SHRINK_FACTOR, int(cursor.window_bytes / cursor.record_bytes)))
         if batches:
             # The first batch can begin earlier. Its records need not be read again.
-            first = max(lane.end, min(first, batches[0].base_offset))
-        lane.record_bytes = max(1.0, nbytes / (lane.at - first))
-        return first, lane.at, [each for each in batches if each.base_offset < lane.at]
+            start = max(cursor.end, min(start, batches[0].base_offset))
+        cursor.record_bytes = max(1.0, nbytes / (cursor.position - start))
+        return Window(start, cursor.position, [stored for stored in batches if stored.base_offset < cursor.position])
 
-    async def _read(self, lane: Lane, offset: int, nbytes: int) -> list[StoredBatch]:
-        read = Read(self._topic, lane.partition, offset, min(nbytes, WINDOW_BYTES_MAX), committed=True)
+    async def _read(self, cursor: Cursor, offset: int, nbytes: int) -> list[StoredBatch]:
+        """Read committed batches from `offset` on. Those of aborted transactions become empty control batches.
+
+        Backwards, also move the end of the cursor up to the log start. Raise `KafkaError` if the read fails.
+        """
+        read = Read(self._topic, cursor.partition, offset, min(nbytes, WINDOW_BYTES_MAX), committed=True)
         [result] = await self._engine.log.read([read], max_bytes=read.max_bytes)
         if not isinstance(result, ReadResult):
             raise result
         self.nbytes += result.nbytes
         if self._backwards:  # retention can delete messages during a scan
-            lane.end = max(lane.end, min(result.log_start_offset, lane.at))
+            cursor.end = max(cursor.end, min(result.log_start_offset, cursor.position))
         return hide_aborted(result.batches, result.aborted) if result.aborted else result.batches
 
-    def _search(self, partition: int, stored: StoredBatch, span: range) -> Iterator[tuple[list[Record], Record]]:
-        """Search a batch in the direction of the scan, in blocks. Yields the records that may match, and the last."""
+    def _search_batch(
+        self, partition: int, stored: StoredBatch, offsets: range
+    ) -> Iterator[tuple[list[Record], Record]]:
+        """Search a batch in the direction of the scan, one block of records at a time.
+
+        For each block, yield the records that may match, and its last record in this direction. A control batch yields
+        nothing, but its aborted records are counted if it begins within `offsets`. A damaged batch is noted as a fault.
+        """
         try:
             header = read_header(stored.batch)
             if header.control:
-                aborted = len(stored.batch) == HEADER_BYTES and stored.base_offset in span
-                self._hidden += header.count if aborted else 0
+                is_aborted = len(stored.batch) == HEADER_BYTES  # `hide_aborted` has left only the header
+                if is_aborted and stored.base_offset in offsets:
+                    self._aborted_count += header.count
                 return
             payload = Payload.decompress(stored, self._engine.settings.frame_bytes_max, RECORDS_MAX)
             if self._pattern.find(payload.data, 0) < 0:
                 return
             count = len(payload.starts) - 1
-            for start in range(0, count, BLOCK):
-                block = range(start, min(start + BLOCK, count))
+            for start in range(0, count, BLOCK_RECORDS):
+                block = range(start, min(start + BLOCK_RECORDS, count))
                 if self._backwards:
                     block = range(count - block.stop, count - block.start)
-                found = self._candidates(payload, block)
-                yield (
-                    (found[::-1], payload.decode_at(block[0]))
-                    if self._backwards
-                    else (found, payload.decode_at(block[-1]))
-                )
+                candidates = self._find_candidates(payload, block)
+                if self._backwards:
+                    yield candidates[::-1], payload.decode_at(block[0])
+                else:
+                    yield candidates, payload.decode_at(block[-1])
         except KafkaError as error:
-            self._damaged(partition, stored, error.message)
+            self._report_unreadable(partition, stored, error.message)
         except MemoryError:
-            self._damaged(partition, stored, "they need more memory than the console may use.")
+            self._report_unreadable(partition, stored, "they need more memory than the console may use.")
 
-    def _candidates(self, payload: Payload, block: range) -> list[Record]:
-        """The records of a block that may match, in the order of their offsets."""
-        starts = payload.starts
-        found = []
-        begin = starts[block.start]
-        data = payload.data[begin : starts[block.stop]]
-        place = block.start
-        while place < block.stop and (hit := self._pattern.find(data, starts[place] - begin)) >= 0:
-            place = bisect_right(starts, begin + hit, place, block.stop) - 1
-            found.append(payload.decode_at(place))
-            place += 1
-        return found
+    def _find_candidates(self, payload: Payload, block: range) -> list[Record]:
+        """Decode and return the records of a block in whose bytes the pattern occurs, in the order of their offsets."""
+        record_starts = payload.starts
+        block_start = record_starts[block.start]
+        block_bytes = payload.data[block_start : record_starts[block.stop]]
+        candidates = []
+        index = block.start
+        while index < block.stop:
+            hit = self._pattern.find(block_bytes, record_starts[index] - block_start)
+            if hit < 0:
+                break
+            index = bisect_right(record_starts, block_start + hit, index, block.stop) - 1  # the record with the hit
+            candidates.append(payload.decode_at(index))
+            index += 1
+        return candidates
 
-    def _damaged(self, partition: int, stored: StoredBatch, reason: str) -> None:
-        place = f"{stored.base_offset} to {stored.next_offset - 1} of partition {partition}"
-        self._faults.append(f"Offsets {place} cannot be shown: {reason}")
+    def _report_unreadable(self, partition: int, stored: StoredBatch, reason: str) -> None:
+        """Add a sentence to the faults of the page about why a batch cannot be shown."""
+        offsets = f"{stored.base_offset} to {stored.next_offset - 1} of partition {partition}"
+        self._faults.append(f"Offsets {offsets} cannot be shown: {reason}")

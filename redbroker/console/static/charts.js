@@ -18,52 +18,52 @@ const UNITS = {
   },
 };
 
-function colour(name) {
+function getColour(name) {
   const probe = document.createElement("i"); // resolves light-dark() for the current theme
   probe.className = name;
   document.body.append(probe);
-  const found = getComputedStyle(probe).color;
+  const color = getComputedStyle(probe).color;
   probe.remove();
-  return found;
+  return color;
 }
 
-function clock(time, withSeconds) {
+function formatTime(time, withSeconds) {
   return new Date(time * 1000).toTimeString().slice(0, withSeconds ? 8 : 5);
 }
 
-function plot(figure, data) {
-  const text = UNITS[figure.dataset.unit] ?? UNITS.count;
-  const axis = { stroke: colour("quiet"), grid: { stroke: colour("chart-grid"), width: 1 }, ticks: { show: false } };
+function createPlot(figure, data) {
+  const formatValue = UNITS[figure.dataset.unit] ?? UNITS.count;
+  const axis = { stroke: getColour("quiet"), grid: { stroke: getColour("chart-grid"), width: 1 }, ticks: { show: false } };
   const steps = figure.dataset.unit === "time" ? { incrs: [1, 5, 10, 30, 60, 300, 600, 1800, 3600, 21600, 86400, 604800] } : {};
-  const line = colour("chart-line");
+  const line = getColour("chart-line");
   return new uPlot({
     width: figure.clientWidth - 24, height: HEIGHT,
     legend: { show: false },
     cursor: { y: false, sync: { key: "time" }, drag: { x: false, y: false } },
     scales: {
       x: { range: (_, first, last) => [Math.min(first, last - 60), last] },
-      y: { range: (_, __, most) => [0, Math.max(1, (most ?? 0) * 1.1)] },
+      y: { range: (_, __, largest) => [0, Math.max(1, (largest ?? 0) * 1.1)] },
     },
     axes: [
-      { ...axis, size: 26, space: 66, incrs: SECONDS, values: (_, ticks, __, ___, step) => ticks.map((time) => clock(time, step < 60)) },
-      { ...axis, ...steps, size: 64, values: (_, ticks) => ticks.map(text) },
+      { ...axis, size: 26, space: 66, incrs: SECONDS, values: (_, ticks, __, ___, step) => ticks.map((time) => formatTime(time, step < 60)) },
+      { ...axis, ...steps, size: 64, values: (_, ticks) => ticks.map(formatValue) },
     ],
-    series: [{}, { stroke: line, width: 1.5, fill: colour("chart-fill"), points: { show: false } }],
-    hooks: { setCursor: [(chart) => label(figure, chart, text)] },
+    series: [{}, { stroke: line, width: 1.5, fill: getColour("chart-fill"), points: { show: false } }],
+    hooks: { setCursor: [(chart) => updateLabel(figure, chart, formatValue)] },
   }, data, figure);
 }
 
 // Show the value under the pointer beside the title.
-function label(figure, chart, text) {
-  let shown = figure.querySelector("output");
-  if (!shown) {
-    shown = document.createElement("output");
-    figure.querySelector("figcaption").append(shown);
+function updateLabel(figure, chart, formatValue) {
+  let output = figure.querySelector("output");
+  if (!output) {
+    output = document.createElement("output");
+    figure.querySelector("figcaption").append(output);
   }
-  const at = chart.cursor.idx ?? chart.data[0].length - 1;
-  const value = chart.data[1][at];
-  const time = chart.cursor.idx == null ? "" : ` at ${clock(chart.data[0][at], true)}`;
-  shown.textContent = value == null ? "" : text(value) + time;
+  const index = chart.cursor.idx ?? chart.data[0].length - 1;
+  const value = chart.data[1][index];
+  const time = chart.cursor.idx == null ? "" : ` at ${formatTime(chart.data[0][index], true)}`;
+  output.textContent = value == null ? "" : formatValue(value) + time;
 }
 
 async function refresh() {
@@ -76,12 +76,12 @@ async function refresh() {
     const response = await fetch(url).catch(() => null);
     if (!response?.ok) continue; // the page itself reports that the console does not respond
     const data = await response.json();
-    for (const figure of figures.filter((each) => each.dataset.url === url)) {
-      const shown = [data[0], data[+figure.dataset.series]];
-      if (shown[0].length < 2) continue; // the next refresh shows a line
-      if (plots.has(figure)) plots.get(figure).setData(shown);
-      else plots.set(figure, plot(figure, shown));
-      label(figure, plots.get(figure), UNITS[figure.dataset.unit] ?? UNITS.count);
+    for (const figure of figures.filter((candidate) => candidate.dataset.url === url)) {
+      const columns = [data[0], data[+figure.dataset.series]];
+      if (columns[0].length < 2) continue; // the next refresh shows a line
+      if (plots.has(figure)) plots.get(figure).setData(columns);
+      else plots.set(figure, createPlot(figure, columns));
+      updateLabel(figure, plots.get(figure), UNITS[figure.dataset.unit] ?? UNITS.count);
     }
   }
 }

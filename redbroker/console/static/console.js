@@ -4,23 +4,23 @@
 
 const HOME = document.querySelector(".brand").pathname;  // not / behind a proxy with a path
 const PAGES = { o: "", t: "topics", g: "groups", q: "queues", d: "dead-letters" };
-let began = "";  // "g", if that was the last key
+let pendingKey = "";  // "g", if that was the last key
 
 document.addEventListener("keydown", (event) => {
   const typing = event.target.closest("input, select, textarea, dialog");
   if (typing || event.ctrlKey || event.metaKey || event.altKey) return;
-  const first = began;
-  began = "";
-  if (first === "g" && event.key in PAGES) location.href = HOME + PAGES[event.key];
-  else if (event.key === "g") began = "g";
-  else if (event.key === "/") focus(event, "main input[type=search]", ".find input");
-  else if (event.key === "f") focus(event, ".find input");
-  else if (event.key === "j" || event.key === "k") move(event.key === "j" ? 1 : -1);
+  const previousKey = pendingKey;
+  pendingKey = "";
+  if (previousKey === "g" && event.key in PAGES) location.href = HOME + PAGES[event.key];
+  else if (event.key === "g") pendingKey = "g";
+  else if (event.key === "/") focusField(event, "main input[type=search]", ".find input");
+  else if (event.key === "f") focusField(event, ".find input");
+  else if (event.key === "j" || event.key === "k") moveFocus(event.key === "j" ? 1 : -1);
   else if (event.key === "?") document.getElementById("keys").showModal();
 });
 
-function focus(event, ...selectors) {  // the first that finds a field
-  const field = selectors.map((each) => document.querySelector(each)).find(Boolean);
+function focusField(event, ...selectors) {  // the first that finds a field
+  const field = selectors.map((selector) => document.querySelector(selector)).find(Boolean);
   if (!field) return;
   event.preventDefault();  // the key must not be typed into the field
   field.focus();
@@ -28,11 +28,15 @@ function focus(event, ...selectors) {  // the first that finds a field
 }
 
 // Focus the first link of the next or previous table row.
-function move(step) {
+function moveFocus(step) {
   const links = [...document.querySelectorAll("main tbody tr")].map((row) => row.querySelector("a")).filter(Boolean);
   const row = document.activeElement.closest("tr");
-  const at = links.findIndex((link) => link.closest("tr") === row);
-  links[at < 0 ? (step > 0 ? 0 : links.length - 1) : Math.min(Math.max(at + step, 0), links.length - 1)]?.focus();
+  const currentIndex = links.findIndex((link) => link.closest("tr") === row);
+  const lastIndex = links.length - 1;
+  let nextIndex;
+  if (currentIndex < 0) nextIndex = step > 0 ? 0 : lastIndex;
+  else nextIndex = Math.min(Math.max(currentIndex + step, 0), lastIndex);
+  links[nextIndex]?.focus();
 }
 
 // <button data-copy="ID"> copies the text of the element with this id.
@@ -42,9 +46,9 @@ document.addEventListener("click", async (event) => {
   const text = document.getElementById(button.dataset.copy).textContent;
   try {
     await navigator.clipboard.writeText(text);
-    notice("Copied.", "good");
+    showNotice("Copied.", "good");
   } catch {  // without HTTPS, browsers allow it only on this machine
-    notice("The browser does not allow copying on this page. Select the text instead.");
+    showNotice("The browser does not allow copying on this page. Select the text instead.");
   }
 });
 
@@ -53,21 +57,21 @@ document.addEventListener("htmx:before:swap", (event) => {
   const { response, target } = event.detail.ctx;
   if (response?.status >= 400 && target?.id) {
     event.preventDefault();
-    notice("This page is not renewed, because the console cannot read the data.");
+    showNotice("This page is not renewed, because the console cannot read the data.");
   }
 });
-document.addEventListener("htmx:error", () => notice("This page is not renewed, because the console does not respond."));
+document.addEventListener("htmx:error", () => showNotice("This page is not renewed, because the console does not respond."));
 
-let vanish;
+let noticeTimer;
 
-function notice(sentence, kind = "bad") {
-  const shown = document.getElementById("notices");
+function showNotice(sentence, kind = "bad") {
+  const container = document.getElementById("notices");
   const element = document.createElement("p");
   element.className = `notice ${kind}`;
   element.textContent = sentence;
-  shown.replaceChildren(element);
-  clearTimeout(vanish);
-  vanish = setTimeout(() => shown.replaceChildren(), 6000);
+  container.replaceChildren(element);
+  clearTimeout(noticeTimer);
+  noticeTimer = setTimeout(() => container.replaceChildren(), 6000);
 }
 
 // Times in the time zone of the browser.
@@ -75,13 +79,13 @@ function localize(root) {
   for (const time of root.querySelectorAll("time[datetime]")) {
     const moment = new Date(time.dateTime);
     if (isNaN(moment)) continue;
-    if ("since" in time.dataset) time.title = local(moment);  // its text is "3 s ago"
+    if ("since" in time.dataset) time.title = formatLocalTime(moment);  // its text is "3 s ago"
     if (time.title) continue;
     time.title = `${time.textContent} UTC`;
-    time.textContent = local(moment);
+    time.textContent = formatLocalTime(moment);
   }
 }
-function local(moment) {
+function formatLocalTime(moment) {
   return new Date(moment - moment.getTimezoneOffset() * 60_000).toISOString().slice(0, -1).replace("T", " ");
 }
 localize(document);
@@ -91,10 +95,11 @@ document.addEventListener("htmx:after:swap", () => localize(document));
 for (const form of document.querySelectorAll("form[data-times]")) {
   for (const field of form.querySelectorAll("[data-time]")) {
     const moment = new Date(field.dataset.time);
-    if (field.dataset.time && !isNaN(moment)) field.value = local(moment).slice(0, 19).replace(" ", "T");
+    if (field.dataset.time && !isNaN(moment)) field.value = formatLocalTime(moment).slice(0, 19).replace(" ", "T");
   }
   form.addEventListener("formdata", ({ formData }) => {
-    const start = formData.get("from"), by = formData.get("by");
+    const start = formData.get("from");
+    const by = formData.get("by");
     for (const [name, value] of [...formData]) {
       const isHidden = (["time", "offset"].includes(name) && name !== start) || (name === "field" && by !== name);
       if (!value || isHidden) formData.delete(name);
@@ -105,12 +110,12 @@ for (const form of document.querySelectorAll("form[data-times]")) {
 
 // A field for a position: `2026-01-31 12:00`, also after @, is sent with its time zone.
 for (const field of document.querySelectorAll("[data-moment]")) {
-  const [, at, stored] = field.value.match(/^(@?)(\d{4}-.*Z)$/) ?? [];
-  if (stored) field.value = at + local(new Date(stored)).slice(0, 19);
+  const [, atSign, stored] = field.value.match(/^(@?)(\d{4}-.*Z)$/) ?? [];
+  if (stored) field.value = atSign + formatLocalTime(new Date(stored)).slice(0, 19);
   field.form.addEventListener("formdata", ({ formData }) => {
-    const [, at, typed] = field.value.match(/^(@?)(\d{4}-\d\d-\d\d(?:[ T][\d:.]+)?)$/) ?? [];
+    const [, atSign, typed] = field.value.match(/^(@?)(\d{4}-\d\d-\d\d(?:[ T][\d:.]+)?)$/) ?? [];
     const moment = new Date(typed?.length === 10 ? `${typed}T00:00` : typed?.replace(" ", "T"));  // a date alone would be UTC
-    if (!isNaN(moment)) formData.set(field.name, at + moment.toISOString());
+    if (!isNaN(moment)) formData.set(field.name, atSign + moment.toISOString());
   });
 }
 

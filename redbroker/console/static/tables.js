@@ -1,10 +1,11 @@
-// A table that is wider than its place is folded: each row becomes a few lines, and each value has the name of its
+// A table that is wider than its container is folded: each row becomes a few lines, and each value has the name of its
 // column. So no column is out of sight on a phone. Templates need nothing for it but a <thead>.
 
 "use strict";
 
 function foldTables() {
-  const main = document.querySelector("main"), tables = [...main.querySelectorAll("table")];
+  const main = document.querySelector("main");
+  const tables = [...main.querySelectorAll("table")];
   main.style.minHeight = `${main.offsetHeight}px`;  // a page that is shorter for a moment would scroll up
   for (const table of tables) delete table.dataset.folded;
   for (const table of tables.filter(isTooWide)) fold(table);
@@ -12,8 +13,9 @@ function foldTables() {
 }
 
 function isTooWide(table) {
-  const place = table.parentElement, { paddingLeft, paddingRight } = getComputedStyle(place);
-  return table.offsetWidth > place.clientWidth - parseFloat(paddingLeft) - parseFloat(paddingRight) + 1;
+  const container = table.parentElement;
+  const { paddingLeft, paddingRight } = getComputedStyle(container);
+  return table.offsetWidth > container.clientWidth - parseFloat(paddingLeft) - parseFloat(paddingRight) + 1;
 }
 
 function fold(table) {

@@ -55,14 +55,14 @@ def children(pid: int) -> list[int]:
     return [int(each) for each in found.stdout.split()]
 
 
-def test_the_first_visitor_starts_the_console_and_it_ends_with_the_worker(valkey: Server) -> None:
+def test_the_first_user_starts_the_console_and_it_ends_with_the_worker(valkey: Server) -> None:
     with worker(valkey.url) as (process, url):
         pid = process.process.pid
         assert children(pid) == []
         assert "Overview" in opened(url).text
         [console] = children(pid)
         os.kill(console, signal.SIGKILL)
-        assert "Overview" in opened(url).text, "the next visitor starts it again"
+        assert "Overview" in opened(url).text, "the next user starts it again"
         [console] = children(pid)
         assert os.getpriority(os.PRIO_PROCESS, console) > os.getpriority(os.PRIO_PROCESS, pid)
         process.process.kill()
@@ -115,11 +115,11 @@ def test_a_process_that_hangs_ends_with_a_traceback() -> None:
 
 
 @pytest.mark.parametrize("program", ["/nothing", "/bin/false"])
-async def test_a_console_that_cannot_start_keeps_no_visitor_waiting(
+async def test_a_console_that_cannot_start_keeps_no_user_waiting(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, program: str
 ) -> None:
     monkeypatch.setattr("sys.executable", program)
-    monkeypatch.setattr("redbroker.console.hosting.process.PAUSE_S", 0.1)
+    monkeypatch.setattr("redbroker.console.hosting.process.RESTART_DELAY_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         running = asyncio.create_task(ConsoleProcess(listener, Settings(), may_change=False).run())
         reader, writer = await asyncio.open_connection(*listener.getsockname())
@@ -129,6 +129,6 @@ async def test_a_console_that_cannot_start_keeps_no_visitor_waiting(
         assert b"The console cannot start." in response
         writer.close()
         await asyncio.sleep(0.5)
-        assert caplog.text.count("has ended with code 1") == 1, "it starts only for visitors"
+        assert caplog.text.count("has ended with code 1") == 1, "it starts only for users"
         assert not running.done()
         running.cancel()

@@ -37,7 +37,7 @@ async def request(url: str, method: str = "GET", **options: Any) -> httpx.Respon
         return await client.request(method, url, **options)
 
 
-async def test_the_console_gets_the_visitor_and_no_password() -> None:
+async def test_the_console_gets_the_user_and_no_password() -> None:
     heads = []
 
     async def console(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -129,14 +129,14 @@ async def test_a_console_that_hangs_or_ends_gives_a_page_that_tries_again(monkey
             assert "The log of the worker has the reason." in response.text
 
     monkeypatch.setattr(proxy, "SILENCE_S", 5)
-    for limit in ("REQUESTS_MAX", "VISITOR_REQUESTS_MAX"):
+    for limit in ("REQUESTS_MAX", "USER_REQUESTS_MAX"):
         monkeypatch.setattr(proxy, "REQUESTS_MAX", 100)
         monkeypatch.setattr(proxy, limit, 3)
         held.clear()
         async with worker(hangs) as url:
             waiting = [asyncio.create_task(request(url)) for _ in range(3)]
             await until(lambda: len(held) == 3)
-            assert "too many visitors" in (await request(url)).text
+            assert "too many users" in (await request(url)).text
             assert (await request(f"{url}/livez")).status_code == 200
             for writer in held:
                 writer.close()
@@ -144,7 +144,7 @@ async def test_a_console_that_hangs_or_ends_gives_a_page_that_tries_again(monkey
 
 
 async def test_a_user_with_many_addresses_leaves_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(proxy, "VISITOR_REQUESTS_MAX", 2)
+    monkeypatch.setattr(proxy, "USER_REQUESTS_MAX", 2)
     sent: list[str] = []
 
     async def hangs(*_: Any) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from redbroker.console.pages import acls
 from redbroker.security.acls import AclBinding
-from tests.console.visitors import PASSWORDS, Person, acl, audit_lines, store, text_of, with_acls
+from tests.console.users import PASSWORDS, Person, acl, audit_lines, store, text_of, with_acls
 from tests.support.console import Site
 from tests.support.servers import Server
 
@@ -27,7 +27,7 @@ def stored(site: Site) -> list[str]:
 
 def removal(fields: dict[str, str]) -> str:
     """Return the path of the page that removes the row with these ACLs."""
-    return f"/access/acls/remove?like={quote(acls.like(AclBinding.unpack(min(fields))).pack())}"
+    return f"/access/acls/remove?like={quote(acls.without_operation(AclBinding.unpack(min(fields))).pack())}"
 
 
 def test_acls_are_added_and_removed_in_a_browser(site: Site, tab: Any, caplog: pytest.LogCaptureFixture) -> None:

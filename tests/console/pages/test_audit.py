@@ -105,7 +105,7 @@ def test_without_a_worker_it_has_apps_commands_and_other_consoles_and_with_one_n
     with running_console(site.storage) as other:
         assert other.post("/topics/orders/configs", config="retention.ms", value="5000").status_code == 303
     expected = {
-        "A visitor changed configs of the topic orders. set: retention.ms=5000",
+        "A console user changed configs of the topic orders. set: retention.ms=5000",
         "app created the topic orders. partitions: 1",
         "app added the ACL ALLOW User:alice READ on TOPIC orders from *.",
     }

@@ -5,15 +5,20 @@ from __future__ import annotations
 import pytest
 
 from redbroker.console.access import Permission
-from redbroker.console.pages.audit_events import for_operator, for_team, sentence_of, topics_of
+from redbroker.console.pages.audit_events import (
+    build_sentence,
+    get_topic_names,
+    restrict_for_operator,
+    restrict_for_team,
+)
 
 BOB = {"event": "changed", "principal": "User:bob", "host": "10.0.0.8", "listener": "public"}
 SHOWN = {"event": "changed", "principal": "User:bob"}
 
 
-def describes(right: Permission, name: str) -> bool:
+def describes(permission: Permission, name: str) -> bool:
     """The permissions of a team that may describe what begins with `a.`, and the configs of `a.open`."""
-    return name == "a.open" if "CONFIGS" in right.name else name.startswith("a.")
+    return name == "a.open" if "CONFIGS" in permission.name else name.startswith("a.")
 
 
 @pytest.mark.parametrize(
@@ -42,7 +47,7 @@ def describes(right: Permission, name: str) -> bool:
     ],
 )
 def test_a_team_sees_the_changes_of_its_resources(fields: dict[str, str], seen: dict[str, str] | None) -> None:
-    assert for_team(BOB | fields, describes) == (seen and SHOWN | seen)
+    assert restrict_for_team(BOB | fields, describes) == (seen and SHOWN | seen)
 
 
 @pytest.mark.parametrize(
@@ -63,25 +68,25 @@ def test_a_team_sees_the_changes_of_its_resources(fields: dict[str, str], seen: 
     ],
 )
 def test_an_event_is_a_sentence(fields: dict[str, str], words: str) -> None:
-    sentence = sentence_of(BOB | fields)
+    sentence = build_sentence(BOB | fields)
     assert "; ".join([f"{sentence.who} " + "".join(text for _, text in sentence.words), *sentence.details]) == words
 
 
 def test_a_number_of_partitions_is_no_topic() -> None:
-    assert topics_of({"topic": "a", "partitions": "3", "offsets": "7:0=1", "resource": "Group:g"}) == {"a", "7"}
+    assert get_topic_names({"topic": "a", "partitions": "3", "offsets": "7:0=1", "resource": "Group:g"}) == {"a", "7"}
 
 
 @pytest.mark.parametrize(
-    ("fields", "right"),
+    ("fields", "permission"),
     [
         ({"change": "set quota to 77", "quota": "producer_byte_rate"}, Permission.DESCRIBE_CONFIGS_CLUSTER),
         ({"change": "change configs", "set": "num.partitions=77"}, Permission.DESCRIBE_CONFIGS_CLUSTER),
         ({"change": "change configs", "topic": "orders", "set": "retention.ms=77"}, Permission.DESCRIBE_CONFIGS_TOPIC),
     ],
 )
-def test_quotas_and_configs_need_their_own_right(fields: dict[str, str], right: Permission) -> None:
-    assert for_operator(fields, lambda asked, _: asked is right) == fields
-    assert "77" not in str(for_operator(fields, lambda asked, _: asked is not right))
+def test_quotas_and_configs_need_their_own_permission(fields: dict[str, str], permission: Permission) -> None:
+    assert restrict_for_operator(fields, lambda asked, _: asked is permission) == fields
+    assert "77" not in str(restrict_for_operator(fields, lambda asked, _: asked is not permission))
 
 
 @pytest.mark.parametrize(
@@ -94,4 +99,4 @@ def test_quotas_and_configs_need_their_own_right(fields: dict[str, str], right: 
     ],
 )
 def test_offsets_need_describe_on_their_group_and_topic(fields: dict[str, str], seen: dict[str, str]) -> None:
-    assert for_operator(fields, describes) == seen
+    assert restrict_for_operator(fields, describes) == seen

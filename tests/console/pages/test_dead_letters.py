@@ -11,7 +11,7 @@ from typing import Any
 
 from redbroker import Admin, Connection, Producer, RedBroker, Retry
 from redbroker.admin.over_redis import OverRedis
-from redbroker.console.pages.dead_letters import offsets_of, offsets_text
+from redbroker.console.pages.dead_letters import format_offsets, parse_offsets
 from redbroker.engine.log.log import Append
 from redbroker.operations.dead_letters.letters import generalize_cause, read_recent, resolve_span
 from redbroker.operations.dead_letters.resending import BusyError, Selection, resend
@@ -64,8 +64,8 @@ def test_a_person_finds_out_why_letters_failed_and_resends_a_corrected_one(site:
     causes = [" ".join(row.split()) for row in tab.locator("#causes tbody tr").all_inner_texts()]
     assert causes == ["6 ValueError: There is no address for order … resend", "2 KeyError: 'customer' resend"]
     tab.get_by_role("link", name="KeyError").click()
-    assert tab.locator("#letters tbody tr").count() == 2
-    tab.locator("#letters tbody a").first.click()
+    assert tab.locator("#dead-letters tbody tr").count() == 2
+    tab.locator("#dead-letters tbody a").first.click()
     assert "address = <addresses>[order]" in tab.locator("pre").first.inner_text()
     assert tab.get_by_role("link", name="orders:0:7").get_attribute("href") == "/topics/orders/messages/0/7"
     tab.get_by_text("Correct the value first").click()
@@ -77,9 +77,9 @@ def test_a_person_finds_out_why_letters_failed_and_resends_a_corrected_one(site:
     assert tab.get_by_label("Value").input_value() == '{\n"order": 7, "customer": "ann}'
     tab.get_by_label("Value").fill('{\n"order": 7, "customer": "ann"}')
     tab.get_by_role("button", name="Resend with this value").click()
-    assert tab.locator("h1").inner_text() == "1 letter resent"
+    assert tab.locator("h1").inner_text() == "1 dead letter resent"
     tab.reload()  # the browser sends the form again
-    assert tab.locator("h1").inner_text() == "0 letters resent"
+    assert tab.locator("h1").inner_text() == "0 dead letters resent"
     assert site.run(orders) == [(b'{\n"order": 7, "customer": "ann"}', {"trace": b"abc"})]
 
 
@@ -97,12 +97,12 @@ def test_all_letters_with_one_cause_are_resent_once_by_many_requests(site: Site,
     site.run(fill)
     tab.goto("/dead-letters/orders.dlq")
     tab.locator("#causes tbody tr").first.get_by_role("link", name="resend").click()
-    assert "6 letters to orders." in tab.locator(".card").inner_text()
+    assert "6 dead letters to orders." in tab.locator(".card").inner_text()
     tab.get_by_role("button", name="Resend").click()
-    tab.get_by_role("heading", name="6 letters resent").wait_for()
+    tab.get_by_role("heading", name="6 dead letters resent").wait_for()
     assert len(site.run(orders)) == 6
     assert "not resent 2 resent 6" in site.text("/dead-letters/orders.dlq")
-    assert "No letter is left to resend." in site.text(
+    assert "No dead letter is left to resend." in site.text(
         "/dead-letters/orders.dlq/resend?cause=ValueError: There is no address for order …"
     )
 
@@ -123,9 +123,9 @@ def test_selected_letters_are_resent_and_a_second_click_changes_nothing(site: Si
     chosen = {"letter-0:1": "on", "letter-1:2": "on", "letter-1:99": "on"}
     path = "/dead-letters/orders.dlq/resend"
     first, second = (site.post(path, **chosen).text for _ in range(2))
-    assert "2 letters sent to <a" in first
-    assert "1 letter not sent: no longer in the topic" in first
-    assert "2 letters not sent: sent before" in second
+    assert "2 dead letters sent to <a" in first
+    assert "1 dead letter not sent: no longer in the topic" in first
+    assert "2 dead letters not sent: sent before" in second
     assert len(site.run(orders)) == 2
     assert site.post(path).status_code == 400
 
@@ -138,7 +138,7 @@ def test_letters_are_shown_newest_first_on_several_pages(site: Site, monkeypatch
     while path:
         text = site.get(path).text
         seen += re.findall(r">orders:0:(\d+)<", text)
-        path = "".join(re.findall(r'href="([^"]+)">Older letters', text)).replace("&amp;", "&")
+        path = "".join(re.findall(r'href="([^"]+)">Older dead letters', text)).replace("&amp;", "&")
     assert seen == ["7", "6", "5", "4", "3", "2", "1", "0"]
 
 
@@ -176,13 +176,13 @@ def test_messages_that_wait_for_a_retry_are_shown(site: Site) -> None:
     assert re.search(r"visits count 1 in 3 m \d+ s in 3 m \d+ s no app is running", site.text("/dead-letters"))
 
 
-def test_letters_are_not_sent_to_topics_that_the_visitor_may_not_write(guarded: Site) -> None:
+def test_letters_are_not_sent_to_topics_that_the_user_may_not_write(guarded: Site) -> None:
     guarded.run(fill)
     assert as_alice(guarded, "GET", "/dead-letters/orders.dlq").status_code == 403
     guarded.run(lambda connection: allow(connection, "orders.dlq", ResourceType.TOPIC, Operation.READ))
     wait_until(lambda: as_alice(guarded, "GET", "/dead-letters/orders.dlq").status_code == 200)
     sent = as_alice(guarded, "POST", "/dead-letters/orders.dlq/resend", {"letter-0:1": "on"}).text
-    assert "1 letter not sent: User:alice does not have the permission Write Topic." in sent
+    assert "1 dead letter not sent: User:alice does not have the permission Write Topic." in sent
     assert not guarded.run(orders)
 
 
@@ -208,9 +208,9 @@ def test_causes_are_grouped_without_what_differs() -> None:
 
 def test_positions_in_urls_are_bounded() -> None:
     most = {0: 57, 1: 120}
-    assert offsets_text(most) == "57.120"
-    assert offsets_of("3.999", most) == {0: 3, 1: 120}
-    assert offsets_of("3", most) == offsets_of("a.b", most) == most
+    assert format_offsets(most) == "57.120"
+    assert parse_offsets("3.999", most) == {0: 3, 1: 120}
+    assert parse_offsets("3", most) == parse_offsets("a.b", most) == most
 
 
 def test_a_value_is_only_corrected_as_a_whole(site: Site) -> None:
@@ -246,4 +246,4 @@ def test_dead_letters_are_found_beside_huge_batches(site: Site) -> None:
     assert "small.dlq" in site.text("/dead-letters")
     assert time.process_time() - began_s < 1.5
     assert "newest message failed" in site.text("/dead-letters/large.dlq"), "20 MB are enough for one page"
-    assert "Older letters" in site.text("/dead-letters/large.dlq")
+    assert "Older dead letters" in site.text("/dead-letters/large.dlq")

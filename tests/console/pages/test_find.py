@@ -6,8 +6,8 @@ import re
 from typing import Any
 
 from redbroker import Admin, Connection, TopicPartition
-from redbroker.console.access import visitor_headers
-from redbroker.console.pages.find import fitting
+from redbroker.console.access import build_user_headers
+from redbroker.console.pages.find import select_containing
 from redbroker.engine.groups.offsets import Commit
 from redbroker.security.acls import Operation, ResourceType
 from tests.support.console import Site, allow, as_alice
@@ -24,8 +24,12 @@ async def fill(connection: Connection) -> None:
 
 
 def test_names_that_begin_with_the_text_come_first() -> None:
-    assert fitting("Order", ["pre-orders", "orders.dlq", "orders", "clicks"]) == ["orders", "orders.dlq", "pre-orders"]
-    assert fitting("orders", ["a-orders", "orders", "orders.dlq"])[0] == "orders"
+    assert select_containing("Order", ["pre-orders", "orders.dlq", "orders", "clicks"]) == [
+        "orders",
+        "orders.dlq",
+        "pre-orders",
+    ]
+    assert select_containing("orders", ["a-orders", "orders", "orders.dlq"])[0] == "orders"
 
 
 def test_the_only_match_opens_at_once(site: Site, tab: Any) -> None:
@@ -57,7 +61,7 @@ def test_people_open_a_topic_without_a_mouse(site: Site, tab: Any) -> None:
     assert tab.locator("dialog").is_visible()
 
 
-def test_an_unknown_address_has_links_to_similar_names_that_the_visitor_may_see(guarded: Site) -> None:
+def test_an_unknown_address_has_links_to_similar_names_that_the_user_may_see(guarded: Site) -> None:
     async def create(connection: Connection) -> None:
         for name in ("orders", "orders2"):
             await connection.engine.topics.create(name, 1)
@@ -68,7 +72,7 @@ def test_an_unknown_address_has_links_to_similar_names_that_the_visitor_may_see(
             await allow(connection, name, ResourceType.GROUP, Operation.DESCRIBE)
 
     def opened(path: str) -> Any:
-        headers = {name.decode(): value.decode() for name, value in visitor_headers("s", "User:alice", "10.0.0.7")}
+        headers = {name.decode(): value.decode() for name, value in build_user_headers("s", "User:alice", "10.0.0.7")}
         return guarded.get(path, headers=headers | {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"})
 
     guarded.run(create)

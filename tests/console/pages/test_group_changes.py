@@ -14,7 +14,7 @@ from redbroker import Admin, Connection, Consumer, Producer
 from redbroker.admin.positions import Position
 from redbroker.admin.reports.applications import get_application_store
 from redbroker.base.errors import UsageError
-from redbroker.console.pages.group_changes import partition_numbers, position_of
+from redbroker.console.pages.group_changes import parse_partitions, parse_position
 from redbroker.engine.groups.offsets import Commit
 from redbroker.machines.classic_group import Leave, LeaveGroup
 from redbroker.security.acls import Operation, ResourceType
@@ -146,12 +146,12 @@ def test_a_person_resets_a_group_and_sees_the_consumer_read_again(site: Site, ta
 
 def test_a_group_is_deleted_after_a_page_that_shows_what_is_lost(site: Site) -> None:
     shown = site.text("/group/delete?name=billing")
-    assert "loses its place in 2 partitions of orders. It has not read 20 messages yet." in shown
+    assert "loses its position in 2 partitions of orders. It has not read 20 messages yet." in shown
     assert site.post("/group/delete?name=billing").headers["location"] == "/groups?result=billing"
     assert site.get("/group?name=billing").status_code == 404
 
 
-def test_a_visitor_moves_only_what_the_acls_allow(guarded: Site) -> None:
+def test_a_user_moves_only_what_the_acls_allow(guarded: Site) -> None:
     guarded.run(fill)
     guarded.run(lambda connection: allow(connection, "billing", ResourceType.GROUP, Operation.READ))
     path = "/group/seek?name=billing&to=start"
@@ -170,14 +170,14 @@ def test_a_visitor_moves_only_what_the_acls_allow(guarded: Site) -> None:
 
 def test_positions_are_read_as_people_write_them() -> None:
     noon = int(datetime(2026, 1, 31, 12, tzinfo=UTC).timestamp() * 1_000)
-    assert position_of("time", "2026-01-31 12:00") == Position("time", noon)
-    assert position_of("time", "1712010512345") == Position("time", 1_712_010_512_345)
-    assert position_of("offset", "1,500") == Position("offset", 1_500)
-    assert position_of("shift", "−20") == Position("shift", -20)
-    assert partition_numbers("0, 3-5", 8) == [0, 3, 4, 5]
-    assert partition_numbers("", 3) == [0, 1, 2]
+    assert parse_position("time", "2026-01-31 12:00") == Position("time", noon)
+    assert parse_position("time", "1712010512345") == Position("time", 1_712_010_512_345)
+    assert parse_position("offset", "1,500") == Position("offset", 1_500)
+    assert parse_position("shift", "−20") == Position("shift", -20)
+    assert parse_partitions("0, 3-5", 8) == [0, 3, 4, 5]
+    assert parse_partitions("", 3) == [0, 1, 2]
     for wrong in (("offset", ""), ("last", "-1"), ("time", "soon"), ("nowhere", "")):
         with pytest.raises(UsageError):
-            position_of(*wrong)
+            parse_position(*wrong)
     with pytest.raises(UsageError, match="use numbers from 0 to 2"):
-        partition_numbers("1-3", 3)
+        parse_partitions("1-3", 3)

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from redbroker import Admin, Connection, Consumer, Producer
-from redbroker.console.pages.groups import trend
+from redbroker.console.pages.groups import format_trend_line
 from redbroker.engine.groups.offsets import Commit
 from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.security.acls import Operation, ResourceType
-from tests.console.visitors import text_of
+from tests.console.users import text_of
 from tests.support.console import Site, allow, as_alice
 from tests.support.servers import wait_until
 from tests.support.streams_members import join_streams
@@ -120,4 +120,4 @@ def test_a_person_watches_the_lag_fall_while_a_consumer_works(site: Site, tab: A
     ],
 )
 def test_a_trend_is_a_line_without_gaps(samples: list[Any], points: str) -> None:
-    assert trend(samples) == points
+    assert format_trend_line(samples) == points

@@ -7,11 +7,11 @@ import re
 
 from redbroker.operations.wording import format_size
 from tests.admin.reports.test_memory import fill, real
-from tests.console.visitors import Person, acl, store, text_of, with_acls
+from tests.console.users import Person, acl, store, text_of, with_acls
 from tests.support.servers import Server
 
 
-def test_each_visitor_sees_the_memory_of_what_they_may_describe(valkey: Server) -> None:
+def test_each_user_sees_the_memory_of_what_they_may_describe(valkey: Server) -> None:
     asyncio.run(fill(valkey.url))
     delayed, whole = (format_size(real(valkey, each)) for each in ("rb:{mails:*:delayed*", "rb:{mails:*"))
     with with_acls(valkey) as site:

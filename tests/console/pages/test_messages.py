@@ -189,7 +189,7 @@ def test_a_person_finds_a_message_among_many_opens_it_and_copies_it(
 
 
 def test_a_search_can_be_stopped_and_continued(site: Site, tab: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = scanning.Scan.page
+    whole = scanning.Scan.read_page
 
     async def slow(scan: scanning.Scan, count: int, seconds: float) -> scanning.Page:
         await asyncio.sleep(0.3)
@@ -197,7 +197,7 @@ def test_a_search_can_be_stopped_and_continued(site: Site, tab: Any, monkeypatch
 
     site.run(filled(6_000, batch=30))
     with monkeypatch.context() as patch:
-        patch.setattr(scanning.Scan, "page", slow)
+        patch.setattr(scanning.Scan, "read_page", slow)
         patch.setattr(scanning, "WINDOW_BYTES_MIN", 1_000)
         tab.goto("/topics/orders?q=%22order%22:+5}")
         tab.get_by_role("button", name="Stop").click()

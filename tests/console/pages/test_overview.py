@@ -18,8 +18,15 @@ from redbroker.console import checkup
 from redbroker.console.checkup import Checkup
 from redbroker.console.history import History
 from redbroker.console.pages import overview
-from redbroker.console.pages.overview import voters_health
-from redbroker.console.pages.problems import Master, Problem, Verdict, of_checks, of_cluster, of_groups
+from redbroker.console.pages.overview import assess_voters
+from redbroker.console.pages.problems import (
+    Master,
+    Problem,
+    Verdict,
+    find_checkup_problems,
+    find_cluster_problems,
+    find_group_problems,
+)
 from redbroker.console.rendering import HERE
 from redbroker.engine import Engine
 from redbroker.engine.keys import MetaKeys
@@ -40,8 +47,12 @@ KEYS = MetaKeys("rb")
 
 
 def problems(masters: Any, voters: Any, findings: Any, groups: Any, **more: Any) -> list[Problem]:
-    cluster = of_cluster(masters, voters, **{"lost": False, "live": 1, "missing": (), "certificates": {}} | more)
-    return Verdict(cluster, of_checks(findings, cluster), of_groups(groups, current=True)).problems
+    cluster = find_cluster_problems(
+        masters, voters, **{"lost": False, "live": 1, "missing": (), "certificates": {}} | more
+    )
+    return Verdict(
+        cluster, find_checkup_problems(findings, cluster), find_group_problems(groups, current=True)
+    ).problems
 
 
 def test_the_worst_problem_comes_first() -> None:
@@ -68,7 +79,7 @@ def test_the_worst_problem_comes_first() -> None:
         " redbroker topic trim, but not for topics of queues, retries or streams, which would lose unfinished work."
     )
     assert found[-1].effect == ("12 messages of orders wait, the oldest for 1 m 30 s. Start its consumers.")
-    [silent] = problems([], voters_health(None, expected=True), [], [])
+    [silent] = problems([], assess_voters(None, expected=True), [], [])
     assert (silent.level, silent.sentence) == ("bad", "No voter replies, so no other master can be selected")
     assert problems(masters[:1], Health(0, "all is well"), [], late[1:]) == []
 
@@ -174,8 +185,12 @@ def test_no_part_of_the_page_contradicts_its_headline(site: Site, monkeypatch: p
 
         return returned
 
-    monkeypatch.setattr(Checkup, "newest", reader("findings"))
-    for function, name in {"refresh_workers": "missing", "new_letters": "letters", "read_masters": "masters"}.items():
+    monkeypatch.setattr(Checkup, "wait_for_findings", reader("findings"))
+    for function, name in {
+        "refresh_workers": "missing",
+        "count_new_dead_letters": "letters",
+        "read_masters": "masters",
+    }.items():
         monkeypatch.setattr(overview, function, reader(name))
     monkeypatch.setattr(History, "lag_rows", property(lambda _: read["rows"]))
     monkeypatch.setattr(History, "is_current", property(lambda _: read["current"]))
@@ -193,17 +208,17 @@ def test_no_part_of_the_page_contradicts_its_headline(site: Site, monkeypatch: p
 async def test_findings_from_before_a_change_or_from_long_ago_are_not_shown(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(checkup, "PAUSE_S", 0)
+    monkeypatch.setattr(checkup, "INTERVAL_MIN_S", 0)
     now_s = 0.0
     checks = Checkup(Settings(storage_url=valkey.url), lambda: now_s)
     async with running(checks.run):
-        found = await checks.newest("well", 60)
+        found = await checks.wait_for_findings("well", 60)
         assert isinstance(found, list)
-        assert await checks.newest("well", 0) == found
-        assert await checks.newest("a worker has ended", 0) is None
-        assert await checks.newest("a worker has ended", 60) == found
+        assert await checks.wait_for_findings("well", 0) == found
+        assert await checks.wait_for_findings("a worker has ended", 0) is None
+        assert await checks.wait_for_findings("a worker has ended", 60) == found
         now_s += 3_600
-        assert await checks.newest("a worker has ended", 0) is None
+        assert await checks.wait_for_findings("a worker has ended", 0) is None
 
 
 def test_a_team_learns_that_the_cluster_has_a_fault_but_not_where() -> None:
@@ -293,7 +308,7 @@ def test_the_checks_run_again_if_a_master_has_another_fault(site: Site, monkeypa
     masters = [Master("a:1", True, rejects="memory")]
     states: list[object] = []
     monkeypatch.setattr(overview, "read_masters", lambda _: asyncio.sleep(0, masters))
-    monkeypatch.setattr(Checkup, "newest", lambda _, state, __: asyncio.sleep(0, states.append(state)))
+    monkeypatch.setattr(Checkup, "wait_for_findings", lambda _, state, __: asyncio.sleep(0, states.append(state)))
     site.text("/")
     masters[0] = Master("a:1", True, rejects="replicas")
     site.text("/")

@@ -10,8 +10,8 @@ import pytest
 from redbroker import Admin, Connection, Producer
 from redbroker.base.errors import UsageError
 from redbroker.console.pages import produce
-from redbroker.console.pages.message import message_at
-from redbroker.console.pages.produce import data_of, headers_of
+from redbroker.console.pages.message import read_message
+from redbroker.console.pages.produce import parse_bytes, parse_headers
 from redbroker.wire.record_set import Record
 from tests.support.console import Site
 
@@ -63,10 +63,10 @@ def test_a_person_writes_a_message_and_sends_it_again(site: Site, tab: Any) -> N
 def test_an_impatient_person_sends_a_message_once(site: Site, tab: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     async def slow(*arguments: Any) -> Any:
         await asyncio.sleep(0.6)
-        return await message_at(*arguments)
+        return await read_message(*arguments)
 
     tab.goto("/topics/orders/messages/1/0")
-    monkeypatch.setattr(produce, "message_at", slow)
+    monkeypatch.setattr(produce, "read_message", slow)
     tab.evaluate("""() => {
         const button = document.querySelector("form[action$=send-again] button");
         button.click();
@@ -106,8 +106,8 @@ def test_tombstones_and_missing_keys(site: Site) -> None:
 )
 def test_wrong_headers_are_explained(text: str, sentence: str) -> None:
     with pytest.raises(UsageError, match=sentence):
-        headers_of(text)
+        parse_headers(text)
 
 
 def test_browsers_do_not_change_the_ends_of_lines() -> None:
-    assert data_of("a\r\nb", "text", "value") == b"a\nb"
+    assert parse_bytes("a\r\nb", "text", "value") == b"a\nb"

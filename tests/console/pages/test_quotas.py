@@ -18,7 +18,7 @@ from redbroker.security.quotas import (
     pack_quotas,
     unpack_quotas,
 )
-from tests.console.visitors import Person, audit_lines, store, text_of, with_acls
+from tests.console.users import Person, audit_lines, store, text_of, with_acls
 from tests.support.console import Site
 from tests.support.servers import Server
 
@@ -98,5 +98,5 @@ def test_bad_input_changes_no_quota(site: Site) -> None:
 
 @pytest.mark.parametrize("value", [1_234_567.0, 0.00001, 1e-12, 1e30, 100.0])
 def test_a_form_accepts_each_amount_that_it_shows(value: float) -> None:
-    [text] = quotas.texts_of({MUTATIONS: value}).values()
-    assert quotas.value_of(ANN, MUTATIONS, text) == value
+    [text] = quotas.format_quotas({MUTATIONS: value}).values()
+    assert quotas.parse_quota_field(ANN, MUTATIONS, text) == value

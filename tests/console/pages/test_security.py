@@ -1,4 +1,4 @@
-"""The console gives no visitor more power over users, ACLs and quotas than the Kafka port does."""
+"""The console gives no user more power over users, ACLs and quotas than the Kafka port does."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from redbroker.security.users import field_of
 from redbroker.settings.config import Settings
 from tests.broker.http.calls import port_of
 from tests.console.test_templates import CHECK, HOSTILE, OPEN_ALL, OUT_OF_SIGHT, PHONE
-from tests.console.visitors import PASSWORD, PASSWORDS, Person, acl, audit_lines, store, with_acls
+from tests.console.users import PASSWORD, PASSWORDS, Person, acl, audit_lines, store, with_acls
 from tests.support.certificates import Authority
 from tests.support.logins import login_client, set_password
 from tests.support.raw import trusting
@@ -55,7 +55,7 @@ TABLES: dict[str, Any] = {
     "acls": ACL,
     "quotas": pack_quotas({(QuotaEntity("ann"), PRODUCER_BYTES): 5.0}),
 }
-LIKE = quote(acls.like(AclBinding.unpack(min(ACL))).pack())
+LIKE = quote(acls.without_operation(AclBinding.unpack(min(ACL))).pack())
 OF = quote(QuotaEntity("ann").pack())
 FORM = {"name": "new", "confirm": "ann", "read": "on", "user": "ann", "fetch": "1", **PASSWORDS}
 APIS = {
@@ -88,7 +88,9 @@ def test_each_route_needs_the_right_of_its_kafka_request(valkey: Valkey) -> None
         f"{method} {route.path}" for route in routes for method in (route.methods or set()) - {"HEAD"}
     }
     operations = [
-        format_as_word(right.operation) for right in Permission if right.resource_type is ResourceType.CLUSTER
+        format_as_word(permission.operation)
+        for permission in Permission
+        if permission.resource_type is ResourceType.CLUSTER
     ]
     granted = {field: "" for each in operations for field in acl(each, each, cluster=True)}
     rules = AclRules(map(AclBinding.unpack, granted))
@@ -181,7 +183,7 @@ async def test_a_certificate_changes_only_if_a_listener_accepts_it(
 
 
 @pytest.mark.parametrize("own_port", ["", "dev"])
-async def test_without_logins_a_visitor_can_do_what_each_client_can(valkey: Valkey, own_port: str) -> None:
+async def test_without_logins_a_user_can_do_what_each_client_can(valkey: Valkey, own_port: str) -> None:
     async with worker(valkey, own_port=own_port, listeners=[LOCAL]) as (server, url):
         assert await attempts(server, url, headers={"X-Forwarded-For": "192.0.2.1"}) == set()
         assert await attempts(server, url) == {"users", "quotas"}

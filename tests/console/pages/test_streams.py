@@ -14,7 +14,7 @@ from redbroker.admin.positions import Position
 from redbroker.admin.streams import reset_application
 from redbroker.console import stores
 from redbroker.engine.streams.applications import Applications
-from tests.console.visitors import Person, acl, plain, store, text_of
+from tests.console.users import Person, acl, plain, store, text_of
 from tests.support.console import Site
 from tests.support.servers import Server, wait_until
 from tests.support.shop_streams import leave_waiting, run_shop, shop
@@ -102,7 +102,7 @@ def test_what_an_earlier_version_has_dropped_is_not_known(site: Site, valkey: Se
     assert "later cannot be read shop stopped 0 5 0 4 or more" in site.text("/streams")
 
 
-def test_a_visitor_needs_the_group_and_all_topics(guarded: Site) -> None:
+def test_a_user_needs_the_group_and_all_topics(guarded: Site) -> None:
     guarded.run(run_shop)
     ann = Person(guarded, "ann")
     topics = ["orders", "rates", "large-orders", "late-orders", "sales", "shop-by-city"]

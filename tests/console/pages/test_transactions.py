@@ -13,7 +13,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.console.pages import transactions
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Log
-from tests.console.visitors import Person, acl, audit_lines, store, text_of, with_acls
+from tests.console.users import Person, acl, audit_lines, store, text_of, with_acls
 from tests.support.console import Site
 from tests.support.errors import raises_code
 from tests.support.servers import Server, wait_until
@@ -115,7 +115,7 @@ def test_a_later_transaction_is_not_aborted(site: Site, caplog: pytest.LogCaptur
     assert "done has no open transaction" in root.get("/transaction/abort?id=done").text
 
 
-def test_a_visitor_sees_and_aborts_only_what_the_acls_allow(site: Site) -> None:
+def test_a_user_sees_and_aborts_only_what_the_acls_allow(site: Site) -> None:
     ann = Person(site, "ann")
     number = str(state(site).number)
     assert 'href="/transactions"' not in ann.get("/topics").text
@@ -127,7 +127,7 @@ def test_a_visitor_sees_and_aborts_only_what_the_acls_allow(site: Site) -> None:
         response = ann.get(path)
         assert (response.status_code, "billing" in response.text) == (status, status == 200)
         assert not re.search(r"salaries|payroll|mover|\bdone\b|Abort\b", text_of(response)), path
-    assert ann.rows("/transaction?id=shop") == ["orders 0 needs the right Read"]
+    assert ann.rows("/transaction?id=shop") == ["orders 0 needs the permission Read"]
     assert ann.post("/transaction/abort?id=shop", number=number).status_code == 403
     store(site, acls=acl("ann", "write", id="shop") | acl("ann", "read", topic="orders"))
     assert ann.rows("/transaction?id=shop") == ["orders 0 2 3"]

@@ -12,7 +12,7 @@ from redbroker.console.pages import users
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES, QuotaEntity, pack_quotas
 from redbroker.security.scram import Mechanism, derive, matches
 from redbroker.security.users import field_of, users_of
-from tests.console.visitors import PASSWORD, PASSWORDS, Person, acl, audit_lines, store, text_of, with_acls
+from tests.console.users import PASSWORD, PASSWORDS, Person, acl, audit_lines, store, text_of, with_acls
 from tests.support.console import Site
 from tests.support.servers import Server
 
@@ -112,7 +112,7 @@ def test_the_page_of_a_user_has_the_acls_and_quotas_that_apply(site: Site) -> No
     ]
     assert "SCRAM-SHA-256 4,096 iterations" in text_of(Person(site).get("/access/user?name=ann"))
     store(site, acls=acl("monitor", "describe", cluster=True))
-    assert "MB/s" not in Person(site, "monitor").get("/access/user?name=ann").text, "quotas need another right"
+    assert "MB/s" not in Person(site, "monitor").get("/access/user?name=ann").text, "quotas need another permission"
 
 
 def test_bad_input_changes_no_user(site: Site) -> None:

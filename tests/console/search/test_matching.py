@@ -7,7 +7,7 @@ import random
 import pytest
 
 from redbroker.base.errors import UsageError
-from redbroker.console.search.matching import EVERYTHING, pattern
+from redbroker.console.search.matching import EVERYTHING, build_pattern
 from redbroker.wire.record_set import Record, join_records
 
 RECORD = Record(0, 1000, "Zoë".encode(), b'{"code": "A-17",\n "n": 5}', [("trace", b"\xff\x00id"), ("empty", None)])
@@ -34,7 +34,7 @@ RECORD = Record(0, 1000, "Zoë".encode(), b'{"code": "A-17",\n "n": 5}', [("trac
     ],
 )
 def test_what_matches_is_also_found_in_the_bytes(words: str, kind: str, ignore_case: bool, matches: bool) -> None:
-    found = pattern(words, kind, ignore_case=ignore_case)
+    found = build_pattern(words, kind, ignore_case=ignore_case)
     assert found.matches(RECORD) == matches
     if matches:
         payload = bytes(join_records([RECORD], 0)[0])
@@ -47,21 +47,21 @@ def test_find_returns_minus_one_at_the_end() -> None:
 
 def test_wrong_words_are_explained() -> None:
     with pytest.raises(UsageError, match=r"not a regular expression: missing \): a\("):
-        pattern("a(", "regex")
+        build_pattern("a(", "regex")
     with pytest.raises(UsageError, match="by = name is unknown"):
-        pattern("a", "name")
+        build_pattern("a", "name")
     with pytest.raises(UsageError, match=r"longer than 1,000"):
-        pattern("a" * 1001)
+        build_pattern("a" * 1001)
 
 
 def test_an_expression_that_would_block_the_console_is_rejected() -> None:
     letters = bytes(random.Random(1).choices(b"ab", k=1_000_000))
     for slow in ("a[ab]{900}c", "[ab]*a[ab]{990}c"):
         with pytest.raises(UsageError, match="too slow; fix: use"):
-            pattern(slow, "regex").find(letters, 0)
+            build_pattern(slow, "regex").find(letters, 0)
     with pytest.raises(UsageError, match="too slow"):
-        pattern(".{0,900}b|.{0,900}c|.{0,900}d", "regex")
+        build_pattern(".{0,900}b|.{0,900}c|.{0,900}d", "regex")
     for fast in (r'"(name|id)": *"[^"]{1,80}"', r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", r"a[ab]*c"):
-        assert pattern(fast, "regex").find(letters, 0) == -1
+        assert build_pattern(fast, "regex").find(letters, 0) == -1
     across_slices = b"x" * 3_000 + b"a" * 900 + b"c"
-    assert pattern("a[ab]{850}c", "regex").find(across_slices, 0) >= 3_000
+    assert build_pattern("a[ab]{850}c", "regex").find(across_slices, 0) >= 3_000

@@ -11,8 +11,8 @@ import pytest
 
 from redbroker.base.types import TopicPartition
 from redbroker.console.search import scanning
-from redbroker.console.search.matching import EVERYTHING, Pattern, pattern
-from redbroker.console.search.scanning import Found, Page, Scan
+from redbroker.console.search.matching import EVERYTHING, Pattern, build_pattern
+from redbroker.console.search.scanning import Match, Page, Scan
 from redbroker.engine import Engine
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.log.log import Append, Appended, Bounds
@@ -51,16 +51,16 @@ async def scan(
 async def pages(engine: Engine, topic: Topic, wanted: Pattern, *, backwards: bool, count: int = 70) -> list[Page]:
     """All pages of a scan. Each one begins where the last one has ended."""
     result: list[Page] = []
-    while not result or result[-1].left:
+    while not result or result[-1].unread_count:
         positions = result[-1].positions if result else None
         result.append(
-            await (await scan(engine, topic, wanted, backwards=backwards, positions=positions)).page(count, 5)
+            await (await scan(engine, topic, wanted, backwards=backwards, positions=positions)).read_page(count, 5)
         )
         assert len(result) < 1_000
     return result
 
 
-def places(found: list[Found]) -> list[tuple[int, int]]:
+def places(found: list[Match]) -> list[tuple[int, int]]:
     return [(partition, record.offset) for partition, record in found]
 
 
@@ -95,14 +95,14 @@ async def test_pages_have_each_message_once(
             continue
         expected += [(partition, base + record.offset) for record in records]
         wanted += [(partition, base + record.offset) for record in records if b"needle" in (record.value or b"")]
-    for looked_for, right in ((EVERYTHING, expected), (pattern("NEEDLE"), wanted)):
-        got = [each for part in await pages(engine, topic, looked_for, backwards=backwards) for each in part.found]
+    for looked_for, right in ((EVERYTHING, expected), (build_pattern("NEEDLE"), wanted)):
+        got = [each for part in await pages(engine, topic, looked_for, backwards=backwards) for each in part.matches]
         assert sorted(places(got)) == sorted(right)
         for partition in range(3):
             offsets = [record.offset for index, record in got if index == partition]
             assert offsets == sorted(offsets, reverse=backwards)
-    first = await (await scan(engine, topic, backwards=backwards)).page(10, 5)
-    assert places(first.found) == (expected[::-1] if backwards else expected)[:10]
+    first = await (await scan(engine, topic, backwards=backwards)).read_page(10, 5)
+    assert places(first.matches) == (expected[::-1] if backwards else expected)[:10]
 
 
 async def test_a_search_reads_for_a_limited_time_and_says_how_far_it_came(
@@ -112,9 +112,9 @@ async def test_a_search_reads_for_a_limited_time_and_says_how_far_it_came(
     topic = await engine.topics.create("orders", 1)
     for start in range(0, 10_000, 100):
         await append(engine, topic, 0, [Record(each, start, None, b"x" * 100) for each in range(100)])
-    part = await (await scan(engine, topic, pattern("needle"))).page(10, 0)
-    assert 100 <= part.read < 1_000
-    assert part.left == 10_000 - part.read == part.positions[0]
+    part = await (await scan(engine, topic, build_pattern("needle"))).read_page(10, 0)
+    assert 100 <= part.read_count < 1_000
+    assert part.unread_count == 10_000 - part.read_count == part.positions[0]
 
 
 async def test_aborted_and_open_transactions_are_not_shown(engine: Engine) -> None:
@@ -126,11 +126,11 @@ async def test_aborted_and_open_transactions_are_not_shown(engine: Engine) -> No
         await writer.end(commit=commit)
     await LogWriter(engine.log, topic, 3).write((None, b"open"))
     for backwards in (True, False):
-        part = await (await scan(engine, topic, backwards=backwards)).page(10, 5)
-        values = [record.value for _, record in part.found]
+        part = await (await scan(engine, topic, backwards=backwards)).read_page(10, 5)
+        values = [record.value for _, record in part.matches]
         assert sorted(filter(None, values)) == [b"commit", b"plain", b"second"]
-        assert part.hidden == 2
-        assert part.left == 0
+        assert part.aborted_count == 2
+        assert part.unread_count == 0
 
 
 async def test_damaged_batches_are_named_and_skipped(engine: Engine) -> None:
@@ -143,8 +143,8 @@ async def test_damaged_batches_are_named_and_skipped(engine: Engine) -> None:
         assert isinstance(stored, Appended)
     await append(engine, topic, 0, good)
     for backwards in (True, False):
-        part = await (await scan(engine, topic, backwards=backwards)).page(100, 5)
-        assert len(part.found) == 20
+        part = await (await scan(engine, topic, backwards=backwards)).read_page(100, 5)
+        assert len(part.matches) == 20
         assert sorted(fault.partition(" cannot")[0] for fault in part.faults) == [
             "Offsets 10 to 19 of partition 0",
             "Offsets 20 to 29 of partition 0",
@@ -158,9 +158,9 @@ async def test_retention_may_delete_messages_during_a_scan(engine: Engine, backw
         await append(engine, topic, 0, [Record(each, start, None, b"x" * 50_000) for each in range(2)])
     late = await scan(engine, topic, backwards=backwards)
     await engine.log.trim([(topic, 0, 7)])
-    part = await late.page(100, 5)
-    assert sorted(places(part.found)) == [(0, 7), (0, 8), (0, 9)]
-    assert part.left == 0
+    part = await late.read_page(100, 5)
+    assert sorted(places(part.matches)) == [(0, 7), (0, 8), (0, 9)]
+    assert part.unread_count == 0
     assert not part.faults
 
 
@@ -170,12 +170,12 @@ async def test_the_newest_messages_of_a_topic_with_large_values_need_few_bytes(e
         for partition in range(2):
             await append(engine, topic, partition, [Record(0, start, None, b"x" * 1_000_000)])
     reading = await scan(engine, topic)
-    assert len((await reading.page(5, 5)).found) == 5
+    assert len((await reading.read_page(5, 5)).matches) == 5
     assert reading.nbytes < 9_000_000
 
 
 async def test_batches_with_many_messages_or_100_mb_open_quickly(engine: Engine) -> None:
-    """The event loop serves all visitors, and a process that it blocks for 20 s ends."""
+    """The event loop serves all users, and a process that it blocks for 20 s ends."""
     topic = await engine.topics.create("orders", 3)
     small = build_batch([Record(each, each, None, b"a%d" % (each % 10)) for each in range(100_000)], "zstd")
     large = build_batch([Record(0, 1_000_000, None, bytes(80 << 20))], "zstd")
@@ -187,13 +187,13 @@ async def test_batches_with_many_messages_or_100_mb_open_quickly(engine: Engine)
     for backwards in (True, False):
         began_s = time.thread_time()
         reading = Scan(
-            engine, topic, {0: 300_000 * backwards}, {0: bound}, pattern("^a7$", "regex"), backwards=backwards
+            engine, topic, {0: 300_000 * backwards}, {0: bound}, build_pattern("^a7$", "regex"), backwards=backwards
         )
-        part = await reading.page(50, 5)
-        assert [record.offset % 10 for _, record in part.found] == [7] * 50
-        assert len({record.offset for _, record in part.found}) == 50
-        assert 490 <= part.read < 600
+        part = await reading.read_page(50, 5)
+        assert [record.offset % 10 for _, record in part.matches] == [7] * 50
+        assert len({record.offset for _, record in part.matches}) == 50
+        assert 490 <= part.read_count < 600
         assert time.thread_time() - began_s < 2
-    part = await (await scan(engine, topic)).page(50, 5)
+    part = await (await scan(engine, topic)).read_page(50, 5)
     assert not part.faults
-    assert 1 <= sum(partition == 1 for partition, _ in part.found) < 3, "the others are on the next page"
+    assert 1 <= sum(partition == 1 for partition, _ in part.matches) < 3, "the others are on the next page"

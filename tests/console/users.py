@@ -1,4 +1,4 @@
-"""Visitors of a console with ACLs, as its worker names them. `root` is a super user."""
+"""Users of a console with ACLs, as its worker names them. `root` is a super user."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import orjson
 import pytest
 
 from redbroker import Connection
-from redbroker.console.access import visitor_headers
+from redbroker.console.access import build_user_headers
 from redbroker.engine.metadata.security import Security
 from redbroker.operations.acls import build_acls, parse_resources
 from tests.support.console import QUICK, Site, running_console
@@ -33,14 +33,14 @@ def with_acls(valkey: Server, **settings: Any) -> Iterator[Site]:
 
 @dataclass
 class Person:
-    """A visitor with a login that the Kafka port accepts, too."""
+    """A user with a login that the Kafka port accepts, too."""
 
     site: Site
     name: str = "root"
 
     @property
     def headers(self) -> dict[str, str]:
-        pairs = visitor_headers("s", f"User:{self.name}", "10.0.0.7", kafka_login=True)
+        pairs = build_user_headers("s", f"User:{self.name}", "10.0.0.7", kafka_login=True)
         return {name.decode(): value.decode() for name, value in pairs}
 
     def get(self, path: str) -> httpx.Response:
