@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 from redbroker.base.errors import raised
 from redbroker.engine.loads import check_loads
 from redbroker.engine.shares.delayed import new_id
-from redbroker.engine.shares.reader import divide
 from redbroker.engine.shares.shares import AT_ONCE, Acknowledgement, ShareLimits
+from redbroker.engine.shares.spans import divide
 from redbroker.jobs.removed import end_results, iter_offsets, load_result_ids
 
 if TYPE_CHECKING:

@@ -28,8 +28,8 @@ from redbroker.base.types import ConsumerRecord, record_name, split_into_chunks
 from redbroker.engine.loads import counting_loads
 from redbroker.engine.log.log import Read
 from redbroker.engine.shares.delayed import APPENDED, Place
-from redbroker.engine.shares.reader import is_hidden
 from redbroker.engine.shares.shares import HeldRange
+from redbroker.engine.shares.spans import is_hidden
 from redbroker.jobs.activity import record_key, running_of
 from redbroker.jobs.batches import BYTES_MAX, decode_job_batches
 from redbroker.jobs.changes import RECORD_NAME, QueueChanges

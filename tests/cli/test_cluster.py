@@ -11,7 +11,7 @@ import pytest
 
 from redbroker.engine.quorum import overview
 from redbroker.engine.quorum.overview import Copy, Overview
-from redbroker.engine.redis.discovery import ask
+from redbroker.engine.redis.queries import ask
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import read_address
 from redbroker.machines.quorum.report import QuorumReport

@@ -17,8 +17,9 @@ from redbroker.base.earlier_names import logger_name
 from redbroker.base.errors import ErrorCode, KafkaError, raised
 from redbroker.base.types import TopicPartition
 from redbroker.engine.log.log import Read
-from redbroker.engine.shares.reader import Delivery, is_hidden
+from redbroker.engine.shares.reader import Delivery
 from redbroker.engine.shares.shares import EXHAUSTED
+from redbroker.engine.shares.spans import is_hidden
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.job_processor import JobProcessor

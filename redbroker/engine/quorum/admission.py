@@ -16,7 +16,7 @@ from typing import NamedTuple
 from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.changes import command_error
 from redbroker.engine.redis.checks import Finding, check_version
-from redbroker.engine.redis.discovery import ask, read_pairs, reason
+from redbroker.engine.redis.queries import ask, read_pairs, reason
 from redbroker.engine.redis.quorum_checks import check_new_copy
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import StorageError, parse_info, read_address

@@ -33,10 +33,12 @@ from redbroker.engine.quorum.cluster_node import copy_list_key
 from redbroker.engine.quorum.creation import find_existing_state, join_all, read_all_voters
 from redbroker.engine.quorum.observer import Observer
 from redbroker.engine.quorum.redis_elections import RedisElections, ask_all, select_elections
-from redbroker.engine.redis.discovery import discover, replies_of
+from redbroker.engine.redis.discovery import discover
+from redbroker.engine.redis.queries import replies_of
 from redbroker.engine.redis.replicas import replication_clients
-from redbroker.engine.redis.target import Access, Target, parse_target, wrong
+from redbroker.engine.redis.target import Access, Target, parse_target
 from redbroker.engine.redis.topology import Master
+from redbroker.engine.redis.url_options import wrong
 from redbroker.engine.storage import StorageError, parse_info, read_address
 from redbroker.engine.storage_url import is_embedded, storage_name
 from redbroker.machines.quorum.state import ALL_SLOTS, QuorumState, Shard

@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.quorum.won_term import VoterConnections, WonTerm, claim_term
-from redbroker.engine.redis.discovery import ask, read_status, reason
+from redbroker.engine.redis.discovery import read_status
+from redbroker.engine.redis.queries import ask, reason
 from redbroker.engine.redis.target import Access, Target, parse_target
 from redbroker.engine.storage import Address, StorageError, read_address
 from redbroker.engine.storage_url import is_embedded, storage_name

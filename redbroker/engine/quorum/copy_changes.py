@@ -26,7 +26,7 @@ from redbroker.engine.quorum.cluster_node import copy_list_key
 from redbroker.engine.quorum.orders import Orders
 from redbroker.engine.quorum.won_term import WonTerm
 from redbroker.engine.redis.connection import CommandRejected
-from redbroker.engine.redis.discovery import ask, read_info
+from redbroker.engine.redis.queries import ask, read_info
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import StorageError, parse_info, read_address
 from redbroker.machines.quorum.shard import Follow, Lead

@@ -27,7 +27,8 @@ from redbroker.engine.quorum.changes import (
     parse_voters_target,
 )
 from redbroker.engine.quorum.copy_changes import wait_for_master
-from redbroker.engine.redis.discovery import ask, discover, reason
+from redbroker.engine.redis.discovery import discover
+from redbroker.engine.redis.queries import ask, reason
 from redbroker.engine.redis.target import Access, Target
 from redbroker.engine.storage import StorageError, read_address
 from redbroker.machines.quorum.report import VoterStatus

@@ -27,8 +27,8 @@ from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.cluster_node import ClusterNode, build_required_config, read_myself
 from redbroker.engine.redis.command import ControlCommand
 from redbroker.engine.redis.connection import CommandRejected, Connection, Owner, open_connection
-from redbroker.engine.redis.discovery import read_pairs
 from redbroker.engine.redis.permissions import CHECK, voter_questions
+from redbroker.engine.redis.queries import read_pairs
 from redbroker.engine.redis.resp import encode
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import Argument, StorageError, parse_info, read_address

@@ -21,7 +21,7 @@ from typing import Any
 
 from redbroker.engine.quorum.cluster_node import NO_MASTER, build_required_config, read_myself, serves_slots
 from redbroker.engine.redis.connection import CommandRejected, Connection, connected
-from redbroker.engine.redis.discovery import ask, replies_of
+from redbroker.engine.redis.queries import ask, replies_of
 from redbroker.engine.redis.target import Access
 from redbroker.engine.redis.topology import read_redirect
 from redbroker.engine.scripts import script

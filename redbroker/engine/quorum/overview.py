@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 
 from redbroker.engine.quorum.admission import read_list_epoch
 from redbroker.engine.quorum.changes import newest_state, parse_voters_target
-from redbroker.engine.redis.discovery import ask, read_report, reason
+from redbroker.engine.redis.discovery import read_report
+from redbroker.engine.redis.queries import ask, reason
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import StorageError, parse_info, read_address
 from redbroker.machines.quorum.report import QuorumReport

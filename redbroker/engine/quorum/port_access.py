@@ -11,7 +11,8 @@ import ssl
 from pathlib import Path
 
 from redbroker.base.files import FileChanges
-from redbroker.engine.redis.target import Access, wrong
+from redbroker.engine.redis.target import Access
+from redbroker.engine.redis.url_options import wrong
 from redbroker.engine.storage import StorageError
 from redbroker.settings.config import SettingsError
 from redbroker.settings.pem import load_own

@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from redbroker.engine.quorum.changes import command_error
-from redbroker.engine.redis.discovery import read_pairs, replies_of
+from redbroker.engine.redis.queries import read_pairs, replies_of
 from redbroker.engine.redis.target import Access, Target
 from redbroker.engine.storage import Address, Argument, read_address
 from redbroker.machines.quorum.state import QuorumState

@@ -15,7 +15,8 @@ from redbroker.engine.quorum.changes import (
     parse_voters_target,
     store_change,
 )
-from redbroker.engine.redis.discovery import ask, read_report, reason
+from redbroker.engine.redis.discovery import read_report
+from redbroker.engine.redis.queries import ask, reason
 from redbroker.engine.storage import StorageError, read_address
 from redbroker.machines.quorum.leader import is_majority
 from redbroker.machines.quorum.state import QuorumState

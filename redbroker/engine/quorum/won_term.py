@@ -13,7 +13,7 @@ from typing import Any
 
 from redbroker.base.background import Tasks
 from redbroker.engine.redis.connection import CommandRejected, Connection, open_connection
-from redbroker.engine.redis.discovery import reason
+from redbroker.engine.redis.queries import reason
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import Argument, StorageError, read_address
 from redbroker.machines.quorum.leader import Leadership

@@ -21,14 +21,9 @@ from redbroker.base.background import stop
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.engine.redis.connection import IDENTITY_COMMANDS, connected, read_master_ids
-from redbroker.engine.redis.queries import TIMEOUT_S
-from redbroker.engine.redis.queries import ask as ask
-from redbroker.engine.redis.queries import read_info as read_info
-from redbroker.engine.redis.queries import read_pairs as read_pairs
-from redbroker.engine.redis.queries import reason as reason
-from redbroker.engine.redis.queries import replies_of as replies_of
+from redbroker.engine.redis.queries import TIMEOUT_S, ask, read_info, reason
 from redbroker.engine.redis.replicas import Replica, replication_clients
-from redbroker.engine.redis.target import Access, Target, wrong
+from redbroker.engine.redis.target import Access, Target
 from redbroker.engine.redis.topology import (
     Master,
     Topology,
@@ -36,6 +31,7 @@ from redbroker.engine.redis.topology import (
     read_cluster_shards,
     read_cluster_slots,
 )
+from redbroker.engine.redis.url_options import wrong
 from redbroker.engine.storage import Address, StorageError, parse_hash, parse_info, read_address
 from redbroker.machines.quorum.report import QuorumReport, VoterStatus
 from redbroker.machines.quorum.state import QuorumState

@@ -27,8 +27,7 @@ from redbroker.base.text_files import password_in
 from redbroker.engine.redis.credentials import Credentials, Login
 from redbroker.engine.redis.local_password import password_for
 from redbroker.engine.redis.tls import StorageTls
-from redbroker.engine.redis.url_options import ESCAPES_HINT, IGNORED_OPTIONS, log_once, read_options
-from redbroker.engine.redis.url_options import wrong as wrong
+from redbroker.engine.redis.url_options import ESCAPES_HINT, IGNORED_OPTIONS, log_once, read_options, wrong
 from redbroker.engine.storage import Address
 from redbroker.engine.storage_url import normalize_url, redact_url, uses_tls
 

@@ -30,11 +30,9 @@ from redbroker.engine.log.log import Read
 from redbroker.engine.shares.shares import Acknowledgement, AcquiredRange, ShareLimits, ShareState
 from redbroker.engine.shares.spans import (
     EMPTY_SPAN,
-    NEXT_OFFSET,
     Span,
     count_records,
     divide,
-    is_hidden,
     merge_ranges,
     merge_spans,
     plan_reads,
@@ -50,7 +48,6 @@ if TYPE_CHECKING:
     from redbroker.engine.shares.shares import Acquired, SharePartition, Shares
     from redbroker.settings.config import Settings
 
-__all__ = ["NEXT_OFFSET", "Delivery", "ShareReader", "ShareRules", "divide", "is_hidden"]
 
 log = logging.getLogger(__name__)
 

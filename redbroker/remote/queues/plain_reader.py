@@ -18,8 +18,9 @@ from uuid import UUID
 from redbroker.base.background import Tasks
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError, raised
-from redbroker.engine.shares.reader import Delivery, divide
+from redbroker.engine.shares.reader import Delivery
 from redbroker.engine.shares.shares import Acknowledgement, AcquiredRange, ShareLimits
+from redbroker.engine.shares.spans import divide
 from redbroker.remote.brokers import GROUP, checked
 from redbroker.remote.queues.reader import parse_job_batches
 from redbroker.security.permissions import Permission

@@ -9,8 +9,9 @@ from uuid import UUID
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine.log.log import StoredBatch
-from redbroker.engine.shares.reader import NEXT_OFFSET, Delivery, ShareRules
+from redbroker.engine.shares.reader import Delivery, ShareRules
 from redbroker.engine.shares.shares import TOGETHER_MAX, Acknowledgement, AcquiredRange, ShareLimits
+from redbroker.engine.shares.spans import NEXT_OFFSET
 from redbroker.jobs.store import IN_FLIGHT_MAX, OnDead, Partitions
 from redbroker.remote.brokers import error_of
 from redbroker.remote.fetches import batches_in
