@@ -10,26 +10,29 @@ import socket
 import sys
 
 
-def healthy(probe: str = "readyz") -> bool:
-    """Whether the worker returns 200 for this probe within two seconds."""
-    host = setting("HTTP_HOST")
+def is_healthy(probe: str = "readyz") -> bool:
+    """Return whether the worker returns 200 for this probe within two seconds."""
+    host = read_setting("HTTP_HOST")
     address = "127.0.0.1" if host in ("", "0.0.0.0", "::") else host
     try:
-        with encrypted(socket.create_connection((address, int(setting("HTTP_PORT"))), 2)) as connection:
+        port = int(read_setting("HTTP_PORT"))
+        with wrap_in_tls(socket.create_connection((address, port), timeout=2)) as connection:
             connection.sendall(f"GET /{probe} HTTP/1.0\r\n\r\n".encode())
             return b" 200 " in connection.makefile("rb").readline()
     except OSError:
         return False
 
 
-def setting(name: str) -> str:
-    """The value of a variable without the quotes and the comment of its line in an `.env` file, as workers read it."""
-    return os.environ.get(f"REDBROKER_{name}", "").partition(" #")[0].strip("\"' \r\n")
+def read_setting(name: str) -> str:
+    """Return the variable `REDBROKER_<name>` as workers read it: without the quotes and comment of an `.env` file."""
+    value = os.environ.get(f"REDBROKER_{name}", "")
+    uncommented = value.partition(" #")[0]
+    return uncommented.strip("\"' \r\n")
 
 
-def encrypted(connection: socket.socket) -> socket.socket:
+def wrap_in_tls(connection: socket.socket) -> socket.socket:
     """Use TLS if the worker does. The certificate is not verified, because the worker is in the same container."""
-    if setting("HTTP_TLS").lower() not in ("1", "true", "t", "yes", "y", "on"):
+    if read_setting("HTTP_TLS").lower() not in ("1", "true", "t", "yes", "y", "on"):
         return connection
     import ssl  # slow
 
@@ -40,4 +43,4 @@ def encrypted(connection: socket.socket) -> socket.socket:
 
 
 if __name__ == "__main__":
-    sys.exit(not healthy(*sys.argv[1:2]))
+    sys.exit(not is_healthy(*sys.argv[1:2]))

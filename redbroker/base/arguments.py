@@ -9,14 +9,14 @@ from zoneinfo import ZoneInfo
 
 
 def check_numbers(**arguments: object) -> None:
-    """Raise TypeError if one of these arguments is no number. None is allowed."""
+    """Raise TypeError if one of these arguments is not a number. None is allowed."""
     for name, value in arguments.items():
         if value is not None and not isinstance(value, Real):
             raise TypeError(f"{name} = {value!r} is wrong: it is a number, as in {name}=5.")
 
 
 def whole_number(name: str, value: Any) -> int:
-    """The value of an argument as an int. Raises TypeError if it is no whole number."""
+    """Return the value of the argument `name` as an int. Raises TypeError if it is not a whole number."""
     is_number = isinstance(value, Real)
     if not is_number or value % 1:
         raise TypeError(f"{name} = {value!r} is wrong: it is a whole number, as in {name}=5.")
@@ -24,7 +24,7 @@ def whole_number(name: str, value: Any) -> int:
 
 
 def zone(tz: str) -> tzinfo:
-    """The time zone with a name. Raises ValueError if there is none."""
+    """Return the time zone named `tz`, such as `Europe/Berlin`. Raises ValueError if it does not exist."""
     if tz == "UTC":
         return UTC
     try:

@@ -10,35 +10,41 @@ T = TypeVar("T")
 
 
 class Tasks(set[asyncio.Task[Any]]):
-    """The tasks that have not ended. The event loop itself does not protect a task from the garbage collector."""
+    """A set of running tasks, from which each task is removed when it ends.
+
+    The event loop keeps only weak references, so the garbage collector could destroy a task that is in no such set.
+    """
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run `work` in a new task."""
+        """Run the coroutine in a new task, which stays in this set until it ends."""
         return self.keep(asyncio.create_task(work))
 
     def keep(self, task: asyncio.Task[T]) -> asyncio.Task[T]:
-        """Keep a task until it ends."""
+        """Add a task to this set until it ends, and return it."""
         self.add(task)
         task.add_done_callback(self.discard)
         return task
 
     def cancel(self) -> None:
-        """Cancel all, without waiting for their end."""
+        """Cancel all tasks, without waiting for them to end."""
         for task in self:
             task.cancel()
 
     async def wait(self, timeout_s: float | None = None) -> None:
-        """Wait for those that run now. Neither the time limit nor a cancellation of the caller cancels them."""
+        """Wait until the tasks that are running now have ended, or `timeout_s` has passed.
+
+        Neither the timeout nor a cancellation of the caller cancels them.
+        """
         if self:
             await asyncio.wait(self, timeout=timeout_s)
 
     async def stop(self) -> None:
-        """Cancel all, and wait for their end."""
+        """Cancel all tasks, and wait until they have ended."""
         await stop(*self)
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:
-    """The event loop that runs in this thread, if one does."""
+    """Return the event loop that is running in this thread, or None."""
     try:
         return asyncio.get_running_loop()
     except RuntimeError:
@@ -46,12 +52,12 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 
 
 async def stop(*tasks: asyncio.Future[Any] | None) -> None:
-    """Cancel tasks in this order, and wait for their end. It does not raise their errors, and ignores None."""
-    given = [task for task in tasks if task is not None]
-    for task in given:
+    """Cancel the tasks in this order, and wait until they have ended. Their errors are not raised. None is skipped."""
+    existing_tasks = [task for task in tasks if task is not None]
+    for task in existing_tasks:
         task.cancel()
-    if given:
-        await asyncio.wait(given)
+    if existing_tasks:
+        await asyncio.wait(existing_tasks)
 
 
 async def shielded(task: asyncio.Future[T]) -> T:
@@ -64,20 +70,28 @@ async def shielded(task: asyncio.Future[T]) -> T:
     return task.result()
 
 
-async def all_of(*work: Awaitable[Any]) -> list[Any]:
-    """Run all at once, and return their results. Raises the error that is first in this order, and stops the others."""
-    tasks = [asyncio.ensure_future(each) for each in work]
+async def all_of(*awaitables: Awaitable[Any]) -> list[Any]:
+    """Run the awaitables concurrently, and return their results in the same order.
+
+    They are awaited in this order, so the error of an earlier one is raised even if a later one failed sooner. The
+    others are then cancelled and awaited.
+    """
+    tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
     try:
-        return [await task for task in tasks]
+        results = []
+        for task in tasks:
+            result = await task
+            results.append(result)
+        return results
     finally:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def first_of(*work: Awaitable[Any]) -> None:
-    """Run all until one ends, and then stop the others. Raises the error of that one."""
-    tasks = [asyncio.ensure_future(each) for each in work]
+async def first_of(*awaitables: Awaitable[Any]) -> None:
+    """Run the awaitables concurrently until one ends, and then cancel the others. Raises its error, if any."""
+    tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in done:

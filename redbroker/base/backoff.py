@@ -1,4 +1,4 @@
-"""Retries, and the pauses between them."""
+"""Retries, and the delays between them."""
 
 from __future__ import annotations
 
@@ -16,48 +16,52 @@ DOUBLINGS_MAX = 10
 
 
 class Backoff:
-    """Pauses that double from `first_s` to `most_s`. Without `most_s`, they stay the same.
+    """Delays before retries, which double from `first_s` to `max_s`. Without `max_s`, they stay the same.
 
     jitter      the range of a random factor, so that many processes do not retry at the same time
-    failures    the number of pauses so far. Set it to 0 after a success
+    failures    the number of delays so far. Set it to 0 after a success
 
         >>> backoff = Backoff(1.0, 5.0)
         >>> [backoff.next_s() for _ in range(4)]
         [1.0, 2.0, 4.0, 5.0]
     """
 
-    def __init__(self, first_s: float, most_s: float | None = None, *, jitter: tuple[float, float] = (1, 1)) -> None:
+    def __init__(self, first_s: float, max_s: float | None = None, *, jitter: tuple[float, float] = (1, 1)) -> None:
         self._first_s = first_s
-        self._most_s = first_s if most_s is None else most_s
+        self._max_s = first_s if max_s is None else max_s
         self._jitter = jitter
         self.failures = 0
 
     def next_s(self) -> float:
-        """Count a failure, and return the pause after it."""
-        pause_s = min(self._most_s, self._first_s * 2.0 ** min(self.failures, DOUBLINGS_MAX))
+        """Count a failure, and return how many seconds to wait before the next attempt."""
+        doublings = min(self.failures, DOUBLINGS_MAX)
+        delay_s = min(self._max_s, self._first_s * 2.0**doublings)
         self.failures += 1
-        return pause_s * random.uniform(*self._jitter)
+        return delay_s * random.uniform(*self._jitter)
 
     async def pause(self) -> None:
-        """Count a failure, and wait."""
+        """Count a failure, and sleep until the next attempt is due."""
         await asyncio.sleep(self.next_s())
 
     async def retry(
         self,
         call: Callable[[], Awaitable[T]],
-        again: Callable[[KafkaError], bool] = lambda error: error.retriable,
+        should_retry: Callable[[KafkaError], bool] = lambda error: error.retriable,
         *,
         within_s: float = math.inf,
     ) -> T:
-        """Return the result of `call`. After a KafkaError, call it again if `again` returns True.
+        """Return the result of `call`. After a KafkaError that `should_retry` accepts, wait and repeat the call.
 
         Raises the last error if the next attempt would begin after `within_s`. It does not cancel an attempt.
         """
-        end_s = time.monotonic() + within_s
+        deadline_s = time.monotonic() + within_s
         while True:
             try:
                 return await call()
             except KafkaError as error:
-                if not again(error) or time.monotonic() + (pause_s := self.next_s()) > end_s:
+                if not should_retry(error):
                     raise
-            await asyncio.sleep(pause_s)
+                delay_s = self.next_s()
+                if time.monotonic() + delay_s > deadline_s:
+                    raise
+            await asyncio.sleep(delay_s)

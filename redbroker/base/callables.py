@@ -11,80 +11,106 @@ from types import SimpleNamespace
 from typing import Any, get_type_hints
 
 LAYERS_MAX = 100
-MARKERS = {"Depends": "dependency", "Dependant": "dependency", "Dependency": "dependency", "Provide": "provider"}
-"""Class and attribute of the defaults that FastAPI, FastStream, Taskiq and Dependency Injector replace."""
+INJECTION_MARKERS = {
+    "Depends": "dependency",
+    "Dependant": "dependency",
+    "Dependency": "dependency",
+    "Provide": "provider",
+}
+"""The parameter defaults that FastAPI, FastStream, Taskiq and Dependency Injector replace with injected values: the
+name of their class, and an attribute that confirms it."""
 
 
 def layers_of(function: Any, *, decorated: bool = True) -> list[Any]:
-    """A callable, and what it calls as a partial, an object or, with `decorated`, a decorator. The outermost first."""
-    found = [function]
-    for each in islice(found, LAYERS_MAX):  # grows
-        if decorated and hasattr(each, "__wrapped__"):
-            found.append(each.__wrapped__)
-        elif isinstance(each, functools.partial):
-            found.append(each.func)
-        elif callable(each) and inspect.isfunction(call := type(each).__call__):
-            found.append(call)
-    return found
+    """Return a callable and all callables that it wraps, the outermost first.
+
+    A partial wraps its function, and a callable object its `__call__`. If `decorated` is true, a decorator also wraps
+    the function in its `__wrapped__`.
+    """
+    layers = [function]
+    for layer in islice(layers, LAYERS_MAX):  # the list grows during the loop
+        if decorated and hasattr(layer, "__wrapped__"):
+            layers.append(layer.__wrapped__)
+        elif isinstance(layer, functools.partial):
+            layers.append(layer.func)
+        elif callable(layer) and inspect.isfunction(type(layer).__call__):
+            layers.append(type(layer).__call__)
+    return layers
 
 
 def is_wrapped(function: Any) -> bool:
-    """Whether a decorator is called first. It may convert or add arguments, as `pydantic.validate_call` does."""
-    return any(hasattr(each, "__wrapped__") for each in layers_of(function))
+    """Return whether the function has a decorator, which may convert or add arguments (`pydantic.validate_call`)."""
+    return any(hasattr(layer, "__wrapped__") for layer in layers_of(function))
 
 
 def yields(function: Any) -> bool:
-    """Whether this is a generator, plain or async."""
+    """Return whether this is a generator function, synchronous or async."""
     return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
-    """The signature, with annotations as types. One that names what does not exist, at least not yet, is a text.
+    """Return the signature of a function, with its annotations evaluated to types.
 
-    A function that hides its parameters, as some in C do, takes all. Raises TypeError for a wrong partial.
+    An annotation that names something undefined (at least so far) is returned as a string. A function that hides its
+    parameters, as some in C do, gets `(*args, **kwargs)`. Raises TypeError for a partial with wrong arguments.
     """
     try:
         if sys.version_info >= (3, 14):
             from annotationlib import Format
 
-            found = inspect.signature(function, annotation_format=Format.FORWARDREF)
-            written = inspect.signature(function, annotation_format=Format.STRING)
+            signature = inspect.signature(function, annotation_format=Format.FORWARDREF)
+            source_signature = inspect.signature(function, annotation_format=Format.STRING)
         else:
-            found = written = inspect.signature(function)
+            signature = inspect.signature(function)
+            source_signature = signature
     except (TypeError, ValueError) as error:
         if isinstance(function, functools.partial) and isinstance(error.__cause__, TypeError):
             raise TypeError(f"A partial is wrong: {error.__cause__}. Fix: correct its arguments.") from None
         return inspect.signature(lambda *args, **kwargs: None)
-    inner = layers_of(function)[-1]
-    names = getattr(inner, "__globals__", None) or getattr(inspect.getmodule(inner), "__dict__", {})
-
-    def typed(annotation: Any, text: Any) -> Any:
-        try:
-            return get_type_hints(SimpleNamespace(__annotations__={"it": annotation}), names, include_extras=True)["it"]
-        except Exception:  # it is imported, or generic, for type checkers only
-            return str(text)
-
-    pairs = zip(found.parameters.values(), written.parameters.values(), strict=True)
-    return found.replace(
-        parameters=[each.replace(annotation=typed(each.annotation, other.annotation)) for each, other in pairs],
-        return_annotation=typed(found.return_annotation, written.return_annotation),
-    )
+    innermost = layers_of(function)[-1]
+    namespace = getattr(innermost, "__globals__", None) or getattr(inspect.getmodule(innermost), "__dict__", {})
+    parameters = []
+    for name, parameter in signature.parameters.items():
+        source = source_signature.parameters[name].annotation
+        annotation = _evaluate_annotation(parameter.annotation, source, namespace)
+        parameters.append(parameter.replace(annotation=annotation))
+    return_annotation = _evaluate_annotation(signature.return_annotation, source_signature.return_annotation, namespace)
+    return signature.replace(parameters=parameters, return_annotation=return_annotation)
 
 
-def check_callable(function: Any, name: str, others: Iterable[inspect.Parameter]) -> None:
-    """Raise TypeError if calls would not do the work. `others`: the parameters that can keep their default."""
-    for each in others:
-        names = MARKERS.keys() & {kind.__name__ for kind in type(each.default).__mro__}
-        if any(hasattr(each.default, MARKERS[one]) for one in names) and not is_wrapped(function):
+def _evaluate_annotation(annotation: Any, source: Any, namespace: dict[str, Any] | None) -> Any:
+    """Return the type that an annotation names in `namespace`. If that fails, return its `source` as a string."""
+    annotated = SimpleNamespace(__annotations__={"value": annotation})
+    try:
+        return get_type_hints(annotated, namespace, include_extras=True)["value"]
+    except Exception:  # it is imported, or generic, for type checkers only
+        return str(source)
+
+
+def check_callable(function: Any, name: str, optional_parameters: Iterable[inspect.Parameter]) -> None:
+    """Raise TypeError if calling a user's function would not do what the user expects.
+
+    That is so if it expects dependency injection, if it caches a coroutine or generator, or if it is a class whose
+    object was meant. `name` is how errors call it. `optional_parameters` are those that can keep their default.
+    """
+    for parameter in optional_parameters:
+        if _is_injection_marker(parameter.default) and not is_wrapped(function):
             raise TypeError(
-                f"{name} would get a {type(each.default).__name__} object as {each.name}: RedBroker injects nothing."
-                " Fix: create the value in the function or in a hook, or bind it with functools.partial."
+                f"{name} would get a {type(parameter.default).__name__} object as {parameter.name}: RedBroker injects"
+                " nothing. Fix: create the value in the function or in a hook, or bind it with functools.partial."
             )
     for layer in layers_of(function):
         is_cache = type(layer).__module__ == "functools" and hasattr(layer, "cache_info")
         if is_cache and (yields(layer.__wrapped__) or inspect.iscoroutinefunction(layer.__wrapped__)):
             raise TypeError(f"{name} has a cache, but what it returns can run only once. Fix: remove the cache.")
-    if inspect.isclass(function) and (
-        any("__call__" in vars(each) for each in function.__mro__) or not signature_of(function).parameters
-    ):
-        raise TypeError(f"{name} is a class, so a call only creates an object. Fix: pass an object, or its method.")
+    if inspect.isclass(function):
+        has_callable_objects = any("__call__" in vars(base) for base in function.__mro__)
+        if has_callable_objects or not signature_of(function).parameters:
+            raise TypeError(f"{name} is a class, so a call only creates an object. Fix: pass an object, or its method.")
+
+
+def _is_injection_marker(default: Any) -> bool:
+    """Return whether a parameter's default asks a framework to inject a value, as FastAPI's `Depends(…)` does."""
+    class_names = {base.__name__ for base in type(default).__mro__}
+    marker_names = INJECTION_MARKERS.keys() & class_names
+    return any(hasattr(default, INJECTION_MARKERS[name]) for name in marker_names)

@@ -1,4 +1,4 @@
-"""The command line of a Python process that RedBroker starts, its end, and the pause before its restart."""
+"""The command line of a Python process that RedBroker starts, its end, and the delay before its restart."""
 
 from __future__ import annotations
 
@@ -13,27 +13,39 @@ STABLE_S = 60.0
 
 
 def python_module(name: str) -> list[str]:
-    """Return `python -P -m name`. Without -P, a file such as `secrets.py` in the current folder would replace a module.
+    """Return the command that runs a module in a child process: `python -P -m name`.
 
-    Only if this process has found RedBroker itself there, as with `python -m` in a checkout, the child must, too.
+    Without -P, a file such as `secrets.py` in the current folder would replace a module. The flag is left out only if
+    this process has found RedBroker itself there, as with `python -m` in a checkout: then the child must, too.
     """
-    here = Path(__file__).parents[2]
-    is_checkout = sys.path[0] in ("", str(here)) and here.samefile(".")
-    return [sys.executable, *([] if is_checkout else ["-P"]), "-m", name]
+    package_parent = Path(__file__).parents[2]
+    is_checkout = sys.path[0] in ("", str(package_parent)) and package_parent.samefile(".")
+    flags = [] if is_checkout else ["-P"]
+    return [sys.executable, *flags, "-m", name]
 
 
 def end_of(code: int) -> str:
-    """Why a process with this exit code has ended."""
-    name = next((each.name for each in signal.Signals if each == -code), f"signal {-code}")
-    return f"killed by {name}" if code < 0 else f"exit code {code}"
+    """Describe how a process with this exit code has ended: `exit code 1`, or `killed by SIGKILL` for -9."""
+    if code >= 0:
+        return f"exit code {code}"
+    try:
+        return f"killed by {signal.Signals(-code).name}"
+    except ValueError:
+        return f"killed by signal {-code}"
 
 
 class Deaths:
-    """Counts the deaths of a process in a row, each soon after its start."""
+    """Computes the delay before a process is restarted. `count` is how often it has died in quick succession."""
 
     count = 0
 
     def delay_s(self, started_s: float) -> float:
-        """Return how long to wait before the restart: nothing after the first death, then longer each time."""
-        self.count = 1 if time.monotonic() - started_s > STABLE_S else min(self.count + 1, 100)
-        return min(RESTART_S_MAX, 2.0 ** (self.count - 2)) if self.count > 1 else 0.0
+        """Count a death of the process that started at `started_s` (monotonic), and return the delay of its restart.
+
+        There is none after the first death, or if the process ran for `STABLE_S`. Then it is 1 s, and doubles.
+        """
+        was_stable = time.monotonic() - started_s > STABLE_S
+        self.count = 1 if was_stable else min(self.count + 1, 100)
+        if self.count <= 1:
+            return 0.0
+        return min(RESTART_S_MAX, 2.0 ** (self.count - 2))

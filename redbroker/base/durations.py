@@ -1,8 +1,8 @@
-"""Reads each duration that the SDK takes: a text with a unit, a `timedelta`, or a number.
+"""Reads each duration that the SDK takes: a string with a unit, a `timedelta`, or a number.
 
 A number is in milliseconds if the name of the argument ends with `_ms`, and otherwise in seconds.
 
-    >>> [in_ms("delay", each) for each in ("30s", "1h30m", timedelta(minutes=2), 0.25)]
+    >>> [in_ms("delay", delay) for delay in ("30s", "1h30m", timedelta(minutes=2), 0.25)]
     [30000, 5400000, 120000, 250]
 """
 
@@ -23,6 +23,7 @@ ONE_MS = timedelta(milliseconds=1)
 MAX_MS = 100 * 365 * MS["day"]
 """The longest time that a job or its result waits."""
 LONGEST_MS = timedelta.max // ONE_MS
+"""The longest time that a `timedelta` can represent."""
 WITH_UNIT = 'a time with a unit, such as "30s", "15m" or "7d"'
 TOO_FINE = 'it would count as 0; expected 0, or at least "1ms"'
 
@@ -32,88 +33,125 @@ class DurationError(TypeError, ValueError):
 
 
 def in_ms(name: str, duration: Duration, *, least_ms: int = 0, most_ms: int = MAX_MS) -> int:
-    """Return the argument `name` in whole ms.
+    """Convert the argument `name` to whole milliseconds. A number is in seconds.
 
-    Less than 1 ms can become 0: programs compute durations, as in `delay=due - now`.
+    Raises `DurationError` if it is no duration, or outside of the limits. Less than 1 ms can become 0, because programs
+    compute durations, as in `delay=due - now`.
     """
-    return round(_checked_ms(name, duration, "seconds", least_ms, most_ms))
+    return round(_argument_to_ms(name, duration, number_unit="seconds", min_ms=least_ms, max_ms=most_ms))
 
 
 def span_ms(name: str, span: Span, *, least_ms: int = 0) -> int:
-    """Return an argument for which a number could be seconds or ms. It is not rounded."""
-    ms = _checked_ms(name, span, None, least_ms, LONGEST_MS)
+    """Convert the argument `name`, which must state its unit, to milliseconds.
+
+    This is for arguments in which a number could mean seconds or milliseconds. Raises `DurationError` for a number, and
+    for a fraction of a millisecond: nothing is rounded.
+    """
+    ms = _argument_to_ms(name, span, number_unit=None, min_ms=least_ms, max_ms=LONGEST_MS)
     if ms % 1:
-        raise _wrong(name, span, "expected a whole number of milliseconds")
+        raise _make_error(name, span, "expected a whole number of milliseconds")
     return int(ms)
 
 
 def in_seconds(name: str, duration: Duration, *, above_zero: bool = False) -> float:
-    """Return the argument `name` in seconds. A number stays as it is; `math.inf` is no limit."""
-    duration = int(duration) if isinstance(duration, bool) else duration  # as in `drain_s=waits and 10`
-    ms = _checked_ms(name, duration, "seconds", 0, LONGEST_MS if isinstance(duration, str) else math.inf)
+    """Convert the argument `name` to seconds. A number is returned unchanged, and `math.inf` means no limit.
+
+    Raises `DurationError` if it is no duration, if it is negative, or if it is 0 and `above_zero` is set.
+    """
+    if isinstance(duration, bool):  # as in `drain_s=waits and 10`
+        duration = int(duration)
+    max_ms = LONGEST_MS if isinstance(duration, str) else math.inf
+    ms = _argument_to_ms(name, duration, number_unit="seconds", min_ms=0, max_ms=max_ms)
     if above_zero and not ms:
-        raise _wrong(name, duration, "expected more than 0")
+        raise _make_error(name, duration, "expected more than 0")
     return ms / 1000 if isinstance(duration, Span) else duration
 
 
 def time_limit_s(timeout_s: Duration | None) -> float | None:
-    """Return the time limit of a handler or job in seconds, or None if it has none."""
+    """Convert the `timeout_s` of a handler or job to seconds, which must be more than 0. None means no limit."""
     return None if timeout_s is None else in_seconds("timeout_s", timeout_s, above_zero=True)
 
 
 def time_left_s(name: str, duration: Duration) -> float:
-    """Return how many seconds a call waits. A negative number or timedelta is a deadline that has passed: 0."""
-    duration = int(duration) if isinstance(duration, bool) else duration
+    """Convert the argument `name`, which says how long a call may wait, to seconds. Raises `DurationError`.
+
+    A number is in milliseconds if the name ends with `_ms`, and else in seconds. A negative number or timedelta comes
+    from a deadline that has passed, and gives 0. A negative string is an error.
+    """
+    if isinstance(duration, bool):
+        duration = int(duration)
     unit = "milliseconds" if name.endswith("_ms") else "seconds"
-    limits = (0, LONGEST_MS) if isinstance(duration, str) else (-math.inf, math.inf)
-    ms = _checked_ms(name, duration, unit, *limits)
-    return max(0, ms / 1000 if isinstance(duration, Span) or unit != "seconds" else duration)
+    if isinstance(duration, str):
+        ms = _argument_to_ms(name, duration, number_unit=unit, min_ms=0, max_ms=LONGEST_MS)
+    else:
+        ms = _argument_to_ms(name, duration, number_unit=unit, min_ms=-math.inf, max_ms=math.inf)
+    if isinstance(duration, Span) or unit == "milliseconds":
+        return max(0, ms / 1000)
+    return max(0, duration)
 
 
 def in_unit(value: Any, unit: str, *, whole_ms: bool = True) -> Any:
-    """Return the value of a setting as a number of its unit. Raises ValueError with only the reason.
+    """Convert a setting such as `"2h"` or a timedelta to a number of `unit`, which is an int if possible.
 
-    A number stays as it is, also in a text: the setting checks it.
+    Other values, also strings with only a number, are returned unchanged: the setting checks them. With `whole_ms`, the
+    duration is rounded to milliseconds, and must not become 0 by that. Raises ValueError with only the reason.
     """
     if not isinstance(value, Span) or is_bare_number(value):
         return value
-    ms = _ms(value, unit, 0, math.inf)
-    if whole_ms and ms and not (ms := round(ms)):
-        raise ValueError(TOO_FINE)
-    return ms / MS[unit] if ms % MS[unit] else ms // MS[unit]
+    ms = _to_ms(value, number_unit=unit, min_ms=0, max_ms=math.inf)
+    if whole_ms and ms:
+        ms = round(ms)
+        if ms == 0:
+            raise ValueError(TOO_FINE)
+    unit_ms = MS[unit]
+    return ms / unit_ms if ms % unit_ms else ms // unit_ms
 
 
-def _checked_ms(name: str, duration: Duration, unit: str | None, least_ms: float, most_ms: float) -> float:
+def _argument_to_ms(name: str, duration: Duration, *, number_unit: str | None, min_ms: float, max_ms: float) -> float:
+    """Convert the argument `name` to milliseconds. Raises a `DurationError` that names the argument."""
     try:
-        return _ms(duration, unit, least_ms, most_ms)
+        return _to_ms(duration, number_unit=number_unit, min_ms=min_ms, max_ms=max_ms)
     except ValueError as reason:
-        raise _wrong(name, duration, reason) from None
+        raise _make_error(name, duration, reason) from None
 
 
-def _ms(duration: Any, unit: str | None, least_ms: float, most_ms: float) -> float:
-    """The duration in ms. `unit` is that of a number, if one is allowed. Raises ValueError with the reason."""
+def _to_ms(duration: Any, *, number_unit: str | None, min_ms: float, max_ms: float) -> float:
+    """Convert a duration to milliseconds, and check its limits. Raises ValueError with only the reason.
+
+    A number is in `number_unit`. If that is None, numbers are rejected.
+    """
     ms: Any = None
     if isinstance(duration, timedelta):
         ms = duration / ONE_MS if duration % ONE_MS else duration // ONE_MS
     elif isinstance(duration, str):
         ms = exact_ms(duration.removeprefix("-"))
-        ms = -ms if ms and duration[0] == "-" else ms
-    elif unit and isinstance(duration, int | float | Real) and not isinstance(duration, bool):
-        ms = duration * MS[unit]
-    if ms is None or ms != ms:  # NaN
-        is_bare = is_bare_number(duration) or (not unit and type(duration) in (int, float))
-        expected = f"expected {WITH_UNIT}" + (f", or a number of {unit}" if unit else "")
-        raise ValueError(f"it has no unit; {expected}" if is_bare else expected)
-    if ms < least_ms:
-        raise ValueError(f'the minimum is "{_text(least_ms)}"')
-    if ms > most_ms:
-        raise ValueError(f'the maximum is "{most_ms // MS["day"]}d"')
+        if ms and duration.startswith("-"):
+            ms = -ms
+    elif number_unit and isinstance(duration, int | float | Real) and not isinstance(duration, bool):
+        ms = duration * MS[number_unit]
+    if ms is None or ms != ms:  # only NaN differs from itself
+        raise ValueError(_explain_rejection(duration, number_unit))
+    if ms < min_ms:
+        raise ValueError(f'the minimum is "{_format_ms(min_ms)}"')
+    if ms > max_ms:
+        max_days = max_ms // MS["day"]
+        raise ValueError(f'the maximum is "{max_days}d"')
     return ms  # type: ignore[no-any-return]
 
 
-def _text(ms: float) -> str:
+def _explain_rejection(value: object, number_unit: str | None) -> str:
+    """Return why a value is no duration, and what is expected. Without a `number_unit`, numbers are not allowed."""
+    expected = f"expected {WITH_UNIT}"
+    if number_unit:
+        expected += f", or a number of {number_unit}"
+    lacks_unit = is_bare_number(value) or (not number_unit and type(value) in (int, float))
+    return f"it has no unit; {expected}" if lacks_unit else expected
+
+
+def _format_ms(ms: float) -> str:
+    """Format milliseconds as `1500ms`, or as `2s` if they are whole seconds."""
     return f"{ms}ms" if ms % 1000 else f"{ms // 1000}s"
 
 
-def _wrong(name: str, duration: object, reason: object) -> DurationError:
+def _make_error(name: str, duration: object, reason: object) -> DurationError:
     return DurationError(f"{name} = {duration!r:.100} is wrong: {reason}.")

@@ -14,9 +14,10 @@ if TYPE_CHECKING:
 
 
 SETTINGS: Mapping[str, str] = {"offset_metadata_bytes_max": "offset_metadata_characters_max"}
+"""The present name of each renamed setting, by its earlier name."""
 
 FINDINGS: Mapping[str, str] = {"mend": "fix"}
-"""Fields in the JSON of `redbroker doctor`."""
+"""The present name of each renamed field in the JSON of `redbroker doctor`, by its earlier name."""
 
 MOVED: Mapping[str, str] = {
     "admin.remote.producer": "operations.port.producer",
@@ -82,7 +83,10 @@ MOVED: Mapping[str, str] = {
     "streams.tasks.upstream": "streams.upstream",
     "streams.values.windowed_key": "streams.windowed_key",
 }
-"""Where modules with public names or a logger were in 0.7.0. Programs import from there, and filter logs by it."""
+"""The path that a module had in 0.7.0, by its present path, if it has public names or a logger.
+
+Programs import from the earlier path, and filter logs by it.
+"""
 
 GONE = (
     "client.app",
@@ -96,29 +100,36 @@ GONE = (
 
 
 class EarlierPaths:
-    """Finds and loads the modules that have moved. Python asks it only for those in the packages that have it."""
+    """An import finder and loader for earlier module paths. Python uses it in packages that `keep_import_paths`."""
 
     def find_spec(self, name: str, target: object = None) -> ModuleSpec | None:
-        earlier = name.removeprefix("redbroker.")
-        return ModuleSpec(name, cast("Loader", self)) if earlier in GONE or earlier in MOVED.values() else None
+        """Return a spec that this object loads if `name` is an earlier module path, and else None."""
+        path = name.removeprefix("redbroker.")
+        if path in GONE or path in MOVED.values():
+            return ModuleSpec(name, cast("Loader", self))
+        return None
 
     def create_module(self, spec: ModuleSpec) -> None:
-        """Python's default."""
+        """Return None, so that Python creates an ordinary empty module."""
 
     def exec_module(self, module: ModuleType) -> None:
-        present = {f"redbroker.{earlier}": f"redbroker.{now}" for now, earlier in MOVED.items()}
-        if module.__name__ in present:
-            sys.modules[module.__name__] = import_module(present[module.__name__])
+        """Replace a moved module by its successor. Make any other one a package with the names of `redbroker`."""
+        present_by_earlier = {f"redbroker.{earlier}": f"redbroker.{present}" for present, earlier in MOVED.items()}
+        if module.__name__ in present_by_earlier:
+            sys.modules[module.__name__] = import_module(present_by_earlier[module.__name__])
         else:
             vars(module).update(__path__=[__file__], __getattr__=import_module("redbroker").__getattr__)
 
 
 def logger_name(module: str) -> str:
-    """The name of the logger of a module that has moved."""
+    """Return the logger name for a module that has moved: its earlier path, by which users filter their logs."""
     return f"redbroker.{MOVED[module.removeprefix('redbroker.')]}"
 
 
 def keep_import_paths(path: MutableSequence[str]) -> None:
-    """Let programs import the modules that have left the package with this `__path__`. This file is its last entry."""
+    """Let programs import the modules that have left the package whose `__path__` this is.
+
+    This file becomes the last entry of the path, and `EarlierPaths` the finder for this entry.
+    """
     sys.path_importer_cache[__file__] = cast("PathEntryFinder", EarlierPaths())
     path.append(__file__)

@@ -7,7 +7,8 @@ import traceback
 from pathlib import Path
 from types import FrameType, TracebackType
 
-OWN = (*(str(Path(__file__).parents[1] / each) for each in ("app", "client")), str(Path(asyncio.__file__).parent))
+PACKAGE = Path(__file__).parents[1]
+INTERNAL_FOLDERS = (str(PACKAGE / "app"), str(PACKAGE / "client"), str(Path(asyncio.__file__).parent))
 LINES_MAX = 1_000
 
 
@@ -15,51 +16,59 @@ class LoggedTracebacks:
     """Remembers which tracebacks were logged, so that each failing line of code logs its traceback once."""
 
     def __init__(self) -> None:
-        self._lines: set[str] = set()
+        self._logged_lines: set[str] = set()
 
     def new(self, error: BaseException) -> BaseException | None:
-        """The error, to pass as `exc_info` of a log call; None if its traceback was logged before."""
+        """Return the error if its type was not seen at this line of code before, and remember that. Else return None.
+
+        Pass the result as `exc_info` of a log call. An error without a traceback also gives None.
+        """
         line = f"{type(error).__name__}{line_of(error)}"
-        if error.__traceback__ is None or line in self._lines:
+        if error.__traceback__ is None or line in self._logged_lines:
             return None
-        if len(self._lines) >= LINES_MAX:
-            self._lines.clear()
-        self._lines.add(line)
+        if len(self._logged_lines) >= LINES_MAX:
+            self._logged_lines.clear()
+        self._logged_lines.add(line)
         return error
 
 
 def cause_of(error: BaseException) -> str:
-    """`ValueError: no such customer`. Never raises, even if the exception's `__str__` does."""
+    """Format an error as `ValueError: no such customer`. Never raises, even if its `__str__` does."""
     try:
         return f"{type(error).__name__}: {error}".removesuffix(": ")
-    except Exception as wrong:
-        return f"{type(error).__name__}: its text cannot be made ({type(wrong).__name__})"
+    except Exception as str_error:
+        return f"{type(error).__name__}: its text cannot be made ({type(str_error).__name__})"
 
 
 def line_of(error: BaseException) -> str:
-    """` (app.py:14 in total_of)`: the last line of the user's code, or of a library; empty without one."""
-    frames = [each for each in traceback.walk_tb(error.__traceback__) if not is_own(each[0])]
-    if not frames:
+    """Format where an error was raised, with a leading space: ` (app.py:14 in total_of)`.
+
+    That is the last line outside of the SDK and asyncio. If there is none, the result is empty.
+    """
+    stack = traceback.walk_tb(error.__traceback__)
+    user_frames = [(frame, line) for frame, line in stack if not _is_internal(frame)]
+    if not user_frames:
         return ""
-    frame, line = frames[-1]
+    frame, line = user_frames[-1]
     return f" ({Path(frame.f_code.co_filename).name}:{line} in {frame.f_code.co_name})"
 
 
 def traceback_of(error: BaseException, bytes_max: int) -> str:
-    """The last `bytes_max` bytes of the traceback in UTF-8, without the SDK's own frames above the user's code."""
-    shown = traceback.TracebackException(type(error), error, _user_frames(error.__traceback__), compact=True)
-    text = "".join(shown.format()).encode(errors="replace")
-    return text[-bytes_max:].decode(errors="ignore")
+    """Format the traceback without the SDK's frames above the user's code, and keep its last `bytes_max` bytes."""
+    trace = _skip_internal_frames(error.__traceback__)
+    lines = traceback.TracebackException(type(error), error, trace, compact=True).format()
+    encoded = "".join(lines).encode(errors="replace")
+    return encoded[-bytes_max:].decode(errors="ignore")  # the cut can be inside a character
 
 
-def is_own(frame: FrameType) -> bool:
-    """Whether a frame belongs to the SDK or to asyncio."""
-    return frame.f_code.co_filename.startswith(OWN)
+def _is_internal(frame: FrameType) -> bool:
+    """Return whether a frame belongs to the SDK or to asyncio."""
+    return frame.f_code.co_filename.startswith(INTERNAL_FOLDERS)
 
 
-def _user_frames(trace: TracebackType | None) -> TracebackType | None:
-    """The traceback from the first frame outside of the SDK; all of it if there is none."""
-    at = trace
-    while at is not None and is_own(at.tb_frame):
-        at = at.tb_next
-    return at or trace
+def _skip_internal_frames(trace: TracebackType | None) -> TracebackType | None:
+    """Return the traceback from the first frame outside of the SDK; all of it if there is none."""
+    remaining = trace
+    while remaining is not None and _is_internal(remaining.tb_frame):
+        remaining = remaining.tb_next
+    return remaining or trace

@@ -208,6 +208,7 @@ UNCONFIRMED = frozenset(
         ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
     }
 )
+"""Errors after which a change may be stored nevertheless."""
 
 
 MESSAGES: Mapping[ErrorCode, str] = {
@@ -226,11 +227,11 @@ MESSAGES: Mapping[ErrorCode, str] = {
 """Messages of errors that are raised without one."""
 
 
-SERVER = re.compile(r"\bRedis (?:at )?\S*[:/]\S*?(?=[.,:;]?(?:\s|$))")
+REDIS_WITH_ADDRESS = re.compile(r"\bRedis (?:at )?\S*[:/]\S*?(?=[.,:;]?(?:\s|$))")
 
 
 class UsageError(Exception):
-    """A person's input is wrong: the sentence says what is right. Commands then exit with code 2."""
+    """A user's input is wrong, and the message says what is expected. Commands then exit with code 2."""
 
 
 class KafkaError(Exception):
@@ -241,7 +242,7 @@ class KafkaError(Exception):
 
     def __init__(self, code: ErrorCode, message: str = "") -> None:
         self.code = code
-        self.message = message or MESSAGES.get(code) or code.name.replace("_", " ").capitalize() + "."
+        self.message = message or _get_default_message(code)
         super().__init__(self.message)
 
     @property
@@ -257,6 +258,11 @@ class KafkaError(Exception):
         return f"{self.code.name}: {self.message}"
 
 
+def _get_default_message(code: ErrorCode) -> str:
+    """Return the message in `MESSAGES`, or else the name of the code as a sentence."""
+    return MESSAGES.get(code) or code.name.replace("_", " ").capitalize() + "."
+
+
 def raised(value: T | Exception) -> T:
     """Return the value, or raise it if it is an error: for results that carry errors as values."""
     if isinstance(value, Exception):
@@ -265,34 +271,46 @@ def raised(value: T | Exception) -> T:
 
 
 def without_servers(message: str) -> str:
-    """The same message for clients, who may not know the Redis servers: `Redis at 10.0.0.7:6379` becomes `Redis`."""
-    return SERVER.sub("Redis", message)
+    """Remove Redis addresses from a message, as clients must not see them: `Redis at 10.0.0.7:6379` becomes `Redis`."""
+    return REDIS_WITH_ADDRESS.sub("Redis", message)
 
 
 def known_later(subject: str, code: ErrorCode = ErrorCode.UNSUPPORTED_VERSION) -> KafkaError:
-    """The error for stored data that this version cannot read. `subject`: "The group has the state Paused"."""
+    """Return the error for stored data that only a later version of RedBroker can read.
+
+    `subject` begins the message, for example "The group has the state Paused".
+    """
     return KafkaError(code, f"{subject}, which only a later version of RedBroker knows. fix: update this process")
 
 
 def has_only_sdk() -> bool:
-    """Whether `redbroker-sdk` is installed, and the full package is not. importlib.metadata takes 20 ms to import."""
-    from glob import glob
+    """Return whether `redbroker-sdk` is installed, and the full package is not."""
+    from glob import glob  # importlib.metadata would take 20 ms to import
 
-    found = {name.partition("-")[0] for folder in sys.path for name in glob("redbroker*.dist-info", root_dir=folder)}
-    return "redbroker_sdk" in found and "redbroker" not in found
+    distributions = set()
+    for folder in sys.path:
+        for name in glob("redbroker*.dist-info", root_dir=folder):
+            distributions.add(name.partition("-")[0])
+    return "redbroker_sdk" in distributions and "redbroker" not in distributions
 
 
 def install_fix(extra: str = "") -> str:
-    """How to install RedBroker, or an extra of it. In a package index, its name can belong to another project."""
+    """Return the advice for an error message on how to install RedBroker, or an extra of it.
+
+    It names the user's clone, because in a package index the name can belong to another project.
+    """
     target = "." if extra in ("", "test", "embedded", "reload") else f'".[{extra}]"'
     if extra in ("test", "embedded", "reload", "schemas") and has_only_sdk():
         target = f'"./sdk[{extra}]"'
     return f"run `pip install {target}` in your clone of RedBroker"
 
 
-def did_you_mean(name: str, known: Iterable[str], otherwise: str = ".", *, prefix: str = "") -> str:
-    """The end of an error for an unknown name: `; did you mean …?`, or `otherwise` if no known name is similar."""
+def did_you_mean(name: str, known_names: Iterable[str], otherwise: str = ".", *, prefix: str = "") -> str:
+    """Return the end of the error message for an unknown name: `; did you mean …?` with the most similar known name.
+
+    If none is similar, return `otherwise`. `prefix` is put before the suggested name.
+    """
     import difflib  # slow to import, and needed only for errors
 
-    close = difflib.get_close_matches(name[:100], list(known), n=1)
-    return f"; did you mean {prefix}{close[0]}?" if close else otherwise
+    matches = difflib.get_close_matches(name[:100], list(known_names), n=1)
+    return f"; did you mean {prefix}{matches[0]}?" if matches else otherwise

@@ -6,22 +6,25 @@ from pathlib import Path
 
 
 class FileChanges:
-    """Compares files with their state at the last call. Create it before you read the files. None is no file."""
+    """Detects changes of files. Create it before you read the files. None among them is ignored."""
 
     def __init__(self, *files: Path | None) -> None:
         self._files = files
-        self._versions = [_version(file) for file in files]
+        self._versions = [_read_version(file) for file in files]
 
     def found(self) -> bool:
         """Return True if a file was written, replaced or removed since the last call."""
-        before = self._versions
-        self._versions = [_version(file) for file in self._files]
-        return before != self._versions
+        previous_versions = self._versions
+        self._versions = [_read_version(file) for file in self._files]
+        return previous_versions != self._versions
 
 
-def _version(file: Path | None) -> tuple[int, int, int] | None:
+def _read_version(file: Path | None) -> tuple[int, int, int] | None:
+    """Return the modification time, size and inode of a file, or None if it cannot be found."""
+    if file is None:
+        return None
     try:
-        stat = file.stat() if file else None
+        stat = file.stat()
     except (OSError, ValueError):  # ValueError: its name has a NUL
         return None
-    return stat and (stat.st_mtime_ns, stat.st_size, stat.st_ino)
+    return stat.st_mtime_ns, stat.st_size, stat.st_ino

@@ -5,9 +5,18 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Hashable
+from dataclasses import dataclass
 
 INTERVAL_S = 10.0
 KEYS_MAX = 1_000
+
+
+@dataclass(slots=True)
+class _LastLine:
+    """When an event was last logged, and how many like it were left out since then."""
+
+    logged_s: float
+    omitted_count: int = 0
 
 
 class FoldedLog:
@@ -15,17 +24,18 @@ class FoldedLog:
 
     def __init__(self, log: logging.Logger) -> None:
         self._log = log
-        self._logged: dict[Hashable, list[float]] = {}  # when, and how many events were left out since then
+        self._last_lines: dict[Hashable, _LastLine] = {}
 
     def add(self, key: Hashable, level: int, message: str, *arguments: object) -> None:
-        """Log an event, or count it."""
+        """Log an event. If one with the same key was logged within `INTERVAL_S`, only count it for the next line."""
         now_s = time.monotonic()
-        last = self._logged.get(key)
-        if last is not None and now_s - last[0] < INTERVAL_S:
-            last[1] += 1
+        last_line = self._last_lines.get(key)
+        if last_line is not None and now_s - last_line.logged_s < INTERVAL_S:
+            last_line.omitted_count += 1
             return
-        if len(self._logged) >= KEYS_MAX:
-            self._logged.clear()
-        self._logged[key] = [now_s, 0]
-        more = f" (and {last[1]:.0f} more like this)" if last is not None and last[1] else ""
-        self._log.log(level, message + more, *arguments)
+        if len(self._last_lines) >= KEYS_MAX:
+            self._last_lines.clear()
+        self._last_lines[key] = _LastLine(now_s)
+        if last_line is not None and last_line.omitted_count:
+            message += f" (and {last_line.omitted_count} more like this)"
+        self._log.log(level, message, *arguments)

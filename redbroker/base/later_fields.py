@@ -11,8 +11,8 @@ The rules for everyone who adds a field:
 * It ends with the object. It also ends when a group changes to another protocol, because that is another object.
 * What a process always computes or replaces as a whole has only what this process knows: target assignments, committed
   offsets, sessions, the list of groups.
-* Lists with fixed positions, and texts such as "<next> <in flight>", can get more at their end. Readers ignore it. But
-  if the list changes, it may be lost.
+* Lists with fixed positions, and strings such as "<next> <in flight>", can get more at their end. Readers ignore it.
+  But if the list changes, it may be lost.
 * A value that this version does not know, such as a new state, is an error for the object that has it, and for no
   other. The object stays as it is. But a new value of a config means no limit, or the default.
 * The fields that a topic has today keep their form. A process that cannot read one topic does not start, because the
@@ -25,6 +25,8 @@ from collections.abc import Mapping, Set
 from typing import Any
 
 
-def later_fields(stored: Mapping[str, Any], known: Set[str]) -> Mapping[str, Any]:
-    """The fields of a stored object whose names are not `known`."""
-    return {} if stored.keys() <= known else {name: value for name, value in stored.items() if name not in known}
+def later_fields(stored: Mapping[str, Any], known_names: Set[str]) -> Mapping[str, Any]:
+    """Return the fields of a stored object that this version does not know, so that they can be stored again."""
+    if stored.keys() <= known_names:
+        return {}
+    return {name: value for name, value in stored.items() if name not in known_names}

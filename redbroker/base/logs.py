@@ -17,19 +17,19 @@ from collections.abc import MutableMapping
 from traceback import format_exception
 from typing import Any, TextIO
 
-QUIET = ("asyncio", "redis", "uvicorn", "uvicorn.access")
+QUIET_LIBRARIES = ("asyncio", "redis", "uvicorn", "uvicorn.access")
 """Libraries whose log lines are shown from WARNING on."""
 FIELDS: dict[str, object] = {}
 """Fields of every log line of this process."""
 
 
 class StderrHandler(logging.Handler):
-    """Writes to standard error."""
+    """Writes log records to standard error, as JSON if `log_format` is "json", and else as text."""
 
-    def __init__(self, form: str) -> None:
+    def __init__(self, log_format: str) -> None:
         super().__init__()
-        self.form = form
-        self.formatter = _formatter(form)
+        self.log_format = log_format
+        self.formatter = _build_formatter(log_format)
 
     def format(self, record: logging.LogRecord) -> str:
         if record.name == "redbroker.audit":  # always JSON
@@ -44,55 +44,69 @@ class StderrHandler(logging.Handler):
 
 
 def printable(text: str) -> str:
-    """The text with control characters escaped (`\\x1b`), so that a name cannot control the terminal."""
+    """Escape the control characters in a string (as `\\x1b`), so that a name cannot control the terminal."""
     if text.isprintable():
         return text
-    return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
+    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
 
 
 def printable_lines(text: str) -> str:
-    """The text with control characters escaped, except line ends."""
+    """Escape the control characters in a string, but keep its line breaks."""
     return "\n".join(map(printable, text.split("\n")))
 
 
 @functools.cache
 def escape_own_logs() -> None:
-    """For the SDK: escape its log records, whatever handlers and formats the program has. Others do not change.
+    """Escape control characters in all future log records of RedBroker, whatever handlers the program has.
 
-    A filter would apply to only one logger, and programs replace the record factory.
+    This is for the SDK. Records of other loggers do not change. It patches `Logger.makeRecord`, once, because a filter
+    would apply to only one logger, and programs replace the record factory.
     """
     make_record = logging.Logger.makeRecord
 
     @functools.wraps(make_record)
-    def escaped(logger: logging.Logger, *args: Any, **kwargs: Any) -> logging.LogRecord:
+    def make_escaped_record(logger: logging.Logger, *args: Any, **kwargs: Any) -> logging.LogRecord:
         record = make_record(logger, *args, **kwargs)
         if logger.name.startswith("redbroker.") and logger.name != "redbroker.audit":  # that one is JSON
-            with contextlib.suppress(Exception):  # from an argument without a text: the handler reports that
-                _escape(record)
+            with contextlib.suppress(Exception):  # an argument cannot be formatted: the handler reports that
+                _escape_record(record)
         return record
 
-    logging.Logger.makeRecord = escaped  # type: ignore[method-assign,assignment]
+    logging.Logger.makeRecord = make_escaped_record  # type: ignore[method-assign,assignment]
 
 
-def _escape(record: logging.LogRecord) -> None:
-    """Change only what must change: trackers group records by `msg`, and formatters have their own tracebacks."""
+def _escape_record(record: logging.LogRecord) -> None:
+    """Escape control characters in the message and the traceback of a record, in place.
+
+    A part without any stays as it is: error trackers group records by `msg`, and formatters have their own tracebacks.
+    """
     if record.exc_info:
-        parts = format_exception(*record.exc_info)  # frames are indented, and the texts of exceptions are not
-        shown = [printable_lines(each) if each[0] in " \n" else printable(each[:-1]) + "\n" for each in parts]
-        if shown != parts:
-            record.exc_text = "".join(shown)[:-1]
-    if not (message := record.getMessage()).isprintable():
+        parts = format_exception(*record.exc_info)
+        escaped_parts = [_escape_traceback_part(part) for part in parts]
+        if escaped_parts != parts:
+            record.exc_text = "".join(escaped_parts)[:-1]  # without the last line break
+    message = record.getMessage()
+    if not message.isprintable():
         record.msg = printable(message)
         record.args = ()
 
 
+def _escape_traceback_part(part: str) -> str:
+    """Escape one item of `format_exception`. Frames keep their line breaks, and messages only the one at their end."""
+    if part[0] in " \n":  # frames are indented, and the messages of exceptions are not
+        return printable_lines(part)
+    return printable(part[:-1]) + "\n"
+
+
 def json_for(stream: TextIO, text: str) -> str:
-    """The same JSON for a terminal, where the characters from U+007F to U+009F would be commands; or else unchanged."""
-    return re.sub("[\x7f-\x9f]", lambda found: f"\\u{ord(found[0]):04x}", text) if stream.isatty() else text
+    """Return JSON that is safe to write to `stream`: escape U+007F to U+009F if it is a terminal, which obeys them."""
+    if not stream.isatty():
+        return text
+    return re.sub("[\x7f-\x9f]", lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
 def text_or_base64(data: Any) -> str | dict[str, str] | None:
-    """Bytes as a string if they are UTF-8, else as `{"base64": …}`. `produce --json` accepts both."""
+    """Return bytes as a string if they are UTF-8, and else as `{"base64": …}`. `produce --json` accepts both."""
     if data is None:
         return None
     try:
@@ -103,16 +117,16 @@ def text_or_base64(data: Any) -> str | dict[str, str] | None:
         return {"base64": b64encode(data).decode()}
 
 
-def configure(form: str, level: str) -> None:
-    """Send all loggers through one handler, as text or JSON, from this level on."""
+def configure(log_format: str, level: str) -> None:
+    """Replace the root logger's handlers by one that writes to standard error, as text or JSON, from this level on."""
     root = logging.getLogger()
-    root.handlers[:] = [StderrHandler(form)]
+    root.handlers[:] = [StderrHandler(log_format)]
     root.setLevel(level.upper())
-    for name in QUIET:
+    for name in QUIET_LIBRARIES:
         logging.getLogger(name).setLevel(max(logging.WARNING, root.level))
 
 
-def _printable_event(_logger: object, _method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
+def _escape_event(_logger: object, _method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
     """Escape control characters: a name that a client chose must not start a new log line."""
     event["event"] = printable(str(event["event"]))
     return event
@@ -121,38 +135,40 @@ def _printable_event(_logger: object, _method: str, event: MutableMapping[str, A
 def report(sentence: str) -> None:
     """Write an error of this command to standard error: as a sentence, or as JSON where logs are JSON."""
     handler = next(iter(logging.getLogger().handlers), None)
-    form = handler.form if isinstance(handler, StderrHandler) else os.environ.get("REDBROKER_LOG_FORMAT", "")
-    if "json" in form.lower():  # it may have quotes
+    log_format = (
+        handler.log_format if isinstance(handler, StderrHandler) else os.environ.get("REDBROKER_LOG_FORMAT", "")
+    )
+    if "json" in log_format.lower():  # it may have quotes
         print(json.dumps({"event": sentence, "level": "critical", "logger": "redbroker"}), file=sys.stderr)
     else:
         print("redbroker:", printable_lines(sentence), file=sys.stderr)
 
 
-def _formatter(form: str) -> logging.Formatter:
+def _build_formatter(log_format: str) -> logging.Formatter:
+    """Build a formatter that adds level, logger, extra fields and time to each record, and writes JSON or text."""
     import structlog
 
-    shared: list[structlog.typing.Processor] = [
+    field_processors: list[structlog.typing.Processor] = [
         structlog.stdlib.add_log_level,
         structlog.stdlib.add_logger_name,
         structlog.stdlib.ExtraAdder(),
         lambda _logger, _method, event: {**event, **FIELDS},
-        structlog.processors.TimeStamper(fmt="iso", utc=form == "json"),
+        structlog.processors.TimeStamper(fmt="iso", utc=log_format == "json"),
     ]
 
-    def traceback(stream: TextIO, failure: Any) -> None:
-        """The default contains the values of local variables, for example passwords."""
-        structlog.dev.plain_traceback(text := io.StringIO(), failure)
-        stream.write(printable_lines(text.getvalue()))
+    def write_traceback(stream: TextIO, exc_info: Any) -> None:
+        """Write an escaped traceback. structlog's default would show local variables, for example passwords."""
+        buffer = io.StringIO()
+        structlog.dev.plain_traceback(buffer, exc_info)
+        stream.write(printable_lines(buffer.getvalue()))
 
-    last: list[structlog.typing.Processor] = (
-        [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
-        if form == "json"
-        else [
-            _printable_event,
-            structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty(), exception_formatter=traceback),
-        ]
-    )
+    renderers: list[structlog.typing.Processor]
+    if log_format == "json":
+        renderers = [structlog.processors.format_exc_info, structlog.processors.JSONRenderer()]
+    else:
+        console = structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty(), exception_formatter=write_traceback)
+        renderers = [_escape_event, console]
     return structlog.stdlib.ProcessorFormatter(
-        foreign_pre_chain=shared,
-        processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *last],
+        foreign_pre_chain=field_processors,
+        processors=[structlog.stdlib.ProcessorFormatter.remove_processors_meta, *renderers],
     )

@@ -23,6 +23,7 @@ class LikeFuture:
     _asyncio_future_blocking = False
 
     def _make_cancelled_error(self: Any) -> asyncio.CancelledError:
+        """Return the CancelledError of this cancelled future. asyncio calls this, for example in `gather`."""
         try:
             self.result()
         except asyncio.CancelledError as error:
@@ -31,7 +32,11 @@ class LikeFuture:
 
     @property
     def _cancel_message(self: Any) -> Any:
-        return next(iter(self._make_cancelled_error().args), None) if self.cancelled() else None
+        """The message that was passed to `cancel`, or None."""
+        if not self.cancelled():
+            return None
+        arguments = self._make_cancelled_error().args
+        return arguments[0] if arguments else None
 
 
 def returns_coroutine(function: T) -> T:
@@ -43,22 +48,27 @@ def returns_coroutine(function: T) -> T:
 
 
 def lacks_executor(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether the event loop has no default executor yet. False if it does not show that, as uvloop."""
+    """Return whether the event loop has no default executor yet. False for a loop that hides this, such as uvloop."""
     return getattr(loop, "_default_executor", loop) is None
 
 
 def forget_running_loop() -> None:
-    """After a fork: let this thread run another event loop."""
+    """Unset the parent's running event loop after a fork, so that this thread can run another one."""
     asyncio._set_running_loop(None)
 
 
 def forget_pool_thread() -> None:
-    """After a fork in a thread of a pool: else, Python tries to join it at the end, and exits with status 1."""
-    getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", {}).pop(threading.current_thread(), None)
+    """Unregister this thread from `concurrent.futures`, after a fork in a thread of a pool.
+
+    Otherwise, Python tries to join the thread when the child ends, and exits with status 1.
+    """
+    thread_module = sys.modules.get("concurrent.futures.thread")
+    pool_threads = getattr(thread_module, "_threads_queues", {})
+    pool_threads.pop(threading.current_thread(), None)
 
 
 def forget_exit_functions() -> None:
-    """After a fork: remove the functions that the parent has given to `atexit`."""
+    """Remove the functions that the parent has registered with `atexit`, after a fork."""
     atexit._clear()
 
 

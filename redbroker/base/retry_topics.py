@@ -1,4 +1,7 @@
-"""The names of the topics in which records wait for their next attempt: `orders.billing.retry-1`."""
+"""The names of the topics in which records wait for their next attempt: `orders.billing.retry-1`.
+
+The stem of such a name is the part before `.retry-N`.
+"""
 
 from __future__ import annotations
 
@@ -6,32 +9,41 @@ import hashlib
 import re
 from collections.abc import Container
 
-PLAIN = re.compile(r"[A-Za-z0-9-]+")
+SIMPLE_GROUP = re.compile(r"[A-Za-z0-9-]+")
 """Group names that can be part of a topic name. Without `.` and `_`, because in Kafka `a.b` and `a_b` collide."""
 STEM_TOPIC_LENGTH = 150
 """A retry topic's name begins with up to this many characters of its topic's name."""
 PART_LENGTH = 100
-PLAIN_LENGTH_MAX = 238
+"""A name that begins with the group has up to this many characters of the group, and as many of the topic."""
+SIMPLE_LENGTH_MAX = 238
 """Length of topic and group together up to which `topic.group.retry-20` is a valid name."""
 
 
 def retry_topic(topic: str, group: str, attempt: int, existing: Container[str] = ()) -> str:
-    """Return the topic for records whose attempt of this number failed. No other topic and group share it."""
-    of_group = retry_topic_of_group(topic, group, attempt)
-    return of_group if of_group in existing else f"{_stem(topic, group)}.retry-{attempt}"
+    """Return the name of the retry topic for records whose attempt of this number has failed.
+
+    No other topic and group share it. It begins with the topic, unless the name that begins with the group is among
+    the `existing` topics.
+    """
+    group_first_name = retry_topic_of_group(topic, group, attempt)
+    return (
+        group_first_name if group_first_name in existing else f"{_make_topic_first_stem(topic, group)}.retry-{attempt}"
+    )
 
 
 def retry_topic_of_group(topic: str, group: str, attempt: int) -> str:
-    """The same for a team that reads the topic of another one: the name begins with the group, and so with its prefix.
+    """Return the name of a retry topic that begins with the group: `group.topic.HASH.retry-N`.
 
-    Once this topic exists, all members use it.
+    This is for a team that reads the topic of another one, and whose own topics must have its prefix. Once this topic
+    exists, all members use it.
     """
-    return f"{_stem_of_group(topic, group)}.retry-{attempt}"
+    return f"{_make_group_first_stem(topic, group)}.retry-{attempt}"
 
 
 def retry_pattern(topic: str, group: str) -> str:
     """Return an RE2 pattern for all retry topics of a topic and group, also those of other settings."""
-    return f"({'|'.join(re.escape(each) for each in sorted(retry_stems(topic, group)))})\\.retry-[0-9]+"
+    alternatives = "|".join(re.escape(stem) for stem in sorted(retry_stems(topic, group)))
+    return f"({alternatives})\\.retry-[0-9]+"
 
 
 def retry_stems(topic: str, group: str) -> set[str]:
@@ -40,32 +52,34 @@ def retry_stems(topic: str, group: str) -> set[str]:
     Earlier versions used `topic.group` for every group whose name is valid in a topic name. Then several groups could
     share a retry topic. Therefore readers compare `History.group`.
     """
-    earlier = [f"{topic}.{group}"] if re.fullmatch(r"[A-Za-z0-9._-]+", group) else []
-    return {_stem(topic, group), _stem_of_group(topic, group), *earlier}
+    earlier_stems = [f"{topic}.{group}"] if re.fullmatch(r"[A-Za-z0-9._-]+", group) else []
+    return {_make_topic_first_stem(topic, group), _make_group_first_stem(topic, group), *earlier_stems}
 
 
 def may_be_stem(stem: str, topic: str) -> bool:
-    """False if the topic has this stem with no group."""
+    """Return whether `stem` (a name without `.retry-N`) can belong to a retry topic of `topic`, for any group."""
     return stem.startswith(topic[:STEM_TOPIC_LENGTH]) or f".{topic[:PART_LENGTH]}." in stem
 
 
-def _stem(topic: str, group: str) -> str:
-    """Return a name that no other topic and group share."""
-    if PLAIN.fullmatch(group) and len(topic) + len(group) <= PLAIN_LENGTH_MAX:
+def _make_topic_first_stem(topic: str, group: str) -> str:
+    """Return `topic.group`. If that is too long or ambiguous, shorten both and add a hash, so that it stays unique."""
+    if SIMPLE_GROUP.fullmatch(group) and len(topic) + len(group) <= SIMPLE_LENGTH_MAX:
         return f"{topic}.{group}"
-    readable = re.sub(r"[^A-Za-z0-9]+", "-", group)[:60].strip("-") or "group"
-    return f"{topic[:STEM_TOPIC_LENGTH]}.{readable}.{_digest(topic, group)}"
+    readable_group = re.sub(r"[^A-Za-z0-9]+", "-", group)[:60].strip("-") or "group"
+    return f"{topic[:STEM_TOPIC_LENGTH]}.{readable_group}.{_hash_names(topic, group)}"
 
 
-def _stem_of_group(topic: str, group: str) -> str:
-    return f"{re.sub(r'[^A-Za-z0-9._-]+', '-', group)[:PART_LENGTH]}.{topic[:PART_LENGTH]}.{_digest(topic, group)}"
+def _make_group_first_stem(topic: str, group: str) -> str:
+    """Return `group.topic.HASH`, with both names shortened, and only characters that a topic name can have."""
+    valid_group = re.sub(r"[^A-Za-z0-9._-]+", "-", group)
+    return f"{valid_group[:PART_LENGTH]}.{topic[:PART_LENGTH]}.{_hash_names(topic, group)}"
 
 
-def _digest(topic: str, group: str) -> str:
+def _hash_names(topic: str, group: str) -> str:
     return hashlib.sha256(f"{topic}/{group}".encode(errors="surrogatepass")).hexdigest()[:16]
 
 
 KEPT = "redbroker-kept"
-"""Header of a dead letter of streams: why it is sent again only if someone names it."""
+"""Header of a dead letter of streams: why it is sent again only if a user names it."""
 RESUME = "redbroker-resume-topic", "redbroker-resume-key", "redbroker-resume-value"
 """Headers with the part of a record that has failed in an internal topic. Only this part is sent again."""

@@ -1,7 +1,7 @@
 """Stops an app when its process receives SIGTERM or SIGINT.
 
 Event loops receive signals through a socket. A forked child process shares it, so a signal to the child would stop its
-parent. Therefore this module uses plain handlers, and a child process gets those of a new process. Signals are blocked
+parent. Therefore this module uses `signal.signal`, and a child process gets those of a new process. Signals are blocked
 during the fork: the child would otherwise lose one that arrives before it has its handlers.
 """
 
@@ -17,73 +17,81 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 NEW_PROCESS: dict[signal.Signals, Any] = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
+"""The stop signals, and the handlers that they have in a new process."""
 SAME_S = 0.5
 """Ctrl-C reaches a process twice if its parent, such as `npm` or a supervisor, also passes it on."""
-handled = False
+has_handlers = False
 """Whether this module handles the signals of this process."""
 signalled = threading.Event()
 """Set when a signal has begun to stop an app of this process."""
-forking = threading.local()
+fork_state = threading.local()
 """`mask`: the signals that were blocked before a thread forks."""
 
 
 @contextlib.contextmanager
 def stop_signals(stop: Callable[[], Any]) -> Iterator[None]:
-    """Call `stop` in the running event loop after a signal. In other threads than the main one, do nothing.
+    """Within this block, call `stop` in the running event loop when SIGTERM or SIGINT arrives.
 
-    A second signal ends the process at once, unless it follows within `SAME_S`.
+    A second signal goes to the previous handler, which ends the process at once, unless it follows within `SAME_S`.
+    Outside of the main thread, this does nothing.
     """
-    global handled
+    global has_handlers
     if threading.current_thread() is not threading.main_thread():
         yield
         return
     loop = asyncio.get_running_loop()
-    first_s = 0.0
+    first_signal_s: float | None = None
 
-    def received(number: int, _: Any) -> None:
-        nonlocal first_s
-        if not first_s:
-            first_s = time.monotonic()
+    def on_signal(signal_number: int, _: Any) -> None:
+        nonlocal first_signal_s
+        if first_signal_s is None:
+            first_signal_s = time.monotonic()
             signalled.set()
             loop.call_soon_threadsafe(stop)
-        elif time.monotonic() > first_s + SAME_S:
-            signal.signal(number, before[signal.Signals(number)])
-            signal.raise_signal(number)
+        elif time.monotonic() > first_signal_s + SAME_S:
+            signal.signal(signal_number, previous_handlers[signal.Signals(signal_number)])
+            signal.raise_signal(signal_number)
 
-    before = {number: signal.signal(number, received) for number in NEW_PROCESS}
-    handled = True
+    previous_handlers = {signal_number: signal.signal(signal_number, on_signal) for signal_number in NEW_PROCESS}
+    has_handlers = True
     try:
         yield
     finally:
-        handled = False
-        for number, handler in before.items():
-            signal.signal(number, handler)
+        has_handlers = False
+        for signal_number, handler in previous_handlers.items():
+            signal.signal(signal_number, handler)
 
 
 def ignore_stop_signals() -> None:
-    """In a process that its app ends: ignore the signals from now on. Processes that it starts do not ignore them."""
-    global handled
-    for number in NEW_PROCESS:
-        signal.signal(number, lambda *_: None)  # programs would inherit SIG_IGN
-    handled = True
+    """Ignore SIGTERM and SIGINT from now on, in a child process that its app will end.
+
+    Processes that this one starts do not ignore them.
+    """
+    global has_handlers
+    for signal_number in NEW_PROCESS:
+        signal.signal(signal_number, lambda *_: None)  # programs would inherit SIG_IGN
+    has_handlers = True
     signal.pthread_sigmask(signal.SIG_UNBLOCK, NEW_PROCESS)
 
 
 def _before_fork() -> None:
-    forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, NEW_PROCESS) if handled else None
+    """Block the stop signals if this module handles them, and remember the previous signal mask."""
+    fork_state.mask = signal.pthread_sigmask(signal.SIG_BLOCK, NEW_PROCESS) if has_handlers else None
 
 
 def _after_fork() -> None:
-    if forking.mask is not None:
-        signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
+    """Restore the signal mask that the thread had before the fork."""
+    if fork_state.mask is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, fork_state.mask)
 
 
 def _after_fork_in_child() -> None:
-    global handled
-    if forking.mask is not None:
-        handled = False
-        for number, handler in NEW_PROCESS.items():
-            signal.signal(number, handler)
+    """Give the child the default handlers for the stop signals, and then restore its signal mask."""
+    global has_handlers
+    if fork_state.mask is not None:
+        has_handlers = False
+        for signal_number, handler in NEW_PROCESS.items():
+            signal.signal(signal_number, handler)
     _after_fork()
 
 

@@ -10,7 +10,7 @@ from typing import Any
 MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
 """Byte order marks, and the encoding of the text after them."""
 QUOTES = ('""', "''", "“”", "„“", "””", "‘’", "’’", "«»")
-DOTTED = r"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){40}"""
+DEEPLY_DOTTED_KEY = r"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){40}"""
 """A name in TOML with very many parts. `tomllib` needs time and memory by the square of their number."""
 
 
@@ -28,29 +28,35 @@ def as_utf8(content: bytes) -> bytes:
 
 def without_quotes(value: str) -> str:
     """Return `a` for `"a"` and `'a'`, also with the quotes of word processors."""
-    return value[1:-1] if value[:1] + value[1:][-1:] in QUOTES else value
+    is_quoted = len(value) >= 2 and value[0] + value[-1] in QUOTES
+    return value[1:-1] if is_quoted else value
 
 
 def env_value(value: str) -> str:
-    """Return the value of a line in an `.env` file: some programs pass on its quotes, comment and line end."""
+    """Remove the quotes, comment and line end from a variable's value: some programs pass them on from `.env` files."""
     value = value.strip()
-    # a password can contain " # "
-    bare = without_quotes(value)
-    login, at, rest = value.rpartition("@")
-    return bare if bare != value else without_quotes(login + at + re.split(r"\s#\s", rest)[0].rstrip())
+    unquoted = without_quotes(value)
+    if unquoted != value:
+        return unquoted
+    # The password in a URL can contain " # ", so a comment begins only after the last @.
+    login, at_sign, rest = value.rpartition("@")
+    uncommented = re.split(r"\s#\s", rest)[0].rstrip()
+    return without_quotes(login + at_sign + uncommented)
 
 
 def password_in(content: bytes) -> bytes:
-    """Return the password in a file, without the line end and empty lines after it."""
-    text = as_utf8(content)
-    end = len(text.rstrip())
-    return text[:end] + re.split(rb"[\r\n]", text[end:])[0]
+    """Return the password in a file, without the line end and empty lines after it. Spaces at its end are kept."""
+    utf8 = as_utf8(content)
+    stripped = utf8.rstrip()
+    whitespace = utf8[len(stripped) :]
+    spaces_before_line_end = re.split(rb"[\r\n]", whitespace)[0]
+    return stripped + spaces_before_line_end
 
 
 def toml_of(text: str) -> dict[str, Any]:
-    """Return the values in TOML. Raises ValueError, or RecursionError for too many levels."""
+    """Parse a TOML document. Raises ValueError, or RecursionError if it has too many levels."""
     import tomllib  # most processes read no such file
 
-    if re.search(DOTTED, text):
+    if re.search(DEEPLY_DOTTED_KEY, text):
         raise RecursionError("a name has too many dots")
     return tomllib.loads(text)

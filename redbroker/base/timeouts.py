@@ -12,28 +12,33 @@ from types import TracebackType
 
 
 class _Timeout(asyncio.Timeout):  # type: ignore[misc]  # it is final for type checkers
-    """The timeout for older versions."""
+    """A timeout for Python before 3.11.4, which raises TimeoutError also in a task that was cancelled earlier."""
 
     async def __aenter__(self) -> _Timeout:
         await super().__aenter__()
-        self._before = _cancellations()
+        self._cancellations_before = _count_cancellations()
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await super().__aexit__(kind, error, trace)
-        if kind is asyncio.CancelledError and self.expired() and _cancellations() <= self._before:
+        await super().__aexit__(error_type, error, trace)
+        if error_type is not asyncio.CancelledError or not self.expired():
+            return
+        if _count_cancellations() <= self._cancellations_before:  # only the timeout has cancelled the block
             raise TimeoutError from error
 
 
-def _cancellations() -> int:
+def _count_cancellations() -> int:
+    """Return how many requests to cancel the current task are pending."""
     task = asyncio.current_task()
     return task.cancelling() if task else 0
 
 
-def _timeout(seconds: float | None) -> asyncio.Timeout:
-    return _Timeout(None if seconds is None else asyncio.get_running_loop().time() + seconds)
+def _make_timeout(seconds: float | None) -> asyncio.Timeout:
+    """Return a timeout that expires after `seconds`, or never for None."""
+    deadline = None if seconds is None else asyncio.get_running_loop().time() + seconds
+    return _Timeout(deadline)
 
 
-timeout = asyncio.timeout if sys.version_info >= (3, 11, 4) else _timeout  # noqa: TID251
+timeout = asyncio.timeout if sys.version_info >= (3, 11, 4) else _make_timeout  # noqa: TID251

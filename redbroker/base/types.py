@@ -32,7 +32,7 @@ class ConsumerRecord(NamedTuple):
 
 
 def record_name(topic: str, partition: int, offset: int) -> str:
-    """`orders:3:41`: how logs, errors and commands write a record."""
+    """Format the position of a record as logs, errors and commands show it: `orders:3:41`."""
     return f"{topic}:{partition}:{offset}"
 
 

@@ -10,11 +10,15 @@ SIZES = "500kB, 64MiB or 1.5GB"
 """Examples for errors."""
 
 
-def _by_name(units: Mapping[str, int]) -> dict[str, int]:
-    return {name: value for names, value in units.items() for name in names.split()}
+def _index_by_name(units: Mapping[str, int]) -> dict[str, int]:
+    """Give each spelling of a unit its own entry: `{"d day": n}` becomes `{"d": n, "day": n}`."""
+    size_by_name = {}
+    for names, size in units.items():
+        size_by_name.update(dict.fromkeys(names.split(), size))
+    return size_by_name
 
 
-MS = _by_name(
+MS = _index_by_name(
     {
         "ms millis millisecond milliseconds": 1,
         "s sec secs second seconds": 1_000,
@@ -24,7 +28,8 @@ MS = _by_name(
         "w week weeks": 604_800_000,
     }
 )
-BYTES = _by_name(
+"""The milliseconds of each unit of time."""
+BYTES = _index_by_name(
     {
         "b byte bytes": 1,
         "k kb": 10**3,
@@ -39,47 +44,54 @@ BYTES = _by_name(
         "pi pib": 1 << 50,
     }
 )
-PART = r"(\d{1,18}(?:\.\d{1,9})?)\s?([A-Za-z]{1,12})"
-UNCLEAR = re.compile("M|[KMGTP]b")
+"""The bytes of each unit of size."""
+NUMBER_AND_UNIT = r"(\d{1,18}(?:\.\d{1,9})?)\s?([A-Za-z]{1,12})"
+CASE_SENSITIVE_UNIT = re.compile("M|[KMGTP]b")
 """Units whose case matters: M could be months, and Mb are megabits."""
 
 
 def time_ms(text: str) -> int | None:
-    """Return a time in milliseconds, or None if the text is no time with a unit."""
+    """Parse a time such as `1h30m`, and round it to milliseconds. Return None if it is not a time with a unit."""
     ms = exact_ms(text)
     return None if ms is None else round(ms)
 
 
 def exact_ms(text: str) -> float | None:
-    """The same with fractions of a millisecond."""
-    return _sum(text, MS)
+    """Parse a time such as `1.5ms` to milliseconds, without rounding. Return None if it is not a time with a unit."""
+    return _parse_amount(text, MS)
 
 
 def size_bytes(text: str) -> int | None:
-    """Return a size in bytes, or None if the text is no size with a unit."""
-    nbytes = _sum(text, BYTES)
+    """Parse a size such as `64MiB`, and round it to bytes. Return None if it is not a size with a unit."""
+    nbytes = _parse_amount(text, BYTES)
     return None if nbytes is None else round(nbytes)
 
 
 def is_bare_number(value: object) -> bool:
-    """Whether a value is a text with a number and no unit."""
+    """Return whether a value is a string with a number and no unit."""
     return isinstance(value, str) and bool(re.fullmatch(r"\s*[+-]?\d[\d_.]*\s*", value))
 
 
-def _sum(text: str, units: Mapping[str, int]) -> float | None:
+def _parse_amount(text: str, units: Mapping[str, int]) -> float | None:
+    """Add up the parts of a string such as `1h30m`, each multiplied by the size of its unit in `units`.
+
+    The result is an int if it is whole. Return None if the string is malformed, or has an unknown unit.
+    """
     text = " ".join(text.split())  # web pages have other spaces before units
-    if len(text) > 100 or not re.fullmatch(rf"(?:{PART}\s?)+", text, re.ASCII):
+    if len(text) > 100 or not re.fullmatch(rf"(?:{NUMBER_AND_UNIT}\s?)+", text, re.ASCII):
         return None
     billionths = 0  # with floats, 1.1 s would not be a whole number of ms
-    for number, name in re.findall(PART, text, re.ASCII):
-        unit = units.get(name if name in units or UNCLEAR.fullmatch(name) else name.lower())
-        if unit is None:
+    for number, unit_name in re.findall(NUMBER_AND_UNIT, text, re.ASCII):
+        keeps_case = unit_name in units or CASE_SENSITIVE_UNIT.fullmatch(unit_name)
+        unit_size = units.get(unit_name if keeps_case else unit_name.lower())
+        if unit_size is None:
             return None
         whole, _, fraction = number.partition(".")
-        billionths += int(whole + fraction.ljust(9, "0")) * unit
+        billionths += int(whole + fraction.ljust(9, "0")) * unit_size
     return billionths / 10**9 if billionths % 10**9 else billionths // 10**9
 
 
 def counted(count: int, noun: str) -> str:
-    """`1 record`, `2,000 records`."""
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+    """Format a count with its noun in singular or plural: `1 record`, `2,000 records`."""
+    plural = "" if count == 1 else "s"
+    return f"{count:,} {noun}{plural}"

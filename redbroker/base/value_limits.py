@@ -6,11 +6,11 @@ from collections.abc import Callable
 from typing import Any
 
 ITEMS_MAX = 2_000_000
-"""Fields and elements."""
+"""How many items (fields and elements) any key or value may have."""
 ITEMS_PER_BYTE = 8
 """A large value may have more: so many for each byte that it has when compressed."""
 DEPTH_MAX = 200
-"""Levels. Pydantic's parser of JSON has the same limit."""
+"""How deeply a value may be nested. Pydantic's parser of JSON has the same limit."""
 TOO_MANY = (
     f"it has more than {ITEMS_MAX:,} fields and elements, and more than {ITEMS_PER_BYTE} for each compressed byte."
     " Fix: divide it, or decode it with a deserializer"
@@ -18,27 +18,49 @@ TOO_MANY = (
 
 
 def items_max(data: bytes) -> int:
-    """The limit for one key or value. Its cost is then in proportion to what a topic must store for it."""
+    """Return how many fields and elements this key or value may have. To find out, it is compressed.
+
+    So the cost of decoding it is in proportion to what a topic must store for it.
+    """
     import cramjam
 
-    return max(ITEMS_MAX, ITEMS_PER_BYTE * len(cramjam.zstd.compress(data, level=3)))
+    compressed = cramjam.zstd.compress(data, level=3)
+    return max(ITEMS_MAX, ITEMS_PER_BYTE * len(compressed))
 
 
 def check_json(data: bytes) -> bytes:
-    """Return the same JSON text. Raises ValueError if it has too many items, without creating them."""
+    """Raise ValueError if JSON has too many fields and elements, without creating them. Else return it unchanged."""
     if len(data) <= ITEMS_MAX or data.lstrip()[:1] not in (b"[", b"{"):
         return data
-    if (items := _items(data)) > ITEMS_MAX and items > (most := items_max(data)):
-        plain = data.replace(b"\\\\", b"").replace(b'\\"', b"")  # what is in strings does not count
-        if plain.count(b'"') > 4 * most or _items(b"".join(plain.split(b'"')[::2])) > most:
-            raise ValueError(TOO_MANY)
+    estimate = _estimate_items(data)
+    if estimate <= ITEMS_MAX:
+        return data
+    limit = items_max(data)
+    if estimate <= limit:
+        return data
+    # Commas and brackets in strings do not count. Without escapes, every second part between quotes is a string.
+    without_escapes = data.replace(b"\\\\", b"").replace(b'\\"', b"")
+    if without_escapes.count(b'"') > 4 * limit:  # an item has at most two strings
+        raise ValueError(TOO_MANY)
+    outside_of_strings = b"".join(without_escapes.split(b'"')[::2])
+    if _estimate_items(outside_of_strings) > limit:
+        raise ValueError(TOO_MANY)
     return data
 
 
-def limited(read: Callable[[bytes], Any]) -> Callable[[bytes | None], Any]:
-    """The same decoder of JSON, with the limit. None stays None."""
-    return lambda data: None if data is None else read(data if len(data) <= ITEMS_MAX else check_json(data))
+def limited(decode: Callable[[bytes], Any]) -> Callable[[bytes | None], Any]:
+    """Wrap a JSON decoder, so that it raises ValueError for a value with too many items, and returns None for None."""
+
+    def decode_within_limit(data: bytes | None) -> Any:
+        if data is None:
+            return None
+        if len(data) > ITEMS_MAX:  # this runs for each record, so small ones avoid the call
+            check_json(data)
+        return decode(data)
+
+    return decode_within_limit
 
 
-def _items(data: bytes) -> int:
+def _estimate_items(data: bytes) -> int:
+    """Count the commas and opening brackets in JSON: each field or element follows one of them."""
     return sum(map(data.count, b",[{"))
