@@ -9,11 +9,11 @@ from __future__ import annotations
 from typing import Literal
 
 from redbroker.settings.fields import field
-from redbroker.settings.kafka_configs.share_groups import auto_offset_reset, dead_letter_topic
+from redbroker.settings.kafka_configs.share_groups import check_auto_offset_reset, check_dead_letter_topic
 
 
 class ClusterRules:
-    """A part of `Settings`."""
+    """The fields of `Settings` that must be the same in all processes."""
 
     # --- workers ----------------------------------------------------------------------------------------------
     worker_timeout_ms: int = field(
@@ -24,13 +24,13 @@ class ClusterRules:
 
     # --- topics -----------------------------------------------------------------------------------------------
     auto_create_topics: bool = field(True, description="Create a topic when a client first uses it.")
-    num_partitions: int = field(4, ge=1, le=10_000, description="Partitions of a new topic if no number is requested.")
+    num_partitions: int = field(4, ge=1, le=10_000, description="Default number of partitions of a new topic.")
     min_insync_replicas: int | None = field(
         None,
         ge=1,
         le=9,
-        description="Copies that must have a record before acks=all succeeds. If unset: the Redis master and all"
-        " its replicas.",
+        description="Number of copies that must have a record before acks=all succeeds. If unset, the Redis master and"
+        " all its replicas must have it.",
     )
     message_bytes_max: int = field(1_048_588, ge=100, description="Default of the topic config max.message.bytes.")
     producer_id_expiration_ms: int = field(
@@ -57,7 +57,7 @@ class ClusterRules:
         33_554_432,
         ge=1_024,
         le=1_073_741_824,
-        description="Records of a partition are copied to the bucket when so many bytes have collected.",
+        description="Records of a partition are copied to the bucket when this many bytes have accumulated.",
     )
     tier_upload_ms: int = field(
         3_600_000,
@@ -74,13 +74,17 @@ class ClusterRules:
         " While memory is short, this happens at once.",
     )
     memory_throttle_share: float = field(
-        0.85, gt=0, le=1, description="Used share of a Redis master's maxmemory at which producers are slowed down."
+        0.85,
+        gt=0,
+        le=1,
+        description="Fraction of a Redis master's maxmemory in use at which producers are slowed down.",
     )
     memory_refuse_share: float = field(
         0.95,
         gt=0,
         le=1,
-        description="Used share of a Redis master's maxmemory at which records are rejected with a retriable error.",
+        description="Fraction of a Redis master's maxmemory in use at which records are rejected with a retriable"
+        " error.",
     )
 
     # --- consumer groups: the consumer protocol (KIP-848) -----------------------------------------------------
@@ -98,8 +102,8 @@ class ClusterRules:
     group_consumer_migration_policy: str = field(
         "bidirectional",
         pattern="^(bidirectional|upgrade|downgrade|disabled)$",
-        description="Protocol changes of running groups: upgrade (classic to consumer), downgrade (consumer to"
-        " classic), bidirectional or disabled.",
+        description="Which protocol changes a running group may make: upgrade (classic to consumer), downgrade"
+        " (consumer to classic), bidirectional or disabled.",
     )
 
     # --- share groups (KIP-932) -------------------------------------------------------------------------------
@@ -124,10 +128,10 @@ class ClusterRules:
         le=10_000,
         description="Maximum number of records of a partition that were delivered and are not finished.",
     )
-    group_share_renewals: bool = field(True, description="Whether a member can extend the time to handle a record.")
+    group_share_renewals: bool = field(True, description="Whether a member can renew its lock on a record.")
     group_share_auto_offset_reset: str = field(
         "latest",
-        then=auto_offset_reset,
+        finalize=check_auto_offset_reset,
         description="Where a group starts in a partition that it has not read: earliest, latest or"
         " by_duration:PnDTnHnMn.nS.",
     )
@@ -136,11 +140,11 @@ class ClusterRules:
     )
     group_share_dlq_topic: str = field(
         "",
-        then=dead_letter_topic,
-        description="Topic for dead letters of groups that set none. Empty: they have no dead letters.",
+        finalize=check_dead_letter_topic,
+        description="Dead-letter topic of groups that do not set one. If empty, they have none.",
     )
-    group_share_dlq_prefix: str = field("dlq.", description="How the names of topics for dead letters must begin.")
-    group_share_dlq_create: bool = field(False, description="Create the topic for dead letters if it does not exist.")
+    group_share_dlq_prefix: str = field("dlq.", description="Required prefix of the names of dead-letter topics.")
+    group_share_dlq_create: bool = field(False, description="Create the dead-letter topic if it does not exist.")
     group_share_dlq_copy_records: bool = field(
         False, description="Whether dead letters contain the original key and value, or only headers."
     )
@@ -164,7 +168,7 @@ class ClusterRules:
         0, ge=0, le=2, description="Standby copies of each task that has state."
     )
     group_streams_rack_aware_assignment_tags: str = field(
-        "", description="Client tags, with commas between them. A member that lacks one gets a warning."
+        "", description="Comma-separated client tags. A member that lacks one gets a warning."
     )
 
     # --- groups -----------------------------------------------------------------------------------------------

@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Literal
 from redbroker.base import earlier_names
 from redbroker.base.errors import did_you_mean
 from redbroker.base.text_files import as_utf8, env_value, toml_of
+from redbroker.settings import parsers
 from redbroker.settings.cluster_rules import ClusterRules
 from redbroker.settings.fields import Field, field, fields_of
 from redbroker.settings.inner_limits import InnerLimits
@@ -59,81 +60,24 @@ class SettingsError(ValueError):
     """A setting is unknown or has a wrong value; the message names it."""
 
 
-def _own_prefix(value: str) -> str:
-    """Reject the prefix of the users and ACLs of another cluster (see `SecurityKeys`)."""
-    if value.endswith("-security"):
-        raise ValueError("it must not end with -security, because users and ACLs have such keys")
-    return value
-
-
-def _url(value: str) -> str:
-    """Return the URL with its scheme in lower case, as in `Redis://host`."""
-    scheme, colon, rest = value.strip().partition(":")
-    return scheme.lower() + colon + rest
-
-
-def _registry_url(value: str) -> str:
-    """Reject what is not the URL of a schema registry."""
-    if not re.fullmatch(r"https?://\S+(, +https?://\S+)*|mock://\S*", url := _url(value)):
-        raise ValueError("expected a URL that begins with http:// or https://, or mock:// for a registry in memory")
-    return url
-
-
-def _host(value: str) -> str:
-    """Return an address to listen on. Reject one with a port: it would be asked for as the name of a host."""
-    if value.count(":") == 1 or "/" in value:
-        raise ValueError("expected an address without a port, such as 0.0.0.0; the port is another setting")
-    return value.strip("[]")
-
-
 def host_and_port(address: object) -> tuple[str, int]:
-    """Split an address to listen on. Raises ValueError if it is none."""
-    found = isinstance(address, str) and re.fullmatch(r"(?:\[([\w:.%]+)\]|([\w.-]+)):([0-9]{1,5})", address.strip())
-    if not found or int(found[3]) > 65535:
-        raise ValueError("expected HOST:PORT, such as 0.0.0.0:8080, or 127.0.0.1:8080 for this machine only")
-    return found[1] or found[2], int(found[3])
+    """Split `HOST:PORT` or `[IPV6]:PORT` into host and port. Raises ValueError for anything else."""
+    match = isinstance(address, str) and re.fullmatch(r"(?:\[([\w:.%]+)\]|([\w.-]+)):([0-9]{1,5})", address.strip())
+    if match:
+        ipv6_host, host, port = match.groups()
+        if int(port) <= 65535:
+            return ipv6_host or host, int(port)
+    raise ValueError("expected HOST:PORT, such as 0.0.0.0:8080, or 127.0.0.1:8080 for this machine only")
 
 
-def _address(value: str) -> str:
+def _check_address(value: str) -> str:
+    """Return the value unchanged. Raises ValueError if it is not `HOST:PORT`."""
     host_and_port(value)
     return value
 
 
-def _mechanism(value: str) -> str:
-    """Return the name of a SASL mechanism in upper case."""
-    if (name := value.strip().upper()) not in ("SCRAM-SHA-512", "SCRAM-SHA-256", "PLAIN", "OAUTHBEARER"):
-        raise ValueError("expected SCRAM-SHA-512, SCRAM-SHA-256, PLAIN or OAUTHBEARER")
-    return name
-
-
-def _names(value: str) -> list[str]:
-    """Split a text with names of users and certificates: `alice,bob` or `alice;CN=operator,O=Acme`.
-
-    The names of certificates contain commas, so semicolons are between them. Then commas separate nothing.
-    """
-    names = []
-    has_semicolon = ";" in value
-    for each in re.split(r"[;\n]+", value):
-        parts = [part for part in re.split(r"(?<!\\),", each) if part.strip()]
-        if len({"=" in part for part in parts}) > 1:
-            raise ValueError("the names of certificates contain commas, so write ; between names, and \\, in a name")
-        names += [each] if "=" in each or has_semicolon else parts
-    return [name.strip() for name in names if name.strip()]
-
-
-def _listeners(value: str) -> list[str]:
-    """Split a text with listeners. Their options begin with commas, and other people write commas between listeners."""
-    value = ",".join(map(str.strip, value.split(",")))
-    return [each for each in re.split(r"[\s;]+|,(?=[\w-]+=\w+://)", value) if each]
-
-
-def _principals(value: tuple[str, ...]) -> tuple[str, ...]:
-    """Return principals: `User:alice` for `alice` and `user:alice`."""
-    return tuple(f"User:{re.sub('^user:', '', user.strip(), flags=re.IGNORECASE).strip()}" for user in value)
-
-
 class NotGiven(str):
-    """A default. Its class shows that no user has written this text."""
+    """A string that is a setting's default. Its class distinguishes it from the same value set by a user."""
 
 
 class Settings(ClusterRules, InnerLimits):
@@ -144,16 +88,19 @@ class Settings(ClusterRules, InnerLimits):
 
     model_fields: ClassVar[Mapping[str, Field]]
 
-    def __init__(self, **given: Any) -> None:
-        """Read the settings. Those in `given` override environment variables, and these override the file."""
-        known = {
-            name: value
-            for name, value in _variables().items()
-            if (setting := setting_name(name)) in self.model_fields and (value or _can_be_empty(setting))
-        }
-        values = {**_stored(), **_by_setting(known), **_by_setting(given)}
+    def __init__(self, **arguments: Any) -> None:
+        """Read the settings. Arguments override environment variables, and these override the file.
+
+        Raises `SettingsError` for a wrong value. Unknown variables are ignored here: `load` rejects them.
+        """
+        variables = {}
+        for name, value in _read_variables().items():
+            setting = setting_name(name)
+            if setting in self.model_fields and (value or _can_be_empty(setting)):
+                variables[name] = value
+        values = {**_read_config_file(), **_normalise_names(variables), **_normalise_names(arguments)}
         self.__dict__.update(DEFAULTS)
-        self.__dict__.update({name: _parse(name, value) for name, value in values.items()})
+        self.__dict__.update({name: _parse_setting(name, value) for name, value in values.items()})
 
     def __setattr__(self, name: str, value: object) -> None:
         raise AttributeError(f"{name} cannot be changed. Fix: settings.model_copy(update={{{name!r}: …}}).")
@@ -165,11 +112,11 @@ class Settings(ClusterRules, InnerLimits):
         return hash(tuple(self.__dict__.values()))
 
     def __repr__(self) -> str:
-        shown = [f"{name}={value!r}" for name, value in vars(self).items() if self.model_fields[name].repr]
-        return f"Settings({', '.join(shown)})"
+        public_values = [f"{name}={value!r}" for name, value in vars(self).items() if self.model_fields[name].repr]
+        return f"Settings({', '.join(public_values)})"
 
     def model_copy(self, *, update: Mapping[str, Any]) -> Settings:
-        """Return these settings with other values for some. The values are not checked."""
+        """Return a copy of these settings with the values in `update`, which are not checked."""
         copy = object.__new__(Settings)
         copy.__dict__.update({**self.__dict__, **update})
         return copy
@@ -182,7 +129,7 @@ class Settings(ClusterRules, InnerLimits):
     storage_url: str = field(
         NotGiven("embedded:"),
         repr=False,
-        then=_url,
+        finalize=parsers.normalise_url,
         description="Redis server that stores all data: embedded:[DIR] (default folder: ~/.local/share/redbroker),"
         " redis://, rediss://, unix://, redis+sentinel://H:P,H:P/NAME or redis+voters://H:P,H:P,H:P. A Redis Cluster is"
         " detected automatically. The SDK also takes kafka://H:P,H:P, for workers or Apache Kafka.",
@@ -196,10 +143,10 @@ class Settings(ClusterRules, InnerLimits):
     credential_provider: object | None = field(
         None,
         repr=False,
-        description="Where a Redis login that expires comes from, for example with AWS IAM: MODULE:FUNCTION, which"
+        description="Source of Redis credentials that expire, for example with AWS IAM: MODULE:FUNCTION, which"
         " returns a CredentialProvider of redis-py. The SDK also accepts the provider itself.",
     )
-    storage_sentinel_username: str | None = field(None, description="User at the Sentinels.")
+    storage_sentinel_username: str | None = field(None, description="User for the login at the Sentinels.")
     storage_sentinel_password_file: Path | None = field(
         None, description="File with the password for the Sentinels, read for each new connection."
     )
@@ -209,7 +156,7 @@ class Settings(ClusterRules, InnerLimits):
     )
     key_prefix: str = field(
         "rb",
-        then=_own_prefix,
+        finalize=parsers.check_key_prefix,
         pattern=r"^[A-Za-z0-9._-]{1,32}$",
         description="Prefix of every Redis key: at most 32 letters, digits, '.', '_' and '-'.",
     )
@@ -244,7 +191,7 @@ class Settings(ClusterRules, InnerLimits):
     strict: bool = field(False, description="Do not start if a check of the Redis servers finds a risk of data loss.")
 
     # --- Kafka port and HTTP port ----------------------------------------------------------------------------
-    host: str = field("127.0.0.1", then=_host, description="Address that the Kafka port listens on.")
+    host: str = field("127.0.0.1", finalize=parsers.parse_host, description="Address that the Kafka port listens on.")
     port: int = field(9092, ge=0, le=65535, description="Kafka port; 0 selects a free one.")
     advertise: str | None = field(
         None,
@@ -253,7 +200,7 @@ class Settings(ClusterRules, InnerLimits):
     )
     listeners: tuple[str, ...] = field(
         (),
-        split=_listeners,
+        split=parsers.split_listeners,
         description="Addresses for Kafka clients, instead of host, port and advertise:"
         " NAME=PROTOCOL://HOST:PORT[,advertise=HOST:PORT][,client_auth=requested|required], separated by spaces."
         " PROTOCOL is plaintext, ssl, sasl_plaintext or sasl_ssl.",
@@ -265,18 +212,18 @@ class Settings(ClusterRules, InnerLimits):
     )
     tls_cert_file: Path | None = field(
         None,
-        description="PEM file with the certificate of the listeners with TLS, or of a voter, then the ones that signed"
-        " it. A changed file is used without a restart.",
+        description="PEM file with the certificate of the listeners with TLS, or of a voter, followed by its"
+        " chain. A changed file is used without a restart.",
     )
     tls_key_file: Path | None = field(
-        None, description="PEM file with its private key. If unset, the key is in tls_cert_file."
+        None, description="PEM file with the private key of that certificate. If unset, the key is in tls_cert_file."
     )
     tls_client_ca_file: Path | None = field(
         None, description="PEM file with the CA certificates that sign client certificates."
     )
     tls_principal_mapping_rules: str = field(
         "DEFAULT",
-        description="Rules that make principals of the subjects of client certificates, as in Kafka's"
+        description="Rules that map the subjects of client certificates to principals, as in Kafka's"
         " ssl.principal.mapping.rules: RULE:pattern/replacement/[LU] or DEFAULT, separated by commas.",
     )
     http_port: int | None = field(
@@ -285,7 +232,9 @@ class Settings(ClusterRules, InnerLimits):
         le=65535,
         description="Port of /metrics, the health probes and the console; 0: a free one. If unset, there is none.",
     )
-    http_host: str = field("127.0.0.1", then=_host, description="Address that the HTTP port listens on.")
+    http_host: str = field(
+        "127.0.0.1", finalize=parsers.parse_host, description="Address that the HTTP port listens on."
+    )
     http_users_file: Path | None = field(
         None,
         description="File with a line `user:bcrypt-hash` for each user of the HTTP port, as `htpasswd -B` writes it."
@@ -296,7 +245,7 @@ class Settings(ClusterRules, InnerLimits):
     )
     http_client_subjects: tuple[str, ...] = field(
         (),
-        split=_names,
+        split=parsers.split_names,
         description="Subjects of client certificates that can use the HTTP port, separated by semicolons:"
         " CN=prometheus,O=Acme. This needs http_tls and tls_client_ca_file.",
     )
@@ -313,7 +262,7 @@ class Settings(ClusterRules, InnerLimits):
     )
     app_http: str | None = field(
         None,
-        then=_address,
+        finalize=_check_address,
         description="HOST:PORT on which `app.run()` of the SDK serves its probes and metrics, for example 0.0.0.0:8080."
         " If unset, it opens no port. Workers, and apps that start in another way, ignore it.",
     )
@@ -367,15 +316,16 @@ class Settings(ClusterRules, InnerLimits):
         "sub", pattern=".+", description="Claim of a token that has the name of the user, for example client_id."
     )
 
-    # --- permissions ----------------------------------------------------------------------------------------------
+    # --- permissions ------------------------------------------------------------------------------------------
     acls: bool | None = field(
         None,
-        description="Check the permissions of clients. If unset: if a listener requires a login or a client certificate.",
+        description="Check the permissions of clients. If unset, they are checked if a listener requires a login or a"
+        " client certificate.",
     )
     super_users: tuple[str, ...] = field(
         (),
-        split=_names,
-        then=_principals,
+        split=parsers.split_names,
+        finalize=parsers.to_principals,
         description="Users that may do everything, separated by semicolons: alice;CN=operator,O=Acme.",
     )
     allow_everyone_if_no_acl_found: bool = field(
@@ -392,8 +342,8 @@ class Settings(ClusterRules, InnerLimits):
         1,
         ge=1,
         le=256,
-        description="Workers that `redbroker worker` runs, each in its own process. The first one uses the ports of the"
-        " settings, and the others the next higher ones.",
+        description="Number of workers that `redbroker worker` runs, each in its own process. The first one uses the"
+        " configured ports, and the others the next higher ones.",
     )
 
     # --- tiered storage --------------------------------------------------------------------------------------
@@ -408,7 +358,7 @@ class Settings(ClusterRules, InnerLimits):
     schema_registry_url: str | None = field(
         None,
         repr=False,
-        then=_registry_url,
+        finalize=parsers.parse_registry_url,
         description="Confluent-compatible schema registry: http(s)://[USER:PASSWORD@]HOST:PORT, or several of its URLs"
         " with commas between them. Apps need it for topics with a schema."
         " With it, the console, `consume` and `dlq show` decode such records.",
@@ -429,20 +379,24 @@ class Settings(ClusterRules, InnerLimits):
     )
     kafka_username: str | None = field(None, description="User for the login at bootstrap_server or kafka://.")
     kafka_password_file: Path | None = field(
-        None, description="File with its password, or with the token. If unset, a command asks for it."
+        None,
+        description="File with the password of kafka_username, or with the token. If unset, a command asks for it.",
     )
     kafka_mechanism: str = field(
-        "SCRAM-SHA-512", then=_mechanism, description="SCRAM-SHA-512, SCRAM-SHA-256, PLAIN, or OAUTHBEARER for a token."
+        "SCRAM-SHA-512",
+        finalize=parsers.parse_mechanism,
+        description="SCRAM-SHA-512, SCRAM-SHA-256, PLAIN, or OAUTHBEARER for a token.",
     )
     kafka_tls_ca_file: Path | None = field(
         None, description="File with the CA certificates for the Kafka port. If unset: those of this machine."
     )
     kafka_tls_cert_file: Path | None = field(None, description="File with the client certificate for the Kafka port.")
     kafka_tls_key_file: Path | None = field(
-        None, description="File with its private key. If unset, the key is in kafka_tls_cert_file."
+        None, description="File with the private key of that certificate. If unset, it is in kafka_tls_cert_file."
     )
 
     # --- logging ---------------------------------------------------------------------------------------------
+    # The error for a value that does not match `pattern` is the description.
     log_format: str = field("console", pattern="^(console|json)$", description="console or json.")
     log_level: str = field("info", pattern="^(debug|info|warning|error)$", description="debug, info, warning or error.")
 
@@ -450,53 +404,58 @@ class Settings(ClusterRules, InnerLimits):
     def load(cls, **flags: Any) -> Settings:
         """Read the settings from flags (None: not set), environment variables and the file.
 
-        Raises `SettingsError` for the first wrong one.
+        Raises `SettingsError` for the first wrong one, and for a variable `REDBROKER_…` that is not a setting.
         """
-        for name in _variables():
-            if name.startswith(ENV_PREFIX) and setting_name(name) not in {*cls.model_fields, "config"}:
-                bare = name.removeprefix(ENV_PREFIX)
-                meant = did_you_mean(bare, map(str.upper, cls.model_fields), prefix=ENV_PREFIX)
-                raise SettingsError(f"{name} is not a setting{meant}")
-        return cls(**{name: value for name, value in flags.items() if value is not None})
+        valid_names = {*cls.model_fields, "config"}
+        for name in _read_variables():
+            if name.startswith(ENV_PREFIX) and setting_name(name) not in valid_names:
+                unprefixed = name.removeprefix(ENV_PREFIX)
+                suggestion = did_you_mean(unprefixed, map(str.upper, cls.model_fields), prefix=ENV_PREFIX)
+                raise SettingsError(f"{name} is not a setting{suggestion}")
+        set_flags = {name: value for name, value in flags.items() if value is not None}
+        return cls(**set_flags)
 
 
 Settings.model_fields = fields_of(Settings)
-DEFAULTS = {name: each.default for name, each in Settings.model_fields.items()}
+DEFAULTS = {name: definition.default for name, definition in Settings.model_fields.items()}
 
 
-def setting_name(text: str) -> str:
+def setting_name(spelling: str) -> str:
     """Return the name of a setting: `port` for `REDBROKER_PORT` and `Port`, and the present one for an earlier one."""
-    name = _own_name(text)
+    name = _normalise_spelling(spelling)
     return earlier_names.SETTINGS.get(name, name)
 
 
-def _own_name(text: str) -> str:
-    return text.lower().replace("-", "_").removeprefix(ENV_PREFIX.lower())
+def _normalise_spelling(name: str) -> str:
+    """Return `http_port` for `REDBROKER_HTTP_PORT` and `http-port`."""
+    return name.lower().replace("-", "_").removeprefix(ENV_PREFIX.lower())
 
 
-def _by_setting(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values by the present names of the settings. If an earlier name is given, too, it has no effect."""
-    earlier_first = sorted(given, key=lambda name: _own_name(name) not in earlier_names.SETTINGS)
-    return {setting_name(name): given[name] for name in earlier_first}
+def _normalise_names(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values by the present names of their settings, which override earlier names of the same settings."""
+    earlier_first = sorted(values, key=lambda name: _normalise_spelling(name) not in earlier_names.SETTINGS)
+    return {setting_name(name): values[name] for name in earlier_first}
 
 
-def _variables() -> dict[str, str]:
-    """Return the environment variables of the settings, those in upper case last, because they override the others.
+def _read_variables() -> dict[str, str]:
+    """Return the environment variables that begin with `REDBROKER_`, in any case, except those of Kubernetes.
 
-    If a program has read an `.env` file, the first name can begin with the byte order mark.
+    Those in upper case come last, because they override the others.
     """
-    ours = {name.removeprefix("\ufeff"): value for name, value in sorted(os.environ.items(), reverse=True)}
-    return {
-        name: env_value(value)
-        for name, value in ours.items()
-        if name.upper().startswith(ENV_PREFIX) and not SERVICE_LINK.fullmatch(f"{name}={value}")
-    }
+    # If a program has read an `.env` file, the first name can begin with the byte order mark.
+    environment = {name.removeprefix("\ufeff"): value for name, value in sorted(os.environ.items(), reverse=True)}
+    variables = {}
+    for name, value in environment.items():
+        if name.upper().startswith(ENV_PREFIX) and not SERVICE_LINK.fullmatch(f"{name}={value}"):
+            variables[name] = env_value(value)
+    return variables
 
 
 def _can_be_empty(name: str) -> bool:
-    """Return False if an empty variable means that the setting is unset, as in `REDBROKER_HTTP_PORT=`.
+    """Return whether an empty variable is a value of this setting. If not, it means unset: `REDBROKER_HTTP_PORT=`.
 
-    An empty `storage_url` or `key_prefix` is an error: with the default, a worker would use other data.
+    An empty `storage_url` or `key_prefix` counts as a value, and is rejected later: with the default, a worker would
+    use other data.
     """
     if name in ("storage_url", "key_prefix"):
         return True
@@ -506,13 +465,13 @@ def _can_be_empty(name: str) -> bool:
         return False
 
 
-def _stored() -> dict[str, Any]:
-    """Return the settings in the file."""
-    file = _by_setting(_variables()).get("config")
+def _read_config_file() -> dict[str, Any]:
+    """Read the settings in the TOML file that `REDBROKER_CONFIG` names, if it is set. Raises `SettingsError`."""
+    file = _normalise_names(_read_variables()).get("config")
     if not file:
         return {}
     try:
-        stored = toml_of(as_utf8(Path(file).expanduser().read_bytes()).decode())
+        values = toml_of(as_utf8(Path(file).expanduser().read_bytes()).decode())
     except FileNotFoundError:
         raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, but there is no such file.") from None
     except OSError as error:
@@ -522,19 +481,19 @@ def _stored() -> dict[str, Any]:
     except (ValueError, RecursionError) as error:
         fix = 'fix: write a line as storage_url = "redis://HOST:PORT", or port = 9092'
         raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, which is not valid TOML: {error}; {fix}.") from None
-    for name, value in stored.items():
+    for name, value in values.items():
         if isinstance(value, dict):
             raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, which has a section; fix: remove the line [{name}].")
-    return _by_setting(stored)
+    return _normalise_names(values)
 
 
-def _parse(name: str, value: object) -> object:
-    """Return the value of a setting in its type. Raises `SettingsError` if it is wrong."""
-    known = Settings.model_fields.get(name)
-    if known is None:
+def _parse_setting(name: str, value: object) -> object:
+    """Convert a value to the type of the setting `name`. Raises `SettingsError`, which does not show a secret."""
+    definition = Settings.model_fields.get(name)
+    if definition is None:
         raise SettingsError(f"{name} is not a setting{did_you_mean(name, Settings.model_fields)}")
     try:
-        return known.parse(value)
+        return definition.parse(value)
     except ValueError as reason:
-        shown = f" = {value!r}" if known.repr else ""
-        raise SettingsError(f"{name}{shown} is wrong: {reason}.") from None
+        value_in_message = f" = {value!r}" if definition.repr else ""
+        raise SettingsError(f"{name}{value_in_message} is wrong: {reason}.") from None

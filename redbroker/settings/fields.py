@@ -1,4 +1,4 @@
-"""The fields of `Settings`: their defaults and limits, and how texts become values.
+"""The fields of `Settings`: their defaults and limits, and how strings become values.
 
 pydantic can do this, too. But then a worker would start 0.1 s later, and need 10 MB more.
 """
@@ -19,14 +19,19 @@ from redbroker.settings.secret_files import SECRET_FILES
 
 Parser = Callable[[Any], object]
 TIME_UNITS = {"ms": "milliseconds", "minutes": "minutes"}
-"""By the part of a setting's name that says its unit."""
+"""The unit of a duration, by the word in the setting's name that states it."""
 
 
 @dataclass(eq=False, repr=False)
 class Field:
-    """One setting. `repr` is false if its value can be a secret.
+    """The definition of one setting.
 
-    `split` makes several values of one text, and `then` checks or changes the value.
+    ge, gt, le   limits of a number: at least, more than, at most
+    pattern      a regular expression that a string must match
+    repr         false if the value can be a secret, which is then never shown
+    split        makes a list of one string
+    finalize     checks or changes the value, after all other steps
+    type, name   the annotation as a string, and the name of the attribute. `fields_of` sets them
     """
 
     default: Any
@@ -37,25 +42,31 @@ class Field:
     pattern: str | None = None
     repr: bool = True
     split: Callable[[str], list[str]] | None = None
-    then: Parser | None = None
+    finalize: Parser | None = None
     type: str = ""
     name: str = ""
 
     def parse(self, value: Any) -> object:
-        """Return the value in the type of the field. Raises ValueError with the reason if it is wrong."""
-        kind = self.type.removesuffix(" | None")
-        if value in (None, "") and kind != self.type:
+        """Convert a value to the type of this setting, and check it. Raises ValueError with the reason."""
+        type_name = self.type.removesuffix(" | None")
+        is_optional = type_name != self.type
+        if value in (None, "") and is_optional:
             return None
         if self.split and isinstance(value, str):
-            value = _list(value) if value.startswith("[") else self.split(value)
+            value = _parse_list_literal(value) if value.startswith("[") else self.split(value)
         value = without_unit(self.name, value)
-        value = PARSERS[kind](value) if kind in PARSERS else _word(value, re.findall(r"'(\w+)'", kind))
+        if type_name in PARSERS:
+            value = PARSERS[type_name](value)
+        else:  # such as Literal['off', 'read']
+            choices = re.findall(r"'(\w+)'", type_name)
+            value = _parse_choice(value, choices)
         if self.pattern and not re.fullmatch(self.pattern, value) and re.fullmatch(self.pattern, value.lower()):
-            value = value.lower()  # INFO
+            value = value.lower()  # INFO becomes info
         self._check_limits(value)
-        return self.then(value) if self.then else value
+        return self.finalize(value) if self.finalize else value
 
     def _check_limits(self, value: Any) -> None:
+        """Raise ValueError if the value is out of range (as NaN always is), or does not match the pattern."""
         if self.ge is not None and not value >= self.ge:
             raise ValueError(f"the minimum is {self.ge}")
         if self.gt is not None and not value > self.gt:
@@ -71,36 +82,48 @@ field: Callable[..., Any] = Field
 
 
 def fields_of(cls: type) -> dict[str, Field]:
-    """Return the fields of a class and its bases by their names. Each gets the type that its annotation names."""
+    """Return the fields of a class and its bases by name, and complete each one.
+
+    A field gets its name and the type in its annotation. If it names a file with a secret, its value is hidden.
+    """
     fields = {}
-    for part in cls.__mro__:
-        for name, each in vars(part).items():
-            if isinstance(each, Field):
-                each.name = name
-                each.type = part.__annotations__[name]
-                each.repr = each.repr and not name.endswith(SECRET_FILES)
-                fields[name] = each
+    for base in cls.__mro__:
+        for name, attribute in vars(base).items():
+            if isinstance(attribute, Field):
+                attribute.name = name
+                attribute.type = base.__annotations__[name]
+                attribute.repr = attribute.repr and not name.endswith(SECRET_FILES)
+                fields[name] = attribute
     return fields
 
 
 def time_unit_of(name: str) -> str | None:
-    """Return the unit of a setting, or None if it is no duration."""
-    return next((TIME_UNITS[part] for part in name.split("_") if part in TIME_UNITS), None)
+    """Return the unit in a setting's name, such as "milliseconds" for `drain_ms`. None if it is no duration."""
+    for word in name.split("_"):
+        if word in TIME_UNITS:
+            return TIME_UNITS[word]
+    return None
 
 
 def without_unit(name: str, value: Any, *, whole_ms: bool = True) -> Any:
-    """Return a duration or size in the unit of its setting, and other values unchanged. Raises ValueError."""
+    """Convert a duration or size such as `30s` or `64MiB` to a number in the unit of the setting `name`.
+
+    Other values are returned unchanged. `whole_ms` rounds durations to milliseconds. Raises ValueError with the reason.
+    """
     if unit := time_unit_of(name):
         return in_unit(value, unit, whole_ms=whole_ms)
     if "bytes" not in name.split("_") or not isinstance(value, str) or is_bare_number(value):
         return value
-    if (nbytes := size_bytes(value)) is None:
+    nbytes = size_bytes(value)
+    if nbytes is None:
         raise ValueError(f"expected a whole number, or for example {SIZES}")
     return nbytes
 
 
-def _whole(value: Any) -> int:
-    if isinstance(value, bool) or not isinstance(value, int | str | float) or (isinstance(value, float) and value % 1):
+def _parse_int(value: Any) -> int:
+    """Convert a whole number, also `10.0` or `"10"`, to an int. Raises ValueError for anything else, also a bool."""
+    has_fraction = isinstance(value, float) and value % 1
+    if has_fraction or isinstance(value, bool) or not isinstance(value, int | str | float):
         raise ValueError("expected a whole number")
     if isinstance(value, str):
         value = re.sub(r"\.0+\s*$", "", value)  # other programs write 10 as 10.0
@@ -110,7 +133,8 @@ def _whole(value: Any) -> int:
         raise ValueError("expected a whole number") from None
 
 
-def _number(value: Any) -> float:
+def _parse_float(value: Any) -> float:
+    """Convert a number, or a percentage such as `85%` (0.85), to a float. Raises ValueError."""
     try:
         if isinstance(value, str) and value.strip().endswith("%"):
             return float(value.strip()[:-1]) / 100
@@ -119,45 +143,47 @@ def _number(value: Any) -> float:
         raise ValueError("expected a number") from None
 
 
-def _boolean(value: Any) -> bool:
+def _parse_bool(value: Any) -> bool:
     word = str(value).lower()
     if word not in BOOLEANS:
         raise ValueError("expected true or false")
     return BOOLEANS[word]
 
 
-def _text(value: Any) -> str:
+def _check_string(value: Any) -> str:
     if not isinstance(value, str):
         raise ValueError("expected a text")
     return value
 
 
-def _path(value: Any) -> Path:
-    return value if isinstance(value, Path) else Path(os.path.expanduser(_text(value)))
+def _parse_path(value: Any) -> Path:
+    """Convert a string to a path, with `~` expanded. A `Path` is returned unchanged."""
+    return value if isinstance(value, Path) else Path(os.path.expanduser(_check_string(value)))
 
 
-def _texts(value: Any) -> tuple[str, ...]:
+def _parse_strings(value: Any) -> tuple[str, ...]:
     if not isinstance(value, list | tuple):
         raise ValueError("expected a list of texts")
-    return tuple(map(_text, value))
+    return tuple(map(_check_string, value))
 
 
-def _list(text: str) -> Any:
-    """Return the list that a program has written into a variable, as JSON or as Python shows it."""
+def _parse_list_literal(text: str) -> Any:
+    """Parse a list that a program has written into a variable, as JSON or as Python shows it. Raises ValueError."""
     try:
         return literal_eval(text)
     except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
         raise ValueError('expected a list such as ["a", "b"], or no brackets') from None
 
 
-def _word(value: Any, words: list[str]) -> str:
+def _parse_choice(value: Any, choices: list[str]) -> str:
+    """Return the value in lower case if that is one of the choices. Raises ValueError otherwise."""
     word = str(value).lower()
-    if word not in words:
-        raise ValueError(f"expected {', '.join(words[:-1])} or {words[-1]}")
+    if word not in choices:
+        raise ValueError(f"expected {', '.join(choices[:-1])} or {choices[-1]}")
     return word
 
 
-def _provider(value: Any) -> Any:
+def _check_credential_provider(value: Any) -> Any:
     if not isinstance(value, str) and not hasattr(value, "get_credentials"):
         raise ValueError("expected MODULE:FUNCTION or a CredentialProvider of redis-py")
     return value
@@ -168,11 +194,11 @@ BOOLEANS: Mapping[str, bool] = {
     **dict.fromkeys(("false", "0", "no", "off", "f", "n"), False),
 }
 PARSERS: Mapping[str, Parser] = {
-    "int": _whole,
-    "float": _number,
-    "bool": _boolean,
-    "str": _text,
-    "Path": _path,
-    "tuple[str, ...]": _texts,
-    "object": _provider,
+    "int": _parse_int,
+    "float": _parse_float,
+    "bool": _parse_bool,
+    "str": _check_string,
+    "Path": _parse_path,
+    "tuple[str, ...]": _parse_strings,
+    "object": _check_credential_provider,
 }

@@ -9,7 +9,7 @@ from redbroker.settings.fields import field
 
 
 class InnerLimits:
-    """A part of `Settings`."""
+    """The fields of `Settings` that users rarely need to change."""
 
     # --- storage ----------------------------------------------------------------------------------------------
     storage_retry_ms: int = field(
@@ -27,12 +27,12 @@ class InnerLimits:
         2_097_152, ge=1024, description="Maximum size of a request without records. Decoding takes up to 1 s per MiB."
     )
     requests_in_flight_max: int = field(
-        100, ge=1, description="Unanswered requests of a connection at which the worker stops reading from it."
+        100, ge=1, description="A worker stops reading from a connection that has this many pending requests."
     )
     frame_bytes_in_flight_max: int = field(
         536_870_912,
         ge=1024,
-        description="Bytes of unanswered requests at which a worker stops reading. With twice as many bytes of"
+        description="A worker stops reading when its pending requests have this many bytes. With twice as many bytes of"
         " unread responses, it closes the connections of the slowest clients.",
     )
     stalled_connection_ms: int = field(
@@ -120,7 +120,7 @@ class InnerLimits:
         " (log.cleaner.dedupe.buffer.size).",
     )
     compaction_cpu_share: float = field(
-        0.3, gt=0, le=1, description="Maximum share of its time that a worker spends on compaction."
+        0.3, gt=0, le=1, description="Maximum fraction of its time that a worker spends on compaction."
     )
     janitor_lease_ms: int = field(
         10_000,
@@ -160,7 +160,7 @@ class InnerLimits:
 
     # --- schemas ----------------------------------------------------------------------------------------------
     schema_registry_timeout_ms: int = field(
-        5_000, ge=10, description="Timeout of a request to the schema registry. Apps then repeat it."
+        5_000, ge=10, description="Timeout of a request to the schema registry. Apps then retry it."
     )
 
     # --- metrics ----------------------------------------------------------------------------------------------
@@ -169,7 +169,9 @@ class InnerLimits:
         1_000, ge=10, description="How long a scrape waits for Redis. Then it returns the last known metrics."
     )
     metrics_topics_max: int = field(
-        1_000, ge=1, description="Topics with metrics of their own. The others are counted together as _other."
+        1_000,
+        ge=1,
+        description="Maximum number of topics with their own metrics. The others are counted together as _other.",
     )
     metrics_partitions_max: int = field(
         10_000, ge=1, description="Maximum number of partitions, and of committed offsets, in the metrics of a worker."

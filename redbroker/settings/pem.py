@@ -19,7 +19,10 @@ if TYPE_CHECKING:
 
 
 def client_context(setting: str, ca_file: Path | None) -> ssl.SSLContext:
-    """Return a context for connections to servers whose certificates these CA certificates have signed."""
+    """Return a TLS context for connections to servers that the CAs in `ca_file` have signed (None: the system's).
+
+    Raises a `SettingsError` that names `setting` if the file cannot be used.
+    """
     try:
         return ssl.create_default_context(cafile=ca_file)
     except (OSError, ssl.SSLError) as error:
@@ -30,20 +33,26 @@ def client_context(setting: str, ca_file: Path | None) -> ssl.SSLContext:
 
 
 def load_own(context: ssl.SSLContext, prefix: str, cert_file: Path, key_file: Path | None, password: str = "") -> None:
-    """Load the certificate and the key of this process, from `PREFIXtls_cert_file` and `PREFIXtls_key_file`."""
-    cert = f"{prefix}tls_cert_file"
-    key = f"{prefix}tls_key_file"
+    """Load this process's certificate and private key into a TLS context. Without `key_file`, both are in `cert_file`.
+
+    Raises a `SettingsError` that names the setting `PREFIXtls_cert_file` or `PREFIXtls_key_file`.
+    """
+    cert_setting = f"{prefix}tls_cert_file"
+    key_setting = f"{prefix}tls_key_file"
     try:
         context.load_cert_chain(cert_file, key_file, password=password)
     except (OSError, ssl.SSLError) as error:
-        with suppress(ImportError):
-            own, *_ = read_certificates(cert, cert_file)
-            check_key(own, key_file or cert_file, key if key_file else cert)
-        raise SettingsError(f"{cert} or {key} cannot be used: {error}.") from None
+        with suppress(ImportError):  # if cryptography is installed, these checks raise a more exact error
+            certificate = read_certificates(cert_setting, cert_file)[0]
+            if key_file:
+                check_key(certificate, key_file, key_setting)
+            else:
+                check_key(certificate, cert_file, cert_setting)
+        raise SettingsError(f"{cert_setting} or {key_setting} cannot be used: {error}.") from None
 
 
-def read(setting: str, file: Path) -> bytes:
-    """Return the content of a file. Raises `SettingsError`."""
+def read_pem_file(setting: str, file: Path) -> bytes:
+    """Return the content of the file of a setting. Raises `SettingsError` if it cannot be read, or is UTF-16."""
     if "-----BEGIN" in str(file):
         raise SettingsError(f"{setting} has the content of a file; fix: set it to its name.")
     try:
@@ -51,14 +60,15 @@ def read(setting: str, file: Path) -> bytes:
     except OSError as error:
         name = shown(setting, file) or "the file"
         raise SettingsError(f"{setting}: {name} cannot be read: {error.strerror}.") from None
-    if not content.endswith(as_utf8(content)):
+    is_utf16 = not content.endswith(as_utf8(content))  # UTF-8 loses at most its byte order mark
+    if is_utf16:
         raise SettingsError(f"{setting}: {file} is UTF-16, which TLS cannot read; fix: save it as UTF-8.")
     return content
 
 
 def read_certificates(setting: str, file: Path) -> list[Certificate]:
     """Return the certificates of a PEM file, at least one. Raises `SettingsError`."""
-    content = read(setting, file)
+    content = read_pem_file(setting, file)
     from cryptography.x509 import load_pem_x509_certificates  # slow, and only needed with TLS
 
     try:
@@ -72,9 +82,9 @@ def check_key(certificate: Certificate, file: Path, setting: str) -> None:
     from cryptography.exceptions import UnsupportedAlgorithm
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-    content = read(setting, file)
+    content = read_pem_file(setting, file)
     try:
-        key = load_pem_private_key(content, None)
+        key = load_pem_private_key(content, password=None)
     except TypeError:
         raise SettingsError(
             f"{setting}: the private key in {file} is encrypted; fix: decrypt it with `openssl pkey`, and let only the"

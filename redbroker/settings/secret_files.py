@@ -9,9 +9,10 @@ SECRET_FILES = ("key_file", "password_file", "users_file", "tokens_file")
 
 
 def shown(setting: str, file: Path) -> str:
-    """Return the name of a setting's file for an error, or an empty text if the name can be a secret.
+    """Return the path in a setting for an error message, or an empty string if it may be a secret.
 
-    Some people set the password itself instead of a path. A path is one whose folder exists.
+    Some users set the password itself instead of the path of its file. So the value of such a setting is shown only if
+    the file exists, or if it names an existing folder other than `.` and `/`.
     """
     if not setting.endswith(SECRET_FILES):
         return str(file)

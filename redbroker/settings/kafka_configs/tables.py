@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from itertools import chain
 
-from redbroker.settings.kafka_configs.share_groups import auto_offset_reset, dead_letter_topic
+from redbroker.settings.kafka_configs.share_groups import check_auto_offset_reset, check_dead_letter_topic
 from redbroker.settings.kafka_configs.types import (
     INT_MAX,
     LONG_MAX,
@@ -17,14 +18,14 @@ from redbroker.settings.kafka_configs.types import (
     Config,
     ConfigType,
     Synonym,
-    address_limits,
-    any_text,
-    boolean,
-    integer,
-    one_of,
-    ratio,
-    some_of,
-    whole,
+    accept_any,
+    check_address_limits,
+    check_boolean,
+    check_ratio,
+    make_choice_check,
+    make_integer_check,
+    make_list_check,
+    make_range_check,
 )
 from redbroker.settings.kafka_configs.without_effect import WITHOUT_EFFECT
 
@@ -44,28 +45,33 @@ LIST = ConfigType.LIST
 # --- topic configs --------------------------------------------------------------------------------------------
 
 
-def _gzip_level(value: str) -> str:
-    return value if value == "-1" else whole(1, 9)(value)
+def _check_gzip_level(value: str) -> str:
+    """Accept a level from 1 to 9, or -1 for the default of gzip. Raises ValueError otherwise."""
+    if value == "-1":
+        return value
+    check_level = make_range_check(1, 9)
+    return check_level(value)
 
 
-def _throttled(value: str) -> str:
+def _check_throttled_replicas(value: str) -> str:
+    """Accept `*`, or a list of PARTITION:BROKER, which may be empty. Raises ValueError otherwise."""
     if value not in ("", "*") and not re.fullmatch(r"\d+:\d+(,\s*\d+:\d+)*", value, re.ASCII):
         raise ValueError("expected * or a list of PARTITION:BROKER")
     return value
 
 
-def _topic(
+def _define_topic_config(
     name: str,
     type_: ConfigType,
+    *,
     default: object,
-    check: Check | int | None,
+    check: Check,
     documentation: str,
-    *synonyms: str | Synonym,
+    synonyms: Iterable[str | Synonym] = (),
 ) -> Config:
-    """A topic config. `check` can be the minimum; None allows all numbers of the type."""
-    checked = check if callable(check) else integer(type_, check)
-    named = tuple(Synonym(each) if isinstance(each, str) else each for each in synonyms)
-    return Config(name, type_, str(default), documentation, checked, named)
+    """Define a topic config. `synonyms` are the broker configs that set its default, the strongest first."""
+    all_synonyms = tuple(Synonym(synonym) if isinstance(synonym, str) else synonym for synonym in synonyms)
+    return Config(name, type_, default=str(default), documentation=documentation, check=check, synonyms=all_synonyms)
 
 
 _SEGMENT = " No effect: Redis Streams have no segment files."
@@ -76,317 +82,323 @@ _REPLICATION = " No effect: Redis replicates the data."
 TOPIC_CONFIGS: Mapping[str, Config] = {
     config.name: config
     for config in (
-        _topic(
+        _define_topic_config(
             "cleanup.policy",
             LIST,
-            "delete",
-            some_of("compact", "delete"),
-            "delete: old batches are deleted by age and size. compact: only the last record of each key is kept."
-            " Both can be set.",
-            "log.cleanup.policy",
+            default="delete",
+            check=make_list_check("compact", "delete"),
+            documentation="delete: old batches are deleted by age and size. compact: only the last record of each key"
+            " is kept. Both can be set.",
+            synonyms=["log.cleanup.policy"],
         ),
-        _topic(
+        _define_topic_config(
             "compression.gzip.level",
             INT,
-            -1,
-            _gzip_level,
-            "Compression level if compression.type is gzip.",
-            "compression.gzip.level",
+            default=-1,
+            check=_check_gzip_level,
+            documentation="Compression level if compression.type is gzip.",
+            synonyms=["compression.gzip.level"],
         ),
-        _topic(
+        _define_topic_config(
             "compression.lz4.level",
             INT,
-            9,
-            whole(1, 17),
-            "Compression level if compression.type is lz4.",
-            "compression.lz4.level",
+            default=9,
+            check=make_range_check(1, 17),
+            documentation="Compression level if compression.type is lz4.",
+            synonyms=["compression.lz4.level"],
         ),
-        _topic(
+        _define_topic_config(
             "compression.type",
             STRING,
-            "producer",
-            one_of("uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"),
-            "Compression of stored batches. producer: as the producer sent them. Otherwise, batches with another"
-            " compression are compressed again.",
-            "compression.type",
+            default="producer",
+            check=make_choice_check("uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"),
+            documentation="Compression of stored batches. producer: as the producer sent them. Otherwise, batches"
+            " with another compression are compressed again.",
+            synonyms=["compression.type"],
         ),
-        _topic(
+        _define_topic_config(
             "compression.zstd.level",
             INT,
-            3,
-            whole(-131_072, 22),
-            "Compression level if compression.type is zstd.",
-            "compression.zstd.level",
+            default=3,
+            check=make_range_check(-131_072, 22),
+            documentation="Compression level if compression.type is zstd.",
+            synonyms=["compression.zstd.level"],
         ),
-        _topic(
+        _define_topic_config(
             "delete.retention.ms",
             LONG,
-            86_400_000,
-            0,
-            "How long a compacted topic keeps tombstones.",
-            "log.cleaner.delete.retention.ms",
+            default=86_400_000,
+            check=make_integer_check(LONG, minimum=0),
+            documentation="How long a compacted topic keeps tombstones.",
+            synonyms=["log.cleaner.delete.retention.ms"],
         ),
-        _topic(
+        _define_topic_config(
             "errors.deadletterqueue.group.enable",
             BOOLEAN,
-            "false",
-            boolean,
-            "Whether share groups can use this topic for dead letters.",
+            default="false",
+            check=check_boolean,
+            documentation="Whether share groups can use this topic for dead letters.",
         ),
-        _topic(
+        _define_topic_config(
             "file.delete.delay.ms",
             LONG,
-            60_000,
-            0,
-            "How long deleted files stay on the disk." + _SEGMENT,
-            "log.segment.delete.delay.ms",
+            default=60_000,
+            check=make_integer_check(LONG, minimum=0),
+            documentation="How long deleted files stay on the disk." + _SEGMENT,
+            synonyms=["log.segment.delete.delay.ms"],
         ),
-        _topic(
+        _define_topic_config(
             "flush.messages",
             LONG,
-            LONG_MAX,
-            1,
-            "Number of records between two fsyncs." + _FSYNC,
-            "log.flush.interval.messages",
+            default=LONG_MAX,
+            check=make_integer_check(LONG, minimum=1),
+            documentation="Number of records between two fsyncs." + _FSYNC,
+            synonyms=["log.flush.interval.messages"],
         ),
-        _topic(
+        _define_topic_config(
             "flush.ms",
             LONG,
-            LONG_MAX,
-            0,
-            "Time between two fsyncs." + _FSYNC,
-            "log.flush.interval.ms",
-            "log.flush.scheduler.interval.ms",
+            default=LONG_MAX,
+            check=make_integer_check(LONG, minimum=0),
+            documentation="Time between two fsyncs." + _FSYNC,
+            synonyms=["log.flush.interval.ms", "log.flush.scheduler.interval.ms"],
         ),
-        _topic(
+        _define_topic_config(
             "follower.replication.throttled.replicas",
             LIST,
-            "",
-            _throttled,
-            "Replicas that receive at a limited rate." + _REPLICATION,
+            default="",
+            check=_check_throttled_replicas,
+            documentation="Replicas that receive at a limited rate." + _REPLICATION,
         ),
-        _topic(
+        _define_topic_config(
             "index.interval.bytes",
             INT,
-            4_096,
-            0,
-            "Bytes between two entries of the offset index." + _SEGMENT,
-            "log.index.interval.bytes",
+            default=4_096,
+            check=make_integer_check(INT, minimum=0),
+            documentation="Bytes between two entries of the offset index." + _SEGMENT,
+            synonyms=["log.index.interval.bytes"],
         ),
-        _topic(
+        _define_topic_config(
             "leader.replication.throttled.replicas",
             LIST,
-            "",
-            _throttled,
-            "Replicas that the leader sends to at a limited rate." + _REPLICATION,
+            default="",
+            check=_check_throttled_replicas,
+            documentation="Replicas that the leader sends to at a limited rate." + _REPLICATION,
         ),
-        _topic(
+        _define_topic_config(
             "local.retention.bytes",
             LONG,
-            -2,
-            -2,
-            "Maximum size of a tiered topic's partition in Redis. Older batches are only in the bucket, up to"
-            " retention.bytes. -2: as retention.bytes.",
-            "log.local.retention.bytes",
+            default=-2,
+            check=make_integer_check(LONG, minimum=-2),
+            documentation="Maximum size of a tiered topic's partition in Redis. Older batches are only in the bucket,"
+            " up to retention.bytes. -2: as retention.bytes.",
+            synonyms=["log.local.retention.bytes"],
         ),
-        _topic(
+        _define_topic_config(
             "local.retention.ms",
             LONG,
-            -2,
-            -2,
-            "Maximum age of a tiered topic's batches in Redis. Older ones are only in the bucket, up to"
+            default=-2,
+            check=make_integer_check(LONG, minimum=-2),
+            documentation="Maximum age of a tiered topic's batches in Redis. Older ones are only in the bucket, up to"
             " retention.ms. -2: as retention.ms.",
-            "log.local.retention.ms",
+            synonyms=["log.local.retention.ms"],
         ),
-        _topic(
+        _define_topic_config(
             "max.compaction.lag.ms",
             LONG,
-            LONG_MAX,
-            1,
-            "Maximum time until a record is compacted.",
-            "log.cleaner.max.compaction.lag.ms",
+            default=LONG_MAX,
+            check=make_integer_check(LONG, minimum=1),
+            documentation="Maximum time until a record is compacted.",
+            synonyms=["log.cleaner.max.compaction.lag.ms"],
         ),
-        _topic(
+        _define_topic_config(
             "max.decompressed.message.bytes",
             INT,
-            DECOMPRESSED_MAX,
-            whole(1, DECOMPRESSED_MAX),
-            "Maximum size of a decompressed record. No effect.",
-            "max.decompressed.message.bytes",
+            default=DECOMPRESSED_MAX,
+            check=make_range_check(1, DECOMPRESSED_MAX),
+            documentation="Maximum size of a decompressed record. No effect.",
+            synonyms=["max.decompressed.message.bytes"],
         ),
-        _topic(
+        _define_topic_config(
             "max.message.bytes",
             INT,
-            1_048_588,
-            0,
-            "Maximum size of a record batch, after compression.",
-            "message.max.bytes",
+            default=1_048_588,
+            check=make_integer_check(INT, minimum=0),
+            documentation="Maximum size of a record batch, after compression.",
+            synonyms=["message.max.bytes"],
         ),
-        _topic(
+        _define_topic_config(
             "message.timestamp.after.max.ms",
             LONG,
-            HOUR_MS,
-            0,
-            "How far a record's timestamp can be in the future (only for CreateTime).",
-            "log.message.timestamp.after.max.ms",
+            default=HOUR_MS,
+            check=make_integer_check(LONG, minimum=0),
+            documentation="How far a record's timestamp can be in the future (only for CreateTime).",
+            synonyms=["log.message.timestamp.after.max.ms"],
         ),
-        _topic(
+        _define_topic_config(
             "message.timestamp.before.max.ms",
             LONG,
-            LONG_MAX,
-            0,
-            "How far a record's timestamp can be in the past (only for CreateTime).",
-            "log.message.timestamp.before.max.ms",
+            default=LONG_MAX,
+            check=make_integer_check(LONG, minimum=0),
+            documentation="How far a record's timestamp can be in the past (only for CreateTime).",
+            synonyms=["log.message.timestamp.before.max.ms"],
         ),
-        _topic(
+        _define_topic_config(
             "message.timestamp.type",
             STRING,
-            "CreateTime",
-            one_of("CreateTime", "LogAppendTime"),
-            "CreateTime: records keep the producer's timestamp. LogAppendTime: they get the time of the append.",
-            "log.message.timestamp.type",
+            default="CreateTime",
+            check=make_choice_check("CreateTime", "LogAppendTime"),
+            documentation="CreateTime: records keep the producer's timestamp. LogAppendTime: they get the time of the"
+            " append.",
+            synonyms=["log.message.timestamp.type"],
         ),
-        _topic(
+        _define_topic_config(
             "min.cleanable.dirty.ratio",
             DOUBLE,
-            0.5,
-            ratio,
-            "Share of new bytes in a log at which a compaction starts.",
-            "log.cleaner.min.cleanable.ratio",
+            default=0.5,
+            check=check_ratio,
+            documentation="Fraction of new bytes in a log at which a compaction starts.",
+            synonyms=["log.cleaner.min.cleanable.ratio"],
         ),
-        _topic(
+        _define_topic_config(
             "min.compaction.lag.ms",
             LONG,
-            0,
-            0,
-            "Minimum time until a record is compacted.",
-            "log.cleaner.min.compaction.lag.ms",
+            default=0,
+            check=make_integer_check(LONG, minimum=0),
+            documentation="Minimum time until a record is compacted.",
+            synonyms=["log.cleaner.min.compaction.lag.ms"],
         ),
-        _topic(
+        _define_topic_config(
             "min.insync.replicas",
             INT,
-            1,
-            1,
-            "Copies (including the Redis master) that must have a batch before acks=all succeeds.",
-            "min.insync.replicas",
+            default=1,
+            check=make_integer_check(INT, minimum=1),
+            documentation="Copies (including the Redis master) that must have a batch before acks=all succeeds.",
+            synonyms=["min.insync.replicas"],
         ),
-        _topic(
+        _define_topic_config(
             "mirror.configs",
             STRING,
-            "{}",
-            any_text,
-            "The topic's configs in Kafka when `redbroker mirror` copied them last, as JSON.",
+            default="{}",
+            check=accept_any,
+            documentation="The topic's configs in Kafka when `redbroker mirror` copied them last, as JSON.",
         ),
-        _topic(
+        _define_topic_config(
             "mirror.source",
             STRING,
-            "",
-            any_text,
-            "The Kafka cluster from which `redbroker mirror` copies this topic, and the topic's id there. Producers"
-            " must wait until the mirror is finished.",
+            default="",
+            check=accept_any,
+            documentation="The Kafka cluster from which `redbroker mirror` copies this topic, and the topic's id"
+            " there. Producers must wait until the mirror is finished.",
         ),
-        _topic(
+        _define_topic_config(
             "preallocate",
             BOOLEAN,
-            "false",
-            boolean,
-            "Whether segment files are allocated in advance." + _SEGMENT,
-            "log.preallocate",
+            default="false",
+            check=check_boolean,
+            documentation="Whether segment files are allocated in advance." + _SEGMENT,
+            synonyms=["log.preallocate"],
         ),
-        _topic(
+        _define_topic_config(
             "remote.copy.lag.bytes",
             LONG,
-            -1,
-            -1,
-            "How many newer bytes a tiered topic's batch needs before it is copied." + _COPIED,
-            "log.remote.copy.lag.bytes",
+            default=-1,
+            check=make_integer_check(LONG, minimum=-1),
+            documentation="How many newer bytes a tiered topic's batch needs before it is copied." + _COPIED,
+            synonyms=["log.remote.copy.lag.bytes"],
         ),
-        _topic(
+        _define_topic_config(
             "remote.copy.lag.ms",
             LONG,
-            0,
-            -1,
-            "Age at which a tiered topic's batch is copied." + _COPIED,
-            "log.remote.copy.lag.ms",
+            default=0,
+            check=make_integer_check(LONG, minimum=-1),
+            documentation="Age at which a tiered topic's batch is copied." + _COPIED,
+            synonyms=["log.remote.copy.lag.ms"],
         ),
-        _topic(
+        _define_topic_config(
             "remote.log.copy.disable",
             BOOLEAN,
-            "false",
-            boolean,
-            "true: new records of a tiered topic are not copied to the bucket. Clients can still read older ones"
-            " there.",
+            default="false",
+            check=check_boolean,
+            documentation="true: new records of a tiered topic are not copied to the bucket. Clients can still read"
+            " older ones there.",
         ),
-        _topic(
+        _define_topic_config(
             "remote.log.delete.on.disable",
             BOOLEAN,
-            "false",
-            boolean,
-            "Must be true to change remote.storage.enable to false, because this deletes the topic's records in the"
-            " bucket.",
+            default="false",
+            check=check_boolean,
+            documentation="Must be true to change remote.storage.enable to false, because this deletes the topic's"
+            " records in the bucket.",
         ),
-        _topic(
+        _define_topic_config(
             "remote.storage.enable",
             BOOLEAN,
-            "false",
-            boolean,
-            "Whether the topic is tiered: Redis has its newest records, and the bucket (setting tier_url) the older"
-            " ones. Compacted topics cannot be tiered.",
+            default="false",
+            check=check_boolean,
+            documentation="Whether the topic is tiered: Redis has its newest records, and the bucket (setting"
+            " tier_url) the older ones. Compacted topics cannot be tiered.",
         ),
-        _topic(
+        _define_topic_config(
             "retention.bytes",
             LONG,
-            -1,
-            None,
-            "Maximum size of a partition. If it is exceeded, the oldest batches are deleted. Negative: no limit.",
-            "log.retention.bytes",
+            default=-1,
+            check=make_integer_check(LONG),
+            documentation="Maximum size of a partition. If it is exceeded, the oldest batches are deleted. Negative:"
+            " no limit.",
+            synonyms=["log.retention.bytes"],
         ),
-        _topic(
+        _define_topic_config(
             "retention.ms",
             LONG,
-            604_800_000,
-            -1,
-            "Maximum age of batches. Older ones are deleted. -1: no limit.",
-            "log.retention.ms",
-            Synonym("log.retention.minutes", MINUTE_MS),
-            Synonym("log.retention.hours", HOUR_MS),
+            default=604_800_000,
+            check=make_integer_check(LONG, minimum=-1),
+            documentation="Maximum age of batches. Older ones are deleted. -1: no limit.",
+            synonyms=[
+                "log.retention.ms",
+                Synonym("log.retention.minutes", MINUTE_MS),
+                Synonym("log.retention.hours", HOUR_MS),
+            ],
         ),
-        _topic(
-            "segment.bytes", INT, 1_073_741_824, 1_048_576, "Size of a log segment." + _SEGMENT, "log.segment.bytes"
+        _define_topic_config(
+            "segment.bytes",
+            INT,
+            default=1_073_741_824,
+            check=make_integer_check(INT, minimum=1_048_576),
+            documentation="Size of a log segment." + _SEGMENT,
+            synonyms=["log.segment.bytes"],
         ),
-        _topic(
+        _define_topic_config(
             "segment.index.bytes",
             INT,
-            10_485_760,
-            4,
-            "Size of a segment's index." + _SEGMENT,
-            "log.index.size.max.bytes",
+            default=10_485_760,
+            check=make_integer_check(INT, minimum=4),
+            documentation="Size of a segment's index." + _SEGMENT,
+            synonyms=["log.index.size.max.bytes"],
         ),
-        _topic(
+        _define_topic_config(
             "segment.jitter.ms",
             LONG,
-            0,
-            0,
-            "Random part of segment.ms." + _SEGMENT,
-            "log.roll.jitter.ms",
-            Synonym("log.roll.jitter.hours", HOUR_MS),
+            default=0,
+            check=make_integer_check(LONG, minimum=0),
+            documentation="Random part of segment.ms." + _SEGMENT,
+            synonyms=["log.roll.jitter.ms", Synonym("log.roll.jitter.hours", HOUR_MS)],
         ),
-        _topic(
+        _define_topic_config(
             "segment.ms",
             LONG,
-            604_800_000,
-            1,
-            "Age at which a segment is closed." + _SEGMENT,
-            "log.roll.ms",
-            Synonym("log.roll.hours", HOUR_MS),
+            default=604_800_000,
+            check=make_integer_check(LONG, minimum=1),
+            documentation="Age at which a segment is closed." + _SEGMENT,
+            synonyms=["log.roll.ms", Synonym("log.roll.hours", HOUR_MS)],
         ),
-        _topic(
+        _define_topic_config(
             "unclean.leader.election.enable",
             BOOLEAN,
-            "false",
-            boolean,
-            "Whether an out-of-sync replica can become the leader. No effect: Redis elects its masters.",
-            "unclean.leader.election.enable",
+            default="false",
+            check=check_boolean,
+            documentation="Whether an out-of-sync replica can become the leader. No effect: Redis elects its masters.",
+            synonyms=["unclean.leader.election.enable"],
         ),
     )
 }
@@ -395,31 +407,49 @@ TOPIC_CONFIGS: Mapping[str, Config] = {
 # --- broker configs -------------------------------------------------------------------------------------------
 
 
-def _defaults_of(topic: Config) -> Iterable[Config]:
-    """The broker configs that are defaults of a topic config. As in Kafka, only the first one is dynamic.
+_SETTING_BY_SYNONYM = {"message.max.bytes": "message_bytes_max", "min.insync.replicas": "min_insync_replicas"}
 
-    Only the last one has a default.
+
+def _derive_broker_configs(topic_config: Config) -> Iterable[Config]:
+    """Yield a broker config for each synonym of a topic config, such as log.retention.hours for retention.ms.
+
+    As in Kafka, only the first one is dynamic, and only the last one has a default.
     """
-    for synonym in topic.synonyms:
-        last = synonym is topic.synonyms[-1]
-        default = topic.default if synonym.factor == 1 else str(int(topic.default or 0) // synonym.factor)
+    for synonym in topic_config.synonyms:
+        if synonym.factor == 1:
+            type_ = topic_config.type
+            default = topic_config.default
+            check = topic_config.check
+        else:  # it has a larger unit
+            type_ = INT
+            default = str(int(topic_config.default or 0) // synonym.factor)
+            check = make_integer_check(INT)
         yield Config(
             synonym.name,
-            topic.type if synonym.factor == 1 else INT,
-            default if last else None,
-            f"Default of the topic config {topic.name}. {topic.documentation}",
-            topic.check if synonym.factor == 1 else integer(INT, None),
-            topic.synonyms,
-            setting={"message.max.bytes": "message_bytes_max", "min.insync.replicas": "min_insync_replicas"}.get(
-                synonym.name
-            ),
-            dynamic=synonym is topic.synonyms[0],
+            type_,
+            default=default if synonym is topic_config.synonyms[-1] else None,
+            documentation=f"Default of the topic config {topic_config.name}. {topic_config.documentation}",
+            check=check,
+            synonyms=topic_config.synonyms,
+            setting=_SETTING_BY_SYNONYM.get(synonym.name),
+            dynamic=synonym is topic_config.synonyms[0],
         )
 
 
-def _broker(name: str, type_: ConfigType, default: object, documentation: str, setting: str | None = None) -> Config:
-    check = {BOOLEAN: boolean, INT: integer(INT, None), LONG: integer(LONG, None)}.get(type_, any_text)
-    return Config(name, type_, None if default is None else str(default), documentation, check, (), setting, False)
+def _define_static_config(
+    name: str, type_: ConfigType, *, default: object, documentation: str, setting: str | None = None
+) -> Config:
+    """Define a broker config that clients cannot change. `setting` is the worker's setting with the same meaning."""
+    check_by_type = {BOOLEAN: check_boolean, INT: make_integer_check(INT), LONG: make_integer_check(LONG)}
+    return Config(
+        name,
+        type_,
+        default=None if default is None else str(default),
+        documentation=documentation,
+        check=check_by_type.get(type_, accept_any),
+        setting=setting,
+        dynamic=False,
+    )
 
 
 GROUP_LIMITS: Mapping[str, tuple[int, int]] = {
@@ -440,292 +470,309 @@ GROUP_LIMITS: Mapping[str, tuple[int, int]] = {
 widest that Kafka allows, because jobs can take longer than its default of a minute."""
 
 
-def _limits() -> Iterable[Config]:
-    """The broker configs that are limits of group configs: group.share.min.session.timeout.ms, …"""
-    for name, limits in GROUP_LIMITS.items():
+def _derive_limit_configs() -> Iterable[Config]:
+    """Yield two read-only broker configs for each of `GROUP_LIMITS`, such as group.share.min.session.timeout.ms."""
+    for name, (minimum, maximum) in GROUP_LIMITS.items():
         protocol, _, rest = name.partition(".")
-        for word, value in zip(("min", "max"), limits, strict=True):
-            yield _broker(
-                f"group.{protocol}.{word}.{rest}", INT, value, f"{word.title()}imum of the group config {name}."
-            )
+        yield _define_static_config(
+            f"group.{protocol}.min.{rest}", INT, default=minimum, documentation=f"Minimum of the group config {name}."
+        )
+        yield _define_static_config(
+            f"group.{protocol}.max.{rest}", INT, default=maximum, documentation=f"Maximum of the group config {name}."
+        )
 
 
-def _rule(name: str, setting: str, type_: ConfigType, default: object, documentation: str) -> Config:
-    """A rule of the cluster. Its setting has more limits than its type."""
-    checks = {BOOLEAN: boolean, DOUBLE: ratio, INT: integer(INT, None), LONG: whole(-DECADES_MS, DECADES_MS)}
-    check = checks.get(LONG if name.endswith(".expiration.ms") else type_, any_text)  # an INT has only 24 days
-    return Config(name, type_, str(default), documentation, check, (), setting)
+def _define_rule(name: str, type_: ConfigType, *, default: object, setting: str, documentation: str) -> Config:
+    """Define the dynamic broker config for a rule of the cluster: a setting that is the same in all processes.
+
+    Its check is only that of the type. The setting has further limits.
+    """
+    check_by_type = {
+        BOOLEAN: check_boolean,
+        DOUBLE: check_ratio,
+        INT: make_integer_check(INT),
+        LONG: make_range_check(-DECADES_MS, DECADES_MS),
+    }
+    checked_type = LONG if name.endswith(".expiration.ms") else type_  # an INT has only 24 days
+    check = check_by_type.get(checked_type, accept_any)
+    return Config(name, type_, default=str(default), documentation=documentation, check=check, setting=setting)
 
 
 OWN_DYNAMIC: Mapping[str, Config] = {
     config.name: config
     for config in (
-        _rule(
+        _define_rule(
             "auto.create.topics.enable",
-            "auto_create_topics",
             BOOLEAN,
-            "true",
-            "Create a topic when a client first uses it.",
+            default="true",
+            setting="auto_create_topics",
+            documentation="Create a topic when a client first uses it.",
         ),
-        _rule(
+        _define_rule(
             "broker.session.timeout.ms",
-            "worker_timeout_ms",
             INT,
-            9_000,
-            "A worker without a heartbeat for this long is dead.",
+            default=9_000,
+            setting="worker_timeout_ms",
+            documentation="A worker without a heartbeat for this long is dead.",
         ),
-        _rule(
+        _define_rule(
             "errors.deadletterqueue.auto.create.topics.enable",
-            "group_share_dlq_create",
             BOOLEAN,
-            "false",
-            "Create the topic for dead letters of a share group if it does not exist.",
+            default="false",
+            setting="group_share_dlq_create",
+            documentation="Create the topic for dead letters of a share group if it does not exist.",
         ),
-        _rule(
+        _define_rule(
             "errors.deadletterqueue.topic.name.prefix",
-            "group_share_dlq_prefix",
             STRING,
-            "dlq.",
-            "How the names of topics for dead letters must begin.",
+            default="dlq.",
+            setting="group_share_dlq_prefix",
+            documentation="Required prefix of the names of dead-letter topics.",
         ),
-        _rule(
+        _define_rule(
             "group.consumer.assignment.interval.ms",
-            "group_consumer_assignment_interval_ms",
             INT,
-            1_000,
-            "Minimum time between two assignments of a consumer group.",
+            default=1_000,
+            setting="group_consumer_assignment_interval_ms",
+            documentation="Minimum time between two assignments of a consumer group.",
         ),
-        _rule(
+        _define_rule(
             "group.consumer.heartbeat.interval.ms",
-            "group_consumer_heartbeat_interval_ms",
             INT,
-            5_000,
-            "Heartbeat interval of consumer groups.",
+            default=5_000,
+            setting="group_consumer_heartbeat_interval_ms",
+            documentation="Heartbeat interval of consumer groups.",
         ),
-        _rule(
+        _define_rule(
             "group.consumer.migration.policy",
-            "group_consumer_migration_policy",
             STRING,
-            "bidirectional",
-            "Protocol changes that running groups can make.",
+            default="bidirectional",
+            setting="group_consumer_migration_policy",
+            documentation="Protocol changes that running groups can make.",
         ),
-        _rule(
+        _define_rule(
             "group.consumer.session.timeout.ms",
-            "group_consumer_session_timeout_ms",
             INT,
-            45_000,
-            "Session timeout of consumer groups.",
+            default=45_000,
+            setting="group_consumer_session_timeout_ms",
+            documentation="Session timeout of consumer groups.",
         ),
-        _rule(
+        _define_rule(
             "group.initial.rebalance.delay.ms",
-            "group_initial_rebalance_delay_ms",
             INT,
-            3_000,
-            "How long the first rebalance of an empty group waits for more members.",
+            default=3_000,
+            setting="group_initial_rebalance_delay_ms",
+            documentation="How long the first rebalance of an empty group waits for more members.",
         ),
-        _rule(
+        _define_rule(
             "group.max.session.timeout.ms",
-            "group_max_session_timeout_ms",
             INT,
-            1_800_000,
-            "Maximum session timeout of a classic member.",
+            default=1_800_000,
+            setting="group_max_session_timeout_ms",
+            documentation="Maximum session timeout of a classic member.",
         ),
-        _rule(
+        _define_rule(
             "group.min.session.timeout.ms",
-            "group_min_session_timeout_ms",
             INT,
-            6_000,
-            "Minimum session timeout of a classic member.",
+            default=6_000,
+            setting="group_min_session_timeout_ms",
+            documentation="Minimum session timeout of a classic member.",
         ),
-        _rule(
+        _define_rule(
             "group.share.assignment.interval.ms",
-            "group_share_assignment_interval_ms",
             INT,
-            1_000,
-            "Minimum time between two assignments of a share group.",
+            default=1_000,
+            setting="group_share_assignment_interval_ms",
+            documentation="Minimum time between two assignments of a share group.",
         ),
-        _rule(
+        _define_rule(
             "group.share.delivery.count.limit",
-            "group_share_delivery_count_limit",
             INT,
-            5,
-            "Maximum number of deliveries of a record.",
+            default=5,
+            setting="group_share_delivery_count_limit",
+            documentation="Maximum number of deliveries of a record.",
         ),
-        _rule(
+        _define_rule(
             "group.share.heartbeat.interval.ms",
-            "group_share_heartbeat_interval_ms",
             INT,
-            5_000,
-            "Heartbeat interval of share groups.",
+            default=5_000,
+            setting="group_share_heartbeat_interval_ms",
+            documentation="Heartbeat interval of share groups.",
         ),
-        _rule(
+        _define_rule(
             "group.share.partition.max.record.locks",
-            "group_share_partition_max_record_locks",
             INT,
-            2_000,
-            "Maximum number of records of a partition that were delivered and are not finished.",
+            default=2_000,
+            setting="group_share_partition_max_record_locks",
+            documentation="Maximum number of records of a partition that were delivered and are not finished.",
         ),
-        _rule(
+        _define_rule(
             "group.share.record.lock.duration.ms",
-            "group_share_record_lock_duration_ms",
             INT,
-            30_000,
-            "How long a member can handle a record before others receive it.",
+            default=30_000,
+            setting="group_share_record_lock_duration_ms",
+            documentation="How long a member can handle a record before others receive it.",
         ),
-        _rule(
+        _define_rule(
             "group.share.session.timeout.ms",
-            "group_share_session_timeout_ms",
             INT,
-            45_000,
-            "Session timeout of share groups.",
+            default=45_000,
+            setting="group_share_session_timeout_ms",
+            documentation="Session timeout of share groups.",
         ),
-        _rule(
+        _define_rule(
             "group.streams.assignment.interval.ms",
-            "group_streams_assignment_interval_ms",
             INT,
-            1_000,
-            "Minimum time between two assignments of a streams group.",
+            default=1_000,
+            setting="group_streams_assignment_interval_ms",
+            documentation="Minimum time between two assignments of a streams group.",
         ),
-        _rule(
+        _define_rule(
             "group.streams.heartbeat.interval.ms",
-            "group_streams_heartbeat_interval_ms",
             INT,
-            5_000,
-            "Heartbeat interval of streams groups.",
+            default=5_000,
+            setting="group_streams_heartbeat_interval_ms",
+            documentation="Heartbeat interval of streams groups.",
         ),
-        _rule(
+        _define_rule(
             "group.streams.initial.rebalance.delay.ms",
-            "group_streams_initial_rebalance_delay_ms",
             INT,
-            3_000,
-            "How long the first assignment of a streams group waits for more members.",
+            default=3_000,
+            setting="group_streams_initial_rebalance_delay_ms",
+            documentation="How long the first assignment of a streams group waits for more members.",
         ),
-        _rule(
+        _define_rule(
             "group.streams.num.standby.replicas",
-            "group_streams_num_standby_replicas",
             INT,
-            0,
-            "Standby copies of each task of a streams group.",
+            default=0,
+            setting="group_streams_num_standby_replicas",
+            documentation="Standby copies of each task of a streams group.",
         ),
-        _rule(
+        _define_rule(
             "group.streams.rack.aware.assignment.tags",
-            "group_streams_rack_aware_assignment_tags",
             LIST,
-            "",
-            "Client tags that members of streams groups should have.",
+            default="",
+            setting="group_streams_rack_aware_assignment_tags",
+            documentation="Client tags that members of streams groups should have.",
         ),
-        _rule(
+        _define_rule(
             "group.streams.session.timeout.ms",
-            "group_streams_session_timeout_ms",
             INT,
-            45_000,
-            "Session timeout of streams groups.",
+            default=45_000,
+            setting="group_streams_session_timeout_ms",
+            documentation="Session timeout of streams groups.",
         ),
-        _rule(
+        _define_rule(
             "log.retention.check.interval.ms",
-            "retention_check_ms",
             LONG,
-            300_000,
-            "How often batches older than retention.ms are deleted.",
+            default=300_000,
+            setting="retention_check_ms",
+            documentation="How often batches older than retention.ms are deleted.",
         ),
-        _rule("num.partitions", "num_partitions", INT, 1, "Partitions of a new topic if no number is requested."),
-        _rule(
+        _define_rule(
+            "num.partitions",
+            INT,
+            default=1,
+            setting="num_partitions",
+            documentation="Partitions of a new topic if no number is requested.",
+        ),
+        _define_rule(
             "offset.metadata.max.bytes",
-            "offset_metadata_characters_max",
             INT,
-            4_096,
-            "Maximum length of the metadata of a committed offset.",
+            default=4_096,
+            setting="offset_metadata_characters_max",
+            documentation="Maximum length of the metadata of a committed offset.",
         ),
-        _rule(
+        _define_rule(
             "offsets.retention.minutes",
-            "offsets_retention_minutes",
             INT,
-            10_080,
-            "How long committed offsets of an empty group are kept.",
+            default=10_080,
+            setting="offsets_retention_minutes",
+            documentation="How long committed offsets of an empty group are kept.",
         ),
-        _rule(
+        _define_rule(
             "producer.id.expiration.ms",
-            "producer_id_expiration_ms",
             INT,
-            86_400_000,
-            "The state of an idempotent producer is deleted when it has sent nothing for this long.",
+            default=86_400_000,
+            setting="producer_id_expiration_ms",
+            documentation="The state of an idempotent producer is deleted when it has sent nothing for this long.",
         ),
-        _rule(
+        _define_rule(
             "transaction.max.timeout.ms",
-            "transaction_timeout_ms_max",
             INT,
-            900_000,
-            "Maximum transaction timeout of a producer.",
+            default=900_000,
+            setting="transaction_timeout_ms_max",
+            documentation="Maximum transaction timeout of a producer.",
         ),
-        _rule(
+        _define_rule(
             "transactional.id.expiration.ms",
-            "transactional_id_expiration_ms",
             INT,
-            604_800_000,
-            "A transactional id that is unused for this long is deleted.",
+            default=604_800_000,
+            setting="transactional_id_expiration_ms",
+            documentation="A transactional id that is unused for this long is deleted.",
         ),
-        _rule(
+        _define_rule(
             "group.share.auto.offset.reset",
-            "group_share_auto_offset_reset",
             STRING,
-            "latest",
-            "Default of the group config share.auto.offset.reset.",
+            default="latest",
+            setting="group_share_auto_offset_reset",
+            documentation="Default of the group config share.auto.offset.reset.",
         ),
-        _rule(
+        _define_rule(
             "group.share.dlq.copy.records",
-            "group_share_dlq_copy_records",
             BOOLEAN,
-            "false",
-            "Default of the group config errors.deadletterqueue.copy.record.enable.",
+            default="false",
+            setting="group_share_dlq_copy_records",
+            documentation="Default of the group config errors.deadletterqueue.copy.record.enable.",
         ),
-        _rule(
+        _define_rule(
             "group.share.dlq.topic",
-            "group_share_dlq_topic",
             STRING,
-            "",
-            "Default of the group config errors.deadletterqueue.topic.name.",
+            default="",
+            setting="group_share_dlq_topic",
+            documentation="Default of the group config errors.deadletterqueue.topic.name.",
         ),
-        _rule(
+        _define_rule(
             "group.share.isolation.level",
-            "group_share_isolation_level",
             STRING,
-            "read_uncommitted",
-            "Default of the group config share.isolation.level.",
+            default="read_uncommitted",
+            setting="group_share_isolation_level",
+            documentation="Default of the group config share.isolation.level.",
         ),
-        _rule(
+        _define_rule(
             "group.share.renewals",
-            "group_share_renewals",
             BOOLEAN,
-            "true",
-            "Default of the group config share.renew.acknowledge.enable.",
+            default="true",
+            setting="group_share_renewals",
+            documentation="Default of the group config share.renew.acknowledge.enable.",
         ),
-        _rule(
+        _define_rule(
             "memory.refuse.share",
-            "memory_refuse_share",
             DOUBLE,
-            0.95,
-            "Used share of a Redis master's maxmemory at which records are rejected.",
+            default=0.95,
+            setting="memory_refuse_share",
+            documentation="Fraction of a Redis master's maxmemory in use at which records are rejected.",
         ),
-        _rule(
+        _define_rule(
             "memory.throttle.share",
-            "memory_throttle_share",
             DOUBLE,
-            0.85,
-            "Used share of a Redis master's maxmemory at which producers are slowed down.",
+            default=0.85,
+            setting="memory_throttle_share",
+            documentation="Fraction of a Redis master's maxmemory in use at which producers are slowed down.",
         ),
-        _rule(
+        _define_rule(
             "tier.object.bytes",
-            "tier_object_bytes",
             INT,
-            33_554_432,
-            "Records of a partition are copied to the bucket when so many bytes have collected.",
+            default=33_554_432,
+            setting="tier_object_bytes",
+            documentation="Records of a partition are copied to the bucket when this many bytes have accumulated.",
         ),
-        _rule(
+        _define_rule(
             "tier.upload.ms",
-            "tier_upload_ms",
             LONG,
-            3_600_000,
-            "Records are copied to the bucket at the latest after this time.",
+            default=3_600_000,
+            setting="tier_upload_ms",
+            documentation="Records are copied to the bucket at the latest after this time.",
         ),
     )
 }
@@ -734,142 +781,220 @@ OWN_DYNAMIC: Mapping[str, Config] = {
 BROKER_CONFIGS: Mapping[str, Config] = {
     config.name: config
     for config in (
-        *(broker for topic in TOPIC_CONFIGS.values() for broker in _defaults_of(topic)),
-        *_limits(),
+        *chain.from_iterable(map(_derive_broker_configs, TOPIC_CONFIGS.values())),
+        *_derive_limit_configs(),
         *OWN_DYNAMIC.values(),
         *WITHOUT_EFFECT.values(),
-        _broker("advertised.listeners", LIST, None, "Addresses that clients connect to."),
-        _broker("authorizer.class.name", STRING, "", "Class that checks permissions. Empty: everything is allowed."),
-        _broker("auto.leader.rebalance.enable", BOOLEAN, "true", "Leaders are always spread over the live workers."),
-        _broker(
+        _define_static_config(
+            "advertised.listeners", LIST, default=None, documentation="Addresses that clients connect to."
+        ),
+        _define_static_config(
+            "authorizer.class.name",
+            STRING,
+            default="",
+            documentation="Class that checks permissions. Empty: everything is allowed.",
+        ),
+        _define_static_config(
+            "auto.leader.rebalance.enable",
+            BOOLEAN,
+            default="true",
+            documentation="Leaders are always spread over the live workers.",
+        ),
+        _define_static_config(
             "broker.heartbeat.interval.ms",
             INT,
-            2_000,
-            "Time between two heartbeats of a worker.",
-            "worker_heartbeat_ms",
+            default=2_000,
+            documentation="Time between two heartbeats of a worker.",
+            setting="worker_heartbeat_ms",
         ),
-        _broker("broker.id", INT, -1, "Node id of this worker."),
-        _broker("broker.rack", STRING, None, "Rack or zone of this worker.", "rack"),
-        _broker(
+        _define_static_config("broker.id", INT, default=-1, documentation="Node id of this worker."),
+        _define_static_config(
+            "broker.rack", STRING, default=None, documentation="Rack or zone of this worker.", setting="rack"
+        ),
+        _define_static_config(
             "connections.max.idle.ms",
             LONG,
-            600_000,
-            "A connection without requests for this long is closed.",
-            "idle_connection_ms",
+            default=600_000,
+            documentation="A connection without requests for this long is closed.",
+            setting="idle_connection_ms",
         ),
-        _broker(
+        _define_static_config(
             "controlled.shutdown.enable",
             BOOLEAN,
-            "true",
-            "A stopping worker finishes its requests, and others take over its partitions.",
+            default="true",
+            documentation="A stopping worker finishes its requests, and others take over its partitions.",
         ),
-        _broker("default.replication.factor", INT, 1, "Copies of each partition: a Redis master and its replicas."),
-        _broker("delete.topic.enable", BOOLEAN, "true", "Clients can delete topics."),
-        _broker("fetch.max.bytes", INT, 57_671_680, "Maximum size of a Fetch response.", "fetch_bytes_max"),
-        _broker("group.consumer.assignors", LIST, "uniform,range", "Assignors of the consumer protocol."),
-        _broker(
+        _define_static_config(
+            "default.replication.factor",
+            INT,
+            default=1,
+            documentation="Copies of each partition: a Redis master and its replicas.",
+        ),
+        _define_static_config(
+            "delete.topic.enable", BOOLEAN, default="true", documentation="Clients can delete topics."
+        ),
+        _define_static_config(
+            "fetch.max.bytes",
+            INT,
+            default=57_671_680,
+            documentation="Maximum size of a Fetch response.",
+            setting="fetch_bytes_max",
+        ),
+        _define_static_config(
+            "group.consumer.assignors",
+            LIST,
+            default="uniform,range",
+            documentation="Assignors of the consumer protocol.",
+        ),
+        _define_static_config(
             "group.consumer.max.size",
             INT,
-            INT_MAX,
-            "Maximum number of members of a consumer group.",
-            "group_consumer_max_size",
+            default=INT_MAX,
+            documentation="Maximum number of members of a consumer group.",
+            setting="group_consumer_max_size",
         ),
-        _broker("group.max.size", INT, INT_MAX, "Maximum number of members of a classic group.", "group_max_size"),
-        _broker("group.share.assignors", LIST, "simple", "Assignor of share groups."),
-        _broker(
-            "group.share.max.size", INT, 200, "Maximum number of members of a share group.", "group_share_max_size"
+        _define_static_config(
+            "group.max.size",
+            INT,
+            default=INT_MAX,
+            documentation="Maximum number of members of a classic group.",
+            setting="group_max_size",
         ),
-        _broker("group.streams.assignors", LIST, "sticky", "Assignor of streams groups."),
-        _broker("listener.security.protocol.map", STRING, "PLAINTEXT:PLAINTEXT", "Security protocol of each listener."),
-        _broker("listeners", LIST, "PLAINTEXT://:9092", "Addresses that this worker listens on."),
+        _define_static_config(
+            "group.share.assignors", LIST, default="simple", documentation="Assignor of share groups."
+        ),
+        _define_static_config(
+            "group.share.max.size",
+            INT,
+            default=200,
+            documentation="Maximum number of members of a share group.",
+            setting="group_share_max_size",
+        ),
+        _define_static_config(
+            "group.streams.assignors", LIST, default="sticky", documentation="Assignor of streams groups."
+        ),
+        _define_static_config(
+            "listener.security.protocol.map",
+            STRING,
+            default="PLAINTEXT:PLAINTEXT",
+            documentation="Security protocol of each listener.",
+        ),
+        _define_static_config(
+            "listeners", LIST, default="PLAINTEXT://:9092", documentation="Addresses that this worker listens on."
+        ),
         Config(
             "log.cleaner.backoff.ms",
             LONG,
-            "15000",
-            "How often a worker looks for topics to compact.",
-            integer(LONG, 0),
+            default="15000",
+            documentation="How often a worker looks for topics to compact.",
+            check=make_integer_check(LONG, minimum=0),
             setting="compaction_check_ms",
         ),
         Config(
             "log.cleaner.dedupe.buffer.size",
             LONG,
-            "134217728",
-            "Memory for the keys of one compaction.",
-            integer(LONG, 4_096),
+            default="134217728",
+            documentation="Memory for the keys of one compaction.",
+            check=make_integer_check(LONG, minimum=4_096),
             setting="compaction_keys_bytes_max",
         ),
-        _broker("log.dir", LIST, "/tmp/kafka-logs", "The storage URL, without its password."),
-        _broker("log.dirs", LIST, None, "The storage URL, without its password."),
+        _define_static_config(
+            "log.dir", LIST, default="/tmp/kafka-logs", documentation="The storage URL, without its password."
+        ),
+        _define_static_config("log.dirs", LIST, default=None, documentation="The storage URL, without its password."),
         Config(
             "max.connections",
             INT,
-            str(INT_MAX),
-            "Maximum number of client connections per worker.",
-            whole(1, INT_MAX),
+            default=str(INT_MAX),
+            documentation="Maximum number of client connections per worker.",
+            check=make_range_check(1, INT_MAX),
             setting="connections_max",
         ),
         Config(
             "max.connections.per.ip",
             INT,
-            str(INT_MAX),
-            "Maximum number of client connections per worker from one address.",
-            whole(1, INT_MAX),
+            default=str(INT_MAX),
+            documentation="Maximum number of client connections per worker from one address.",
+            check=make_range_check(1, INT_MAX),
         ),
         Config(
             "max.connections.per.ip.overrides",
             STRING,
-            "",
-            "Other limits than max.connections.per.ip for single addresses: ADDRESS:NUMBER,…",
-            address_limits,
+            default="",
+            documentation="Other limits than max.connections.per.ip for single addresses: ADDRESS:NUMBER,…",
+            check=check_address_limits,
         ),
-        _broker(
+        _define_static_config(
             "max.incremental.fetch.session.cache.slots",
             INT,
-            1_000,
-            "Maximum number of fetch sessions (KIP-227) that a worker caches.",
-            "fetch_sessions_max",
+            default=1_000,
+            documentation="Maximum number of fetch sessions (KIP-227) that a worker caches.",
+            setting="fetch_sessions_max",
         ),
-        _broker(
+        _define_static_config(
             "max.request.partition.size.limit",
             INT,
-            2_000,
-            "Maximum number of partitions in a DescribeTopicPartitions response.",
+            default=2_000,
+            documentation="Maximum number of partitions in a DescribeTopicPartitions response.",
         ),
-        _broker("node.id", INT, None, "Node id of this worker."),
-        _broker(
+        _define_static_config("node.id", INT, default=None, documentation="Node id of this worker."),
+        _define_static_config(
             "offsets.retention.check.interval.ms",
             LONG,
-            600_000,
-            "How often expired offsets are deleted.",
-            "offsets_retention_check_ms",
+            default=600_000,
+            documentation="How often expired offsets are deleted.",
+            setting="offsets_retention_check_ms",
         ),
-        _broker(
+        _define_static_config(
             "offsets.topic.num.partitions",
             INT,
-            50,
-            "Partitions of __consumer_offsets. No effect: Redis hashes store the offsets.",
+            default=50,
+            documentation="Partitions of __consumer_offsets. No effect: Redis hashes store the offsets.",
         ),
-        _broker("offsets.topic.replication.factor", SHORT, 3, "Copies of committed offsets."),
-        _broker("process.roles", LIST, None, "Roles of this node."),
-        _broker(
+        _define_static_config(
+            "offsets.topic.replication.factor", SHORT, default=3, documentation="Copies of committed offsets."
+        ),
+        _define_static_config("process.roles", LIST, default=None, documentation="Roles of this node."),
+        _define_static_config(
             "queued.max.request.bytes",
             LONG,
-            -1,
-            "Bytes of unanswered requests at which a worker stops reading.",
-            "frame_bytes_in_flight_max",
+            default=-1,
+            documentation="A worker stops reading when its pending requests have this many bytes.",
+            setting="frame_bytes_in_flight_max",
         ),
-        _broker(
+        _define_static_config(
             "queued.max.requests",
             INT,
-            500,
-            "Unanswered requests of a connection at which the worker stops reading from it.",
-            "requests_in_flight_max",
+            default=500,
+            documentation="A worker stops reading from a connection that has this many pending requests.",
+            setting="requests_in_flight_max",
         ),
-        _broker("replica.lag.time.max.ms", LONG, 30_000, "A replica that is behind for this long is out of sync."),
-        _broker("request.timeout.ms", INT, 30_000, "Timeout of a Redis call.", "storage_timeout_ms"),
-        _broker("sasl.enabled.mechanisms", LIST, "GSSAPI", "SASL mechanisms that clients can use."),
-        _broker("socket.request.max.bytes", INT, 104_857_600, "Maximum size of a request.", "frame_bytes_max"),
-        _broker("transaction.state.log.num.partitions", INT, 50, "Partitions of __transaction_state."),
+        _define_static_config(
+            "replica.lag.time.max.ms",
+            LONG,
+            default=30_000,
+            documentation="A replica that is behind for this long is out of sync.",
+        ),
+        _define_static_config(
+            "request.timeout.ms",
+            INT,
+            default=30_000,
+            documentation="Timeout of a Redis call.",
+            setting="storage_timeout_ms",
+        ),
+        _define_static_config(
+            "sasl.enabled.mechanisms", LIST, default="GSSAPI", documentation="SASL mechanisms that clients can use."
+        ),
+        _define_static_config(
+            "socket.request.max.bytes",
+            INT,
+            default=104_857_600,
+            documentation="Maximum size of a request.",
+            setting="frame_bytes_max",
+        ),
+        _define_static_config(
+            "transaction.state.log.num.partitions", INT, default=50, documentation="Partitions of __transaction_state."
+        ),
     )
 }
 
@@ -883,211 +1008,221 @@ RULES: Mapping[str, str] = {
 # --- group configs --------------------------------------------------------------------------------------------
 
 
-def _group(
+def _define_group_config(
     name: str,
     type_: ConfigType,
+    *,
     default: object,
-    check: Check | None,
     documentation: str,
+    check: Check | None = None,
     synonym: str | None = None,
     setting: str | None = None,
 ) -> Config:
-    """A group config. Its default is the broker config `synonym`, or a setting for which Kafka has no broker config.
+    """Define a group config. Without a `check`, it accepts the range in `GROUP_LIMITS`.
 
-    `check` is None if it has `GROUP_LIMITS`.
+    A group that does not set it uses the broker config `synonym`, or the `setting` if Kafka has no such broker config.
     """
-    broker = BROKER_CONFIGS.get(synonym or "")
-    named = () if synonym is None else (Synonym(synonym),)
-    checked = check or whole(*GROUP_LIMITS[name])
-    return Config(name, type_, str(default), documentation, checked, named, broker.setting if broker else setting)
+    synonyms: tuple[Synonym, ...] = ()
+    if synonym is not None:
+        synonyms = (Synonym(synonym),)
+        if synonym in BROKER_CONFIGS:
+            setting = BROKER_CONFIGS[synonym].setting
+    return Config(
+        name,
+        type_,
+        default=str(default),
+        documentation=documentation,
+        check=check or make_range_check(*GROUP_LIMITS[name]),
+        synonyms=synonyms,
+        setting=setting,
+    )
 
 
 GROUP_CONFIGS: Mapping[str, Config] = {
     config.name: config
     for config in (
-        _group(
+        _define_group_config(
             "consumer.assignment.interval.ms",
             INT,
-            1_000,
-            None,
-            "Minimum time between two assignments of the group. Changes in between are assigned together.",
-            "group.consumer.assignment.interval.ms",
+            default=1_000,
+            documentation="Minimum time between two assignments of the group. Changes in between are assigned"
+            " together.",
+            synonym="group.consumer.assignment.interval.ms",
         ),
-        _group(
+        _define_group_config(
             "consumer.heartbeat.interval.ms",
             INT,
-            5_000,
-            None,
-            "Heartbeat interval of the members.",
-            "group.consumer.heartbeat.interval.ms",
+            default=5_000,
+            documentation="Heartbeat interval of the members.",
+            synonym="group.consumer.heartbeat.interval.ms",
         ),
-        _group(
+        _define_group_config(
             "consumer.session.timeout.ms",
             INT,
-            45_000,
-            None,
-            "A member without a heartbeat for this long is removed.",
-            "group.consumer.session.timeout.ms",
+            default=45_000,
+            documentation="A member without a heartbeat for this long is removed.",
+            synonym="group.consumer.session.timeout.ms",
         ),
-        _group(
+        _define_group_config(
             "errors.deadletterqueue.copy.record.enable",
             BOOLEAN,
-            "false",
-            boolean,
-            "Whether dead letters contain the original key and value, or only headers.",
+            default="false",
+            check=check_boolean,
+            documentation="Whether dead letters contain the original key and value, or only headers.",
             setting="group_share_dlq_copy_records",
         ),
-        _group(
+        _define_group_config(
             "errors.deadletterqueue.topic.name",
             STRING,
-            "",
-            dead_letter_topic,
-            "Topic for dead letters: records that were rejected or delivered too often. Empty: there is none.",
+            default="",
+            check=check_dead_letter_topic,
+            documentation="Topic for dead letters: records that were rejected or delivered too often. Empty: there is"
+            " none.",
             setting="group_share_dlq_topic",
         ),
-        _group(
+        _define_group_config(
             "queue.dlq",
             STRING,
-            "",
-            str,
-            "Only in RedBroker: the dead-letter topic of a job queue, if it is not NAME.dlq. Its app sets this.",
+            default="",
+            check=str,
+            documentation="Only in RedBroker: the dead-letter topic of a job queue, if it is not NAME.dlq. Its app"
+            " sets this.",
         ),
-        _group(
+        _define_group_config(
             "queue.keep.ms",
             LONG,
-            -1,
-            integer(LONG, -1),
-            "Only in RedBroker: how long the job queue with this name keeps finished jobs. Its app sets this.",
+            default=-1,
+            check=make_integer_check(LONG, minimum=-1),
+            documentation="Only in RedBroker: how long the job queue with this name keeps finished jobs. Its app sets"
+            " this.",
         ),
-        _group(
+        _define_group_config(
             "queue.paused",
             BOOLEAN,
-            "false",
-            boolean,
-            "Only in RedBroker: whether the members of a share group get no records.",
+            default="false",
+            check=check_boolean,
+            documentation="Only in RedBroker: whether the members of a share group get no records.",
         ),
-        _group(
+        _define_group_config(
             "share.assignment.interval.ms",
             INT,
-            1_000,
-            None,
-            "Minimum time between two assignments of the group. Changes in between are assigned together.",
-            "group.share.assignment.interval.ms",
+            default=1_000,
+            documentation="Minimum time between two assignments of the group. Changes in between are assigned"
+            " together.",
+            synonym="group.share.assignment.interval.ms",
         ),
-        _group(
+        _define_group_config(
             "share.auto.offset.reset",
             STRING,
-            "latest",
-            auto_offset_reset,
-            "Where the group starts in a partition that it has not read: earliest, latest or by_duration:PnDTnHnMn.nS.",
+            default="latest",
+            check=check_auto_offset_reset,
+            documentation="Where the group starts in a partition that it has not read: earliest, latest or"
+            " by_duration:PnDTnHnMn.nS.",
             setting="group_share_auto_offset_reset",
         ),
-        _group(
+        _define_group_config(
             "share.delivery.count.limit",
             INT,
-            5,
-            None,
-            "Maximum number of deliveries of a record.",
-            "group.share.delivery.count.limit",
+            default=5,
+            documentation="Maximum number of deliveries of a record.",
+            synonym="group.share.delivery.count.limit",
         ),
-        _group(
+        _define_group_config(
             "share.heartbeat.interval.ms",
             INT,
-            5_000,
-            None,
-            "Heartbeat interval of the members.",
-            "group.share.heartbeat.interval.ms",
+            default=5_000,
+            documentation="Heartbeat interval of the members.",
+            synonym="group.share.heartbeat.interval.ms",
         ),
-        _group(
+        _define_group_config(
             "share.isolation.level",
             STRING,
-            "read_uncommitted",
-            one_of("read_committed", "read_uncommitted"),
-            "Whether records of open and aborted transactions are delivered.",
+            default="read_uncommitted",
+            check=make_choice_check("read_committed", "read_uncommitted"),
+            documentation="Whether records of open and aborted transactions are delivered.",
             setting="group_share_isolation_level",
         ),
-        _group(
+        _define_group_config(
             "share.partition.max.record.locks",
             INT,
-            2_000,
-            None,
-            "Maximum number of records of a partition that were delivered and are not finished.",
-            "group.share.partition.max.record.locks",
+            default=2_000,
+            documentation="Maximum number of records of a partition that were delivered and are not finished.",
+            synonym="group.share.partition.max.record.locks",
         ),
-        _group(
+        _define_group_config(
             "share.record.lock.duration.ms",
             INT,
-            30_000,
-            None,
-            "How long a member can handle a record before others receive it.",
-            "group.share.record.lock.duration.ms",
+            default=30_000,
+            documentation="How long a member can handle a record before others receive it.",
+            synonym="group.share.record.lock.duration.ms",
         ),
-        _group(
+        _define_group_config(
             "share.renew.acknowledge.enable",
             BOOLEAN,
-            "true",
-            boolean,
-            "Whether a member can extend the time to handle a record.",
+            default="true",
+            check=check_boolean,
+            documentation="Whether a member can renew its lock on a record.",
             setting="group_share_renewals",
         ),
-        _group(
+        _define_group_config(
             "share.session.timeout.ms",
             INT,
-            45_000,
-            None,
-            "A member without a heartbeat for this long is removed.",
-            "group.share.session.timeout.ms",
+            default=45_000,
+            documentation="A member without a heartbeat for this long is removed.",
+            synonym="group.share.session.timeout.ms",
         ),
-        _group(
+        _define_group_config(
             "streams.assignment.interval.ms",
             INT,
-            1_000,
-            None,
-            "Minimum time between two assignments.",
-            "group.streams.assignment.interval.ms",
+            default=1_000,
+            documentation="Minimum time between two assignments.",
+            synonym="group.streams.assignment.interval.ms",
         ),
-        _group(
-            "streams.assignor.name", STRING, "sticky", one_of("sticky"), "Assignor of tasks.", "group.streams.assignors"
+        _define_group_config(
+            "streams.assignor.name",
+            STRING,
+            default="sticky",
+            check=make_choice_check("sticky"),
+            documentation="Assignor of tasks.",
+            synonym="group.streams.assignors",
         ),
-        _group(
+        _define_group_config(
             "streams.heartbeat.interval.ms",
             INT,
-            5_000,
-            None,
-            "Heartbeat interval of the members.",
-            "group.streams.heartbeat.interval.ms",
+            default=5_000,
+            documentation="Heartbeat interval of the members.",
+            synonym="group.streams.heartbeat.interval.ms",
         ),
-        _group(
+        _define_group_config(
             "streams.initial.rebalance.delay.ms",
             INT,
-            3_000,
-            integer(INT, 0),
-            "How long the first assignment waits for more members.",
-            "group.streams.initial.rebalance.delay.ms",
+            default=3_000,
+            check=make_integer_check(INT, minimum=0),
+            documentation="How long the first assignment waits for more members.",
+            synonym="group.streams.initial.rebalance.delay.ms",
         ),
-        _group(
+        _define_group_config(
             "streams.num.standby.replicas",
             INT,
-            0,
-            whole(0, 2),
-            "Standby copies of each task.",
-            "group.streams.num.standby.replicas",
+            default=0,
+            check=make_range_check(0, 2),
+            documentation="Standby copies of each task.",
+            synonym="group.streams.num.standby.replicas",
         ),
-        _group(
+        _define_group_config(
             "streams.rack.aware.assignment.tags",
             LIST,
-            "",
-            any_text,
-            "Client tags that members should have.",
-            "group.streams.rack.aware.assignment.tags",
+            default="",
+            check=accept_any,
+            documentation="Client tags that members should have.",
+            synonym="group.streams.rack.aware.assignment.tags",
         ),
-        _group(
+        _define_group_config(
             "streams.session.timeout.ms",
             INT,
-            45_000,
-            None,
-            "A member without a heartbeat for this long is removed.",
-            "group.streams.session.timeout.ms",
+            default=45_000,
+            documentation="A member without a heartbeat for this long is removed.",
+            synonym="group.streams.session.timeout.ms",
         ),
     )
 }

@@ -9,41 +9,48 @@ from collections.abc import Mapping
 
 from redbroker.base.errors import ErrorCode, KafkaError
 
+UNLIMITED = -1
+SAME_AS_TOTAL = -2
+"""Kafka's value for a `local.retention.*` that equals `retention.*`."""
+
 
 def is_tiered(values: Mapping[str, str]) -> bool:
-    """Whether the bucket holds the older records of a topic."""
+    """Return whether the bucket holds the older records of a topic."""
     return values["remote.storage.enable"] == "true"
 
 
 def check_tiering(values: Mapping[str, str], tiered_before: bool) -> None:
-    """Check the configs of a topic, which was tiered before or not. Raises INVALID_CONFIG."""
-    reason = _tiered_problem(values) if is_tiered(values) else _untiered_problem(values, tiered_before)
-    if reason:
-        raise KafkaError(ErrorCode.INVALID_CONFIG, reason)
+    """Raise INVALID_CONFIG if a topic's configs break a rule of tiering. `tiered_before`: its state until now."""
+    problem = _find_tiered_problem(values) if is_tiered(values) else _find_untiered_problem(values, tiered_before)
+    if problem:
+        raise KafkaError(ErrorCode.INVALID_CONFIG, problem)
 
 
 def check_tiering_defaults(values: Mapping[str, str]) -> None:
-    """Check broker configs such as log.local.retention.ms. Raises INVALID_REQUEST."""
-    if reason := _retention_problem(values, "log."):
-        raise KafkaError(ErrorCode.INVALID_REQUEST, reason)
+    """Raise INVALID_REQUEST if broker configs such as log.local.retention.ms do not fit together."""
+    if problem := _find_retention_problem(values, prefix="log."):
+        raise KafkaError(ErrorCode.INVALID_REQUEST, problem)
 
 
-def _tiered_problem(values: Mapping[str, str]) -> str | None:
+def _find_tiered_problem(values: Mapping[str, str]) -> str | None:
+    """Return why a tiered topic cannot have these configs, or None if it can."""
     if "compact" in values["cleanup.policy"]:
         return "A tiered topic cannot be compacted. Set cleanup.policy=delete, or remote.storage.enable=false."
-    if reason := _retention_problem(values):
-        return reason
+    if problem := _find_retention_problem(values):
+        return problem
     if values["remote.log.copy.disable"] == "true":
         for limit in ("retention.ms", "retention.bytes"):
-            if values[f"local.{limit}"] not in ("-2", values[limit]):
+            local_value = values[f"local.{limit}"]
+            if local_value not in (str(SAME_AS_TOTAL), values[limit]):
                 return (
                     f"With remote.log.copy.disable=true, new records are only in Redis. Therefore local.{limit}"
-                    f" ({values[f'local.{limit}']}) must equal {limit} ({values[limit]}). Set it to -2."
+                    f" ({local_value}) must equal {limit} ({values[limit]}). Set it to -2."
                 )
     return None
 
 
-def _untiered_problem(values: Mapping[str, str], tiered_before: bool) -> str | None:
+def _find_untiered_problem(values: Mapping[str, str], tiered_before: bool) -> str | None:
+    """Return an error message if tiering is being turned off without the config that confirms it, or else None."""
     if tiered_before and values["remote.log.delete.on.disable"] == "false":
         return (
             "remote.storage.enable=false deletes the topic's records in the bucket. To confirm this, also set"
@@ -53,19 +60,20 @@ def _untiered_problem(values: Mapping[str, str], tiered_before: bool) -> str | N
     return None
 
 
-def _retention_problem(values: Mapping[str, str], prefix: str = "") -> str | None:
-    """Why the limits for Redis do not fit to those of the whole log. `prefix` is that of the configs' names."""
+def _find_retention_problem(values: Mapping[str, str], prefix: str = "") -> str | None:
+    """Return an error message unless copy lag <= retention in Redis <= total retention, in time and in size.
+
+    `prefix` is put before the names of configs in the message.
+    """
     for unit in ("ms", "bytes"):
-        whole, local, lag = (
-            int(values[f"{name}.{unit}"]) for name in ("retention", "local.retention", "remote.copy.lag")
-        )
-        if whole >= 0 and (local == -1 or local > whole):
-            unlimited = ", no limit" if local == -1 else ""
-            return (
-                f"{prefix}local.retention.{unit} ({local}{unlimited}) must not exceed {prefix}retention.{unit}"
-                f" ({whole})."
-            )
-        kept = whole if local == -2 else local
-        if 0 <= kept < lag:
-            return f"{prefix}remote.copy.lag.{unit} ({lag}) must not exceed {prefix}local.retention.{unit} ({kept})."
+        total = int(values[f"retention.{unit}"])
+        local = int(values[f"local.retention.{unit}"])
+        lag = int(values[f"remote.copy.lag.{unit}"])
+        local_name = f"{prefix}local.retention.{unit}"
+        if total >= 0 and (local == UNLIMITED or local > total):
+            note = ", no limit" if local == UNLIMITED else ""
+            return f"{local_name} ({local}{note}) must not exceed {prefix}retention.{unit} ({total})."
+        effective_local = total if local == SAME_AS_TOTAL else local
+        if 0 <= effective_local < lag:
+            return f"{prefix}remote.copy.lag.{unit} ({lag}) must not exceed {local_name} ({effective_local})."
     return None

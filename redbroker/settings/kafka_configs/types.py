@@ -8,6 +8,7 @@ from __future__ import annotations
 import enum
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import NamedTuple
@@ -70,7 +71,7 @@ class Config:
 
 
 class Source(NamedTuple):
-    """One place where a config has a value."""
+    """A value of a config, and the level at which it is set."""
 
     name: str
     value: str | None
@@ -92,71 +93,78 @@ class Described(NamedTuple):
 # --- checks ---------------------------------------------------------------------------------------------------
 
 
-def any_text(value: str) -> str:
-    """Accept every value."""
+def accept_any(value: str) -> str:
+    """Return the value unchanged. This is the check of a config that accepts every string."""
     return value
 
 
-def boolean(value: str) -> str:
-    """Accept `true` and `false` in any case."""
+def check_boolean(value: str) -> str:
+    """Return `true` or `false` in lower case. Raises ValueError for other words."""
     word = value.lower()
     if word not in ("true", "false"):
         raise ValueError("expected true or false")
     return word
 
 
-def whole(least: int, most: int) -> Check:
-    """Accept whole numbers of a range."""
+def make_range_check(minimum: int, maximum: int) -> Check:
+    """Return a check that accepts whole numbers from `minimum` to `maximum`."""
 
     def check(value: str) -> str:
         if not re.fullmatch(r"[+-]?\d{1,20}", value, re.ASCII):
             raise ValueError(NO_WHOLE_NUMBER)
         number = int(value)
-        if not least <= number <= most:
-            raise ValueError(f"the minimum is {least}" if number < least else f"the maximum is {most}")
+        if number < minimum:
+            raise ValueError(f"the minimum is {minimum}")
+        if number > maximum:
+            raise ValueError(f"the maximum is {maximum}")
         return str(number)
 
     return check
 
 
-def integer(type_: ConfigType, least: int | None) -> Check:
-    """Accept the numbers of a type, from `least` on."""
-    most = INT_MAX if type_ is ConfigType.INT else LONG_MAX
-    return whole(-most - 1 if least is None else least, most)
+def make_integer_check(type_: ConfigType, minimum: int | None = None) -> Check:
+    """Return a check that accepts the numbers of Java's int or long, and only from `minimum` on if that is given."""
+    maximum = INT_MAX if type_ is ConfigType.INT else LONG_MAX
+    if minimum is None:
+        minimum = -maximum - 1
+    return make_range_check(minimum, maximum)
 
 
-def address_limits(value: str) -> str:
-    """Accept ADDRESS:NUMBER,… as in `10.0.0.7:500,::1:20`."""
-    limits = []
-    for each in filter(None, map(str.strip, value.split(","))):
-        address, _, number = each.rpartition(":")
+def check_address_limits(value: str) -> str:
+    """Normalise a list of ADDRESS:NUMBER, such as `10.0.0.7:500,::1:20`. Raises ValueError if it is malformed."""
+    check_limit = make_range_check(0, INT_MAX)
+    entries = []
+    for entry in value.split(","):
+        if not entry.strip():
+            continue
+        raw_address, _, raw_limit = entry.rpartition(":")
         try:
-            limits.append(f"{ip_address(address.strip())}:{whole(0, INT_MAX)(number.strip())}")
+            address = ip_address(raw_address.strip())
+            limit = check_limit(raw_limit.strip())
         except ValueError:
             raise ValueError("expected ADDRESS:NUMBER,…, for example 10.0.0.7:500") from None
-    return ",".join(limits)
+        entries.append(f"{address}:{limit}")
+    return ",".join(entries)
 
 
-def decimal(value: str) -> str:
-    """Accept numbers with or without a fraction."""
+def check_decimal(value: str) -> str:
+    """Return the value if it is a number, with or without a fraction. Raises ValueError otherwise."""
     if not re.fullmatch(r"[+-]?(\d{1,309}\.?\d{0,30}|\.\d{1,30})([eE][+-]?\d{1,3})?", value, re.ASCII):
         raise ValueError("expected a number")
     return value
 
 
-def ratio(value: str) -> str:
-    """Accept numbers from 0 to 1."""
-    try:
+def check_ratio(value: str) -> str:
+    """Normalise a number from 0 to 1. Raises ValueError for other values."""
+    with suppress(ValueError):
         number = float(value)
-    except ValueError:
-        number = -1.0
-    if not 0 <= number <= 1:
-        raise ValueError("expected a number from 0 to 1")
-    return str(number)
+        if 0 <= number <= 1:
+            return str(number)
+    raise ValueError("expected a number from 0 to 1")
 
 
-def one_of(*words: str) -> Check:
-    """Accept one of these words."""
+def make_choice_check(*words: str) -> Check:
+    """Return a check that accepts one of these words."""
 
     def check(value: str) -> str:
         if value not in words:
@@ -166,12 +174,13 @@ def one_of(*words: str) -> Check:
     return check
 
 
-def some_of(*words: str) -> Check:
-    """Accept a comma-separated list of these words."""
+def make_list_check(*words: str) -> Check:
+    """Return a check that accepts a comma-separated list of these words, each at most once. It may be empty."""
 
     def check(value: str) -> str:
         parts = [part.strip() for part in value.split(",")] if value else []
-        if len(set(parts)) < len(parts) or not set(parts) <= set(words):
+        has_duplicates = len(set(parts)) < len(parts)
+        if has_duplicates or not set(parts) <= set(words):
             raise ValueError(f"expected a comma-separated list of {', '.join(words)}, each at most once")
         return ",".join(parts)
 

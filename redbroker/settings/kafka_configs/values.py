@@ -27,7 +27,7 @@ from redbroker.settings.kafka_configs.types import (
     Described,
     Source,
     Synonym,
-    any_text,
+    accept_any,
 )
 
 T = TypeVar("T")
@@ -35,14 +35,17 @@ T = TypeVar("T")
 UNKNOWN_VALUE_MAX = 32_767
 """Maximum length of the value of an unknown broker config."""
 
-TYPES: Mapping[ConfigType, Callable[[str], int | bool | str]] = {ConfigType.INT: int, ConfigType.BOOLEAN: "true".__eq__}
-"""How settings are read from group configs. The other types are texts."""
+SETTING_PARSERS: Mapping[ConfigType, Callable[[str], int | bool | str]] = {
+    ConfigType.INT: int,
+    ConfigType.BOOLEAN: lambda value: value == "true",
+}
+"""How the value of a group config becomes that of a setting. The other types stay strings."""
 
-UNITS = {
+UNIT_HINTS = {
     "ms": f" of milliseconds. Commands and the SDK also accept {TIMES}",
     "bytes": f" of bytes. Commands and the SDK also accept {SIZES}",
 }
-"""The end of the error for a wrong text, by the last part of a config's name."""
+"""The end of the error for a string that is no number, by the last part of a config's name."""
 
 ConfigValue = str | int | float | timedelta | Sequence[str]
 """Python types that a config accepts. They are stored as strings, as in Kafka: see `without_units`."""
@@ -52,59 +55,66 @@ ConfigValue = str | int | float | timedelta | Sequence[str]
 
 
 def without_units(configs: Mapping[str, T]) -> dict[str, T | str]:
-    """Return the configs with milliseconds and bytes, as Kafka has them, for `7d`, a timedelta and `512MiB`.
+    """Return a copy of the configs in which `7d`, a timedelta and `512MiB` are numbers of milliseconds and bytes.
 
     Commands, the console and the SDK accept units. Kafka's protocol has none. Wrong values stay as they are.
     """
-    found = dict[str, T | str](configs)
+    converted = dict[str, T | str](configs)
     for name, value in configs.items():
         with suppress(ValueError):
             if name.endswith(".ms") and isinstance(value, Span):
-                found[name] = str(in_unit(value, "milliseconds"))
-            elif name.endswith(".bytes") and isinstance(value, str) and (nbytes := size_bytes(value)) is not None:
-                found[name] = str(nbytes)
-    return found
+                converted[name] = str(in_unit(value, "milliseconds"))
+            elif name.endswith(".bytes") and isinstance(value, str):
+                nbytes = size_bytes(value)
+                if nbytes is not None:
+                    converted[name] = str(nbytes)
+    return converted
 
 
 def readable(table: Mapping[str, Config], stored: Mapping[str, str]) -> dict[str, str]:
-    """The stored configs that this version knows. A later one may have set others, or new values.
+    """Return the stored configs that are in `table`, with valid values. A later version may have stored others.
 
-    A new value counts as "no limit" if the config has that, so that nothing is deleted. Else, the default applies.
+    An invalid value is replaced by "no limit" if the config has such a value, so that nothing is deleted. Otherwise the
+    config is left out, and its default applies.
     """
-    found = {}
-    for name in filter(table.__contains__, stored):
-        for value in (stored[name], "-1", str(LONG_MAX), ""):
+    unlimited_values = ("-1", str(LONG_MAX), "")
+    configs = {}
+    for name, stored_value in stored.items():
+        if name not in table:
+            continue
+        for candidate in (stored_value, *unlimited_values):
             with suppress(ValueError):
-                found[name] = table[name].check(value)
+                configs[name] = table[name].check(candidate)
                 break
-    return found
+    return configs
 
 
 def parse_configs(configs: Mapping[str, ConfigValue | None]) -> dict[str, str]:
     """Check and normalise the configs of a topic. Raises INVALID_CONFIG."""
     parsed = {name: parse_config(name, value) for name, value in configs.items()}
-    least, most = (
-        int(parsed.get(name) or TOPIC_CONFIGS[name].default or 0)
-        for name in ("min.compaction.lag.ms", "max.compaction.lag.ms")
-    )
-    if least > most:
-        raise KafkaError(
-            ErrorCode.INVALID_CONFIG, f"min.compaction.lag.ms ({least}) must not exceed max.compaction.lag.ms ({most})."
-        )
+
+    def get_number(name: str) -> int:
+        return int(parsed.get(name) or TOPIC_CONFIGS[name].default or 0)
+
+    min_lag_ms = get_number("min.compaction.lag.ms")
+    max_lag_ms = get_number("max.compaction.lag.ms")
+    if min_lag_ms > max_lag_ms:
+        message = f"min.compaction.lag.ms ({min_lag_ms}) must not exceed max.compaction.lag.ms ({max_lag_ms})."
+        raise KafkaError(ErrorCode.INVALID_CONFIG, message)
     return parsed
 
 
 def parse_config(name: str, value: ConfigValue | None) -> str:
     """Check and normalise the value of a topic config. Raises INVALID_CONFIG."""
-    return _parse(TOPIC_CONFIGS, "topic", name, value)
+    return _parse_value(TOPIC_CONFIGS, "topic", name, value)
 
 
 def parse_group_config(name: str, value: str | None) -> str:
     """Check and normalise the value of a group config. Raises INVALID_CONFIG."""
-    return _parse(GROUP_CONFIGS, "group", name, value)
+    return _parse_value(GROUP_CONFIGS, "group", name, value)
 
 
-CERTIFICATE = re.compile(r"(listener\.name\.[^.]+\.)?ssl\.(keystore|truststore|key)\.")
+CERTIFICATE_CONFIG = re.compile(r"(listener\.name\.[^.]+\.)?ssl\.(keystore|truststore|key)\.")
 HIDDEN = "[hidden]"
 """Stands for the value of an unknown broker config, which can be a password. Kafka's tools show the same."""
 
@@ -113,9 +123,9 @@ def parse_broker_config(name: str, value: str | None) -> str:
     """Check and normalise the value of a dynamic broker config. Raises INVALID_REQUEST, as Kafka does.
 
     Unknown configs are accepted unchanged, because clients can set configs for their own plugins. Those of certificates
-    are rejected: who changes them must not believe that the workers have the new certificate.
+    are rejected: a user who changes them must not believe that the workers have the new certificate.
     """
-    if CERTIFICATE.match(name):
+    if CERTIFICATE_CONFIG.match(name):
         raise KafkaError(
             ErrorCode.INVALID_REQUEST,
             f"{name} has no effect. Workers read their certificate from tls_cert_file and tls_key_file, and the CAs of"
@@ -127,7 +137,7 @@ def parse_broker_config(name: str, value: str | None) -> str:
             raise KafkaError(ErrorCode.INVALID_REQUEST, message)
         return value
     try:
-        parsed = _parse(BROKER_CONFIGS, "broker", name, value)
+        parsed = _parse_value(BROKER_CONFIGS, "broker", name, value)
     except KafkaError as error:
         raise KafkaError(ErrorCode.INVALID_REQUEST, error.message) from None
     config = BROKER_CONFIGS[name]
@@ -143,40 +153,50 @@ def parse_broker_config(name: str, value: str | None) -> str:
 
 def check_topic_config(name: str) -> None:
     """Raise INVALID_CONFIG if there is no topic config of this name."""
-    _find(TOPIC_CONFIGS, "topic", name)
+    _get_config(TOPIC_CONFIGS, "topic", name)
 
 
-def _find(table: Mapping[str, Config], kind: str, name: str) -> Config:
+def _get_config(table: Mapping[str, Config], resource: str, name: str) -> Config:
+    """Return the definition of a config. Raises INVALID_CONFIG with a similar name if there is none.
+
+    `resource` is "topic", "group" or "broker", for the message.
+    """
     config = table.get(name)
     if config is None:
-        bare = str(name).removeprefix("log.") if kind == "topic" else str(name)  # log.retention.hours of brokers
-        raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} is not a {kind} config{did_you_mean(bare, table)}")
+        misspelt = str(name)
+        if resource == "topic":  # users confuse them with broker configs, such as log.retention.hours
+            misspelt = misspelt.removeprefix("log.")
+        raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} is not a {resource} config{did_you_mean(misspelt, table)}")
     return config
 
 
-def _parse(table: Mapping[str, Config], kind: str, name: str, value: ConfigValue | None) -> str:
-    config = _find(table, kind, name)
+def _parse_value(table: Mapping[str, Config], resource: str, name: str, value: ConfigValue | None) -> str:
+    """Check a value of the config `name` in `table`, and return it as a normalised string. Raises INVALID_CONFIG.
+
+    `resource` is "topic", "group" or "broker", for the message.
+    """
+    config = _get_config(table, resource, name)
     if value is None:
         raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} needs a value.")
     try:
         return config.check(as_text(value).strip())
-    except ValueError as reason:
-        shown = f"{value!r:.100}"
-        sentence = str(reason)
-        if sentence == NO_WHOLE_NUMBER and isinstance(value, str):
-            sentence += UNITS.get(name.rpartition(".")[2], "")
+    except ValueError as error:
+        reason = str(error)
+        if reason == NO_WHOLE_NUMBER and isinstance(value, str):
+            unit = name.rpartition(".")[2]
+            reason += UNIT_HINTS.get(unit, "")
         elif isinstance(value, timedelta) and name.endswith(".ms"):  # `without_units` has converted all others
-            sentence = 'expected 0, or at least "1ms"'
-        raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} = {shown} is wrong: {sentence}.") from None
+            reason = 'expected 0, or at least "1ms"'
+        raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} = {value!r:.100} is wrong: {reason}.") from None
 
 
 def as_text(value: object) -> str:
-    """Return a value as Kafka writes it. Raises ValueError for a type that Kafka does not have."""
+    """Format a value as Kafka writes it: `true`, `5` or `a,b`. Raises ValueError for a type that Kafka lacks."""
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, str | int | float):
         return str(value)
-    if isinstance(value, list | tuple) and all(isinstance(each, str) for each in value):
+    if isinstance(value, list | tuple) and all(isinstance(item, str) for item in value):
         return ",".join(value)
     raise ValueError("expected a string, a number, a boolean or a list of strings")
 
@@ -185,17 +205,21 @@ def as_text(value: object) -> str:
 
 
 def topic_default(name: str, dynamic: Mapping[str, str], static: Mapping[str, str]) -> str:
-    """The value of a topic config for topics that do not set it."""
+    """Return the value of a topic config for topics that do not set it.
+
+    It comes from the dynamic broker configs, else from the static ones, else from Kafka's default.
+    """
     config = TOPIC_CONFIGS[name]
     for values in (dynamic, static):
         for synonym in config.synonyms:
-            if (value := values.get(synonym.name)) is not None:
+            value = values.get(synonym.name)
+            if value is not None:
                 return value if synonym.factor == 1 else str(int(value) * synonym.factor)
     return config.default or ""
 
 
 def topic_defaults(dynamic: Mapping[str, str], static: Mapping[str, str]) -> dict[str, str]:
-    """The values of all topic configs for topics that do not set them.
+    """Return the values of all topic configs for topics that do not set them.
 
     `min.insync.replicas` is missing if no broker config sets it: then the number of Redis replicas decides.
     """
@@ -205,14 +229,14 @@ def topic_defaults(dynamic: Mapping[str, str], static: Mapping[str, str]) -> dic
     return values
 
 
-def static_configs(settings: object, **more: str) -> dict[str, str]:
-    """The broker configs that a worker's settings change from Kafka's defaults, and such group configs.
+def static_configs(settings: object, **extra_configs: str) -> dict[str, str]:
+    """Return a worker's settings as broker and group configs, but only those that differ from Kafka's defaults.
 
-    `more` adds configs that are not settings: `node_id` for node.id, `listeners`, …
+    `extra_configs` adds configs that are not settings, with `_` for `.`: `node_id` for node.id, `listeners`, …
     """
-    values = {name.replace("_", "."): value for name, value in more.items()}
-    own = {name: config for name, config in GROUP_CONFIGS.items() if not config.synonyms}
-    configs = {**BROKER_CONFIGS, **own}
+    values = {name.replace("_", "."): value for name, value in extra_configs.items()}
+    group_only_configs = {name: config for name, config in GROUP_CONFIGS.items() if not config.synonyms}
+    configs = {**BROKER_CONFIGS, **group_only_configs}
     for config in configs.values():
         value = getattr(settings, config.setting) if config.setting else None
         if value is not None:
@@ -221,13 +245,14 @@ def static_configs(settings: object, **more: str) -> dict[str, str]:
 
 
 def group_settings(configs: Mapping[str, str]) -> dict[str, int | bool | str]:
-    """The settings that a group's configs replace."""
-    replaced = {}
+    """Convert a group's configs to the settings that they override for this group, by the names of the settings."""
+    overrides = {}
     for name, value in configs.items():
         config = GROUP_CONFIGS[name]
         if config.setting:
-            replaced[config.setting] = TYPES.get(config.type, str)(value)
-    return replaced
+            parse = SETTING_PARSERS.get(config.type, str)
+            overrides[config.setting] = parse(value)
+    return overrides
 
 
 # --- describe -------------------------------------------------------------------------------------------------
@@ -236,77 +261,86 @@ def group_settings(configs: Mapping[str, str]) -> dict[str, int | bool | str]:
 def describe_topic(
     overrides: Mapping[str, str], dynamic: Mapping[str, str], static: Mapping[str, str]
 ) -> list[Described]:
-    """All topic configs of a topic that sets `overrides`."""
+    """Describe all topic configs, with value and sources, for a topic that sets `overrides`."""
     described = []
     for config in TOPIC_CONFIGS.values():
-        sources = _sources(config.synonyms, dynamic, static)
+        sources = _list_sources(config.synonyms, dynamic, static)
         value = topic_default(config.name, dynamic, static)
         if config.name in overrides:
             value = overrides[config.name]
             sources = [Source(config.name, value, ConfigSource.TOPIC), *sources]
-        described.append(_described(config, sources)._replace(value=value))
+        described.append(_describe_config(config, sources)._replace(value=value))
     return described
 
 
 def describe_broker(dynamic: Mapping[str, str], static: Mapping[str, str]) -> list[Described]:
-    """All broker configs, and the unknown ones that clients have set."""
-    unknown = [
-        Config(name, ConfigType.UNKNOWN, None, "Not a config of RedBroker.", any_text, dynamic=False)
-        for name in dynamic
-        if name not in BROKER_CONFIGS
-    ]
-    return [
-        _described(config, _sources(config.synonyms or (Synonym(config.name),), dynamic, static, config.name))
-        for config in (*BROKER_CONFIGS.values(), *unknown)
-    ]
+    """Describe all broker configs, with value and sources, and the unknown ones that clients have set."""
+    unknown_configs = [_define_unknown_config(name) for name in dynamic if name not in BROKER_CONFIGS]
+    described = []
+    for config in (*BROKER_CONFIGS.values(), *unknown_configs):
+        synonyms = config.synonyms or (Synonym(config.name),)
+        sources = _list_sources(synonyms, dynamic, static, first_name=config.name)
+        described.append(_describe_config(config, sources))
+    return described
+
+
+def _define_unknown_config(name: str) -> Config:
+    documentation = "Not a config of RedBroker."
+    return Config(name, ConfigType.UNKNOWN, default=None, documentation=documentation, check=accept_any, dynamic=False)
 
 
 def describe_group(
     overrides: Mapping[str, str], dynamic: Mapping[str, str], static: Mapping[str, str]
 ) -> list[Described]:
-    """All group configs of a group that sets `overrides`."""
+    """Describe all group configs, with value and sources, for a group that sets `overrides`."""
     described = []
     for config in GROUP_CONFIGS.values():
-        broker = config.synonyms[0].name if config.synonyms else config.name
-        sources = [
-            Source(name, values[name], source)
-            for name, values, source in (
-                (config.name, overrides, ConfigSource.GROUP),
-                *([(RULES[config.setting], dynamic, ConfigSource.DYNAMIC_DEFAULT_BROKER)] if config.setting else []),
-                (broker, static, ConfigSource.STATIC_BROKER),
-                (broker, {broker: config.default}, ConfigSource.DEFAULT),
-            )
-            if name in values
-        ]
-        described.append(_described(config, sources))
+        sources = []
+        if config.name in overrides:
+            sources.append(Source(config.name, overrides[config.name], ConfigSource.GROUP))
+        if config.setting:
+            rule_name = RULES[config.setting]
+            if rule_name in dynamic:
+                sources.append(Source(rule_name, dynamic[rule_name], ConfigSource.DYNAMIC_DEFAULT_BROKER))
+        broker_name = config.synonyms[0].name if config.synonyms else config.name
+        if broker_name in static:
+            sources.append(Source(broker_name, static[broker_name], ConfigSource.STATIC_BROKER))
+        sources.append(Source(broker_name, config.default, ConfigSource.DEFAULT))
+        described.append(_describe_config(config, sources))
     return described
 
 
-def _described(config: Config, sources: Sequence[Source]) -> Described:
-    """A config with the value of its first source."""
-    _, value, source = sources[0] if sources else Source(config.name, None, ConfigSource.DEFAULT)
-    return Described(config.name, value, source, config.type, config.documentation, not config.dynamic, tuple(sources))
+def _describe_config(config: Config, sources: Sequence[Source]) -> Described:
+    """Describe a config with the value of its first source. Without sources, it is unset."""
+    strongest = sources[0] if sources else Source(config.name, value=None, source=ConfigSource.DEFAULT)
+    return Described(
+        name=config.name,
+        value=strongest.value,
+        source=strongest.source,
+        type=config.type,
+        documentation=config.documentation,
+        read_only=not config.dynamic,
+        synonyms=tuple(sources),
+    )
 
 
-def _sources(
-    synonyms: Sequence[Synonym], dynamic: Mapping[str, str], static: Mapping[str, str], first: str = ""
+def _list_sources(
+    synonyms: Sequence[Synonym], dynamic: Mapping[str, str], static: Mapping[str, str], first_name: str | None = None
 ) -> list[Source]:
-    """The places that set one of these broker configs, strongest first: dynamic, static, defaults.
+    """Return each value that one of these broker configs has, the strongest first: dynamic, static, default.
 
-    As in Kafka, the list begins with `first` (by default, the first synonym). Stronger places are left out, and the
-    list is empty if `first` has no value.
+    As in Kafka, the list begins with the config `first_name` (by default, the first synonym). Stronger values are left
+    out, and the list is empty if that config has no value.
     """
     names = [synonym.name for synonym in synonyms]
-    known = [BROKER_CONFIGS[name] for name in names if name in BROKER_CONFIGS]
-    defaults = {config.name: config.default for config in known if config.default is not None}
-    sources = [
-        Source(name, values[name], source)
-        for values, source in (
-            (dynamic, ConfigSource.DYNAMIC_DEFAULT_BROKER),
-            (static, ConfigSource.STATIC_BROKER),
-            (defaults, ConfigSource.DEFAULT),
-        )
-        for name in names
-        if name in values
-    ]
-    return list(dropwhile(lambda each: each.name != (first or names[0]), sources))
+    configs = [BROKER_CONFIGS[name] for name in names if name in BROKER_CONFIGS]
+    defaults = {config.name: config.default for config in configs if config.default is not None}
+    values_by_level = {
+        ConfigSource.DYNAMIC_DEFAULT_BROKER: dynamic,
+        ConfigSource.STATIC_BROKER: static,
+        ConfigSource.DEFAULT: defaults,
+    }
+    sources = []
+    for level, values in values_by_level.items():
+        sources += [Source(name, values[name], level) for name in names if name in values]
+    return list(dropwhile(lambda source: source.name != (first_name or names[0]), sources))
