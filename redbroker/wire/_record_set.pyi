@@ -12,7 +12,7 @@ def decode_records(
     shape: tuple[type[Any], tuple[Any, ...], tuple[Any, ...]],
     /,
 ) -> list[Any]:
-    """As `record_set.decode_records`, but raises ValueError instead of CORRUPT_MESSAGE."""
+    """Decode `count` records to the named tuples that `shape` describes. Raises ValueError if they are malformed."""
 
 def encode_records(
     values: Sequence[bytes | None],
@@ -22,10 +22,10 @@ def encode_records(
     times_ms: Sequence[int],
     /,
 ) -> bytes:
-    """As `record_set.join_columns`, but the headers are encoded already."""
+    """Encode records from columns, as `record_set.join_columns` does. The headers are encoded already."""
 
 def newest_time(data: bytes | bytearray | memoryview, count: int, first_ms: int, /) -> int:
-    """As `record_set.newest_time`, but raises ValueError instead of CORRUPT_MESSAGE."""
+    """Return the largest timestamp of `count` records. Raises ValueError if they are malformed."""
 
 def count_headers(data: bytes | bytearray | memoryview, /) -> int:
-    """As `record_set.count_headers`."""
+    """Return how many headers the records state, up to the first malformed record."""

@@ -9,9 +9,10 @@ def read_repeated(
     newest_ms: int,
     /,
 ) -> tuple[list[bytes | bytearray | memoryview], list[int], int]:
-    """The batches of the first requests that repeat an earlier one, their correlation ids, and the number of records.
+    """Read the leading frames that repeat an earlier Produce request with another batch.
 
-    Either all batches have a producer id, or none has.
+    Returns their batches, their correlation ids, and the number of records. Either all batches have a producer id, or
+    none has.
 
     `repeat` contains: api key and version; the bytes between correlation id and batch; whether the version is flexible;
     whether each record must have a key; a bit for each codec that is allowed; the largest size of a batch; the first
@@ -21,15 +22,15 @@ def read_repeated(
 def encode_responses(
     before: bytes, after: bytes, correlation_ids: list[int], base_offsets: list[int], log_start_offset: int, /
 ) -> bytes:
-    """The responses to such requests."""
+    """Encode the responses to the requests that `read_repeated` has read, one after another."""
 
 def place_batches(
     buffer: memoryview,
-    at: int,
+    position: int,
     batches: list[bytes | bytearray | memoryview],
     offset: int,
     leader_epoch: int,
-    records: int,
+    record_count: int,
     /,
 ) -> tuple[list[int], list[int], list[int]]:
-    """As `repeated.place_in_python`."""
+    """Copy batches into `buffer`, with their offsets and leader epoch. The C version of `repeated.place_in_python`."""

@@ -45,53 +45,58 @@ FIRST_GUESS_BYTES = 64 * 1024
 TOO_SMALL = "write whole buffer"  # in cramjam's error when the output does not fit
 
 
-def _to_gzip(data: bytes, level: int | None) -> bytes:
-    new = fast_zlib.compressobj if level == 1 else zlib.compressobj  # isal's other levels are not those of zlib
-    deflate = new(-1 if level is None else level, wbits=GZIP_WINDOW)
-    return deflate.compress(data) + deflate.flush()
+def _compress_gzip(data: bytes, level: int | None) -> bytes:
+    """Compress with gzip. Only level 1 uses the faster package isal, whose other levels are not those of zlib."""
+    make_compressor = fast_zlib.compressobj if level == 1 else zlib.compressobj
+    if level is None:
+        level = zlib.Z_DEFAULT_COMPRESSION
+    compressor = make_compressor(level, wbits=GZIP_WINDOW)
+    return compressor.compress(data) + compressor.flush()
 
 
-def _to_lz4(data: bytes, level: int | None) -> bytes:
+def _compress_lz4(data: bytes, level: int | None) -> bytes:
     frame = cramjam.lz4.Compressor(level or LZ4_LEVEL, content_checksum=False, block_linked=False)
     frame.compress(data)
     return bytes(frame.finish())
 
 
-def _to_zstd(data: bytes, level: int | None) -> bytes:
+def _compress_zstd(data: bytes, level: int | None) -> bytes:
     return bytes(cramjam.zstd.compress(data, level))
 
 
-def _corrupt(why: object) -> KafkaError:
-    return KafkaError(ErrorCode.CORRUPT_MESSAGE, f"The records cannot be decompressed: {why}.")
+def _make_corrupt_error(reason: object) -> KafkaError:
+    return KafkaError(ErrorCode.CORRUPT_MESSAGE, f"The records cannot be decompressed: {reason}.")
 
 
-def too_large(bytes_max: int) -> KafkaError:
+def make_too_large_error(bytes_max: int) -> KafkaError:
     return KafkaError(ErrorCode.CORRUPT_MESSAGE, f"The records take more than {bytes_max} bytes when decompressed.")
 
 
-def _from_gzip(data: Buffer, bytes_max: int) -> bytes:
+def _decompress_gzip(data: Buffer, bytes_max: int) -> bytes:
+    """Decompress all gzip members. Raises CORRUPT_MESSAGE if they are malformed, too many, or exceed `bytes_max`."""
     parts: list[bytes] = []
-    left = bytes_max
+    bytes_left = bytes_max
     rest = bytes(data)
     while rest or not parts:
         member = fast_zlib.decompressobj(GZIP_WINDOW)
         try:
-            part = member.decompress(rest, left + 1)
+            part = member.decompress(rest, bytes_left + 1)  # one more byte shows that the limit is exceeded
         except fast_zlib.error as error:
-            raise _corrupt(error) from error
-        if len(part) > left:
-            raise too_large(bytes_max)
+            raise _make_corrupt_error(error) from error
+        if len(part) > bytes_left:
+            raise make_too_large_error(bytes_max)
         if not member.eof:
-            raise _corrupt("the gzip stream ends early")
+            raise _make_corrupt_error("the gzip stream ends early")
         parts.append(part)
-        left -= len(part)
+        bytes_left -= len(part)
         rest = member.unused_data
         if rest and len(parts) == GZIP_MEMBERS_MAX:
-            raise _corrupt(f"they have more than {GZIP_MEMBERS_MAX} gzip members")
+            raise _make_corrupt_error(f"they have more than {GZIP_MEMBERS_MAX} gzip members")
     return b"".join(parts)
 
 
-def _to_xerial(data: bytes, _level: int | None) -> bytes:
+def _compress_snappy(data: bytes, _level: int | None) -> bytes:
+    """Compress with snappy in the format of xerial: a header, and then blocks that each begin with their size."""
     parts = [XERIAL_HEAD]
     for start in range(0, max(1, len(data)), XERIAL_BLOCK_BYTES):  # some readers need at least one block
         block = bytes(cramjam.snappy.compress_raw(data[start : start + XERIAL_BLOCK_BYTES]))
@@ -99,38 +104,44 @@ def _to_xerial(data: bytes, _level: int | None) -> bytes:
     return b"".join(parts)
 
 
-def _from_snappy(data: Buffer, bytes_max: int) -> bytes:
+def _decompress_snappy(data: Buffer, bytes_max: int) -> bytes:
+    """Decompress xerial or raw snappy. Raises CORRUPT_MESSAGE if it is malformed, or exceeds `bytes_max`."""
     view = memoryview(data)
     if view[: len(XERIAL_MAGIC)] != XERIAL_MAGIC:
-        return _from_bare_snappy(view, bytes_max)
+        return _decompress_raw_snappy(view, bytes_max)
     parts: list[bytes] = []
-    left = bytes_max
+    bytes_left = bytes_max
     pos = len(XERIAL_HEAD)
     end = len(view)
     while pos < end:
         if pos + SIZE.size > end:
-            raise _corrupt("a snappy block has no size")
+            raise _make_corrupt_error("a snappy block has no size")
         (size,) = SIZE.unpack_from(view, pos)
         pos += SIZE.size
         if not 0 <= size <= end - pos:
-            raise _corrupt("a snappy block is longer than the data")
-        parts.append(_from_bare_snappy(view[pos : pos + size], left))
-        left -= len(parts[-1])
+            raise _make_corrupt_error("a snappy block is longer than the data")
+        part = _decompress_raw_snappy(view[pos : pos + size], bytes_left)
+        parts.append(part)
+        bytes_left -= len(part)
         pos += size
     return b"".join(parts)
 
 
-def _from_bare_snappy(view: memoryview, bytes_max: int) -> bytes:
+def _decompress_raw_snappy(view: memoryview, bytes_max: int) -> bytes:
+    """Decompress one snappy block. Raises CORRUPT_MESSAGE if it is malformed, or exceeds `bytes_max`."""
     try:
         if cramjam.snappy.decompress_raw_len(view) > bytes_max:  # the block begins with this size
-            raise too_large(bytes_max)
+            raise make_too_large_error(bytes_max)
         return bytes(cramjam.snappy.decompress_raw(view))
     except cramjam.DecompressionError as error:
-        raise _corrupt(error) from error
+        raise _make_corrupt_error(error) from error
 
 
-def _into_buffer(decompress_into: Callable[[Any, Any], int], data: Buffer, bytes_max: int) -> bytes:
-    """Decompress into a buffer that grows until the output fits, because lz4 and zstd may not contain their size."""
+def _decompress_unknown_size(decompress_into: Callable[[Any, Any], int], data: Buffer, bytes_max: int) -> bytes:
+    """Decompress lz4 or zstd, which may not state their size: try again with a larger buffer until the output fits.
+
+    Raises CORRUPT_MESSAGE if the data are malformed, or exceed `bytes_max`.
+    """
     size = min(bytes_max, max(FIRST_GUESS_BYTES, 8 * len(data)))
     while True:
         buffer = bytearray(size)
@@ -138,25 +149,25 @@ def _into_buffer(decompress_into: Callable[[Any, Any], int], data: Buffer, bytes
             nbytes = decompress_into(data, buffer)
         except cramjam.DecompressionError as error:
             if TOO_SMALL not in str(error):
-                raise _corrupt(error) from error
+                raise _make_corrupt_error(error) from error
             if size == bytes_max:
-                raise too_large(bytes_max) from error
+                raise make_too_large_error(bytes_max) from error
             size = min(bytes_max, 8 * size)
             continue
         return bytes(memoryview(buffer)[:nbytes])
 
 
 COMPRESS: Mapping[str, Callable[[bytes, int | None], bytes]] = {
-    "gzip": _to_gzip,
-    "snappy": _to_xerial,
-    "lz4": _to_lz4,
-    "zstd": _to_zstd,
+    "gzip": _compress_gzip,
+    "snappy": _compress_snappy,
+    "lz4": _compress_lz4,
+    "zstd": _compress_zstd,
 }
 """Functions that compress data with a level. None: the default of the codec."""
 DECOMPRESS: Mapping[str, Callable[[Buffer, int], bytes]] = {
-    "gzip": _from_gzip,
-    "snappy": _from_snappy,
-    "lz4": partial(_into_buffer, cramjam.lz4.decompress_into),
-    "zstd": partial(_into_buffer, cramjam.zstd.decompress_into),
+    "gzip": _decompress_gzip,
+    "snappy": _decompress_snappy,
+    "lz4": partial(_decompress_unknown_size, cramjam.lz4.decompress_into),
+    "zstd": partial(_decompress_unknown_size, cramjam.zstd.decompress_into),
 }
 """Functions that decompress data to a limited number of bytes."""

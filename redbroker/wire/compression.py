@@ -27,21 +27,22 @@ def compress(codec: int, data: bytes, level: int | None = None) -> bytes:
         return data
     from redbroker.wire.codecs import COMPRESS
 
-    return COMPRESS[_name(codec)](data, level)
+    return COMPRESS[_get_codec_name(codec)](data, level)
 
 
 def decompress(codec: int, data: Buffer, bytes_max: int) -> bytes:
     """Decompress data. Raises KafkaError if they are malformed or exceed `bytes_max`, or if the codec is unknown."""
     if codec == NONE and len(data) <= bytes_max:
         return bytes(data)
-    from redbroker.wire.codecs import DECOMPRESS, too_large
+    from redbroker.wire.codecs import DECOMPRESS, make_too_large_error
 
     if codec == NONE:
-        raise too_large(bytes_max)
-    return DECOMPRESS[_name(codec)](data, bytes_max)
+        raise make_too_large_error(bytes_max)
+    return DECOMPRESS[_get_codec_name(codec)](data, bytes_max)
 
 
-def _name(codec: int) -> str:
+def _get_codec_name(codec: int) -> str:
+    """Return the name of the codec with this number. Raises UNSUPPORTED_COMPRESSION_TYPE if there is none."""
     if not 0 <= codec < len(NAMES):
         raise KafkaError(ErrorCode.UNSUPPORTED_COMPRESSION_TYPE, f"Compression codec {codec} does not exist.")
     return NAMES[codec]

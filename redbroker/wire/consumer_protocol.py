@@ -6,10 +6,11 @@ members, and to convert a classic group to KIP-848. Each version only adds field
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from redbroker.base.types import TopicPartition
-from redbroker.wire.schema import MalformedMessage, decoder, encoder, parse
+from redbroker.wire.schema import MalformedMessage, Struct, decoder, encoder, parse
 
 SUBSCRIPTION = parse(
     """
@@ -33,7 +34,7 @@ ASSIGNMENT = parse(
     "ConsumerProtocolAssignment",
 )
 AssignedTopic = ASSIGNMENT.struct("assigned_partitions")
-NEWEST = 3
+NEWEST_VERSION = 3
 
 
 class Subscription(NamedTuple):
@@ -49,10 +50,14 @@ class Subscription(NamedTuple):
 
 def read_subscription(data: bytes) -> Subscription:
     """Decode the metadata of a member. Raises `MalformedMessage` if it is not a subscription."""
-    version, value = _read(SUBSCRIPTION, data)
-    owned = tuple(TopicPartition(one.topic, index) for one in value.owned_partitions for index in one.partitions)
+    version, message = _decode_versioned(SUBSCRIPTION, data)
     return Subscription(
-        version, tuple(value.topics), owned, value.generation_id, value.rack_id, bytes(value.user_data or b"")
+        version=version,
+        topics=tuple(message.topics),
+        owned=_flatten_partitions(message.owned_partitions),
+        generation=message.generation_id,
+        rack=message.rack_id,
+        user_data=bytes(message.user_data or b""),
     )
 
 
@@ -61,37 +66,49 @@ def read_topics(data: bytes) -> tuple[str, ...]:
 
     This also works for clients that send version 1 without its new fields.
     """
-    _, value = _read(SUBSCRIPTION, data, newest=0)
-    return tuple(value.topics)
+    _, message = _decode_versioned(SUBSCRIPTION, data, max_version=0)
+    return tuple(message.topics)
 
 
 def read_assignment(data: bytes) -> tuple[TopicPartition, ...]:
     """Decode an assignment. Empty bytes mean no partitions. Raises `MalformedMessage`."""
     if not data:
         return ()
-    _, value = _read(ASSIGNMENT, data)
-    return tuple(TopicPartition(one.topic, index) for one in value.assigned_partitions for index in one.partitions)
+    _, message = _decode_versioned(ASSIGNMENT, data)
+    return _flatten_partitions(message.assigned_partitions)
 
 
 def write_assignment(partitions: Any, version: int = 0) -> bytes:
     """Encode an assignment of `TopicPartition`s, as the leader of a classic group does."""
-    topics: dict[str, list[int]] = {}
+    indexes_by_topic: dict[str, list[int]] = {}
     for topic, index in partitions:
-        topics.setdefault(topic, []).append(index)
-    value = ASSIGNMENT.cls(
-        assigned_partitions=[AssignedTopic(topic=topic, partitions=indexes) for topic, indexes in topics.items()],
-    )
+        indexes_by_topic.setdefault(topic, []).append(index)
+    topics = [AssignedTopic(topic=topic, partitions=indexes) for topic, indexes in indexes_by_topic.items()]
+    message = ASSIGNMENT.cls(assigned_partitions=topics)
     parts: list[bytes] = [version.to_bytes(2, "big")]
-    encoder(ASSIGNMENT, min(version, NEWEST), False)(value, parts.append)
+    encode = encoder(ASSIGNMENT, min(version, NEWEST_VERSION), flexible=False)
+    encode(message, parts.append)
     return b"".join(parts)
 
 
-def _read(message: Any, data: bytes, newest: int = NEWEST) -> tuple[int, Any]:
-    """The version, and the message, decoded in that version but not above `newest`."""
+def _flatten_partitions(topics: Iterable[Any]) -> tuple[TopicPartition, ...]:
+    """Convert decoded structs with a `topic` and its `partitions` to one `TopicPartition` for each partition."""
+    partitions = []
+    for entry in topics:
+        partitions += [TopicPartition(entry.topic, index) for index in entry.partitions]
+    return tuple(partitions)
+
+
+def _decode_versioned(definition: Struct, data: bytes, max_version: int = NEWEST_VERSION) -> tuple[int, Any]:
+    """Decode a message that begins with its version, and return both. Raises `MalformedMessage`.
+
+    Fields that were added after `max_version` are not read.
+    """
     if len(data) < 2:
         raise MalformedMessage("the version is missing")
     version = int.from_bytes(data[:2], "big", signed=True)
     if version < 0:
         raise MalformedMessage(f"{version} is not a version")
-    value, _ = decoder(message, min(version, newest), False)(data, 2)
-    return version, value
+    decode = decoder(definition, min(version, max_version), flexible=False)
+    message, _ = decode(data, 2)
+    return version, message

@@ -21,10 +21,10 @@ Buffer = bytes | bytearray | memoryview
 
 CLIENT_ID = "redbroker"  # of the commands, in all versions
 SIZE = struct.Struct(">i")
-PEEK = struct.Struct(">hhi")
-REQUEST_HEAD = struct.Struct(">hhih")
-RESPONSE_HEAD = struct.Struct(">i")
-RESPONSE_FRAME_HEAD = struct.Struct(">ii")
+PEEK = struct.Struct(">hhi")  # api key, api version, correlation id
+REQUEST_HEAD = struct.Struct(">hhih")  # api key, api version, correlation id, length of the client id
+RESPONSE_HEAD = struct.Struct(">i")  # correlation id
+RESPONSE_FRAME_HEAD = struct.Struct(">ii")  # size, correlation id
 
 new_buffer = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_char_p, ctypes.c_ssize_t)(
     ("PyByteArray_FromStringAndSize", ctypes.pythonapi)
@@ -42,7 +42,7 @@ class RequestHeader(NamedTuple):
 
 
 def peek(buf: Buffer) -> tuple[int, int, int]:
-    """(api_key, api_version, correlation_id) of a request frame, in any version. Raises `MalformedMessage`."""
+    """Return (api_key, api_version, correlation_id) of a request frame in any version. Raises `MalformedMessage`."""
     try:
         key, version, correlation_id = PEEK.unpack_from(buf)
     except struct.error as error:
@@ -51,18 +51,21 @@ def peek(buf: Buffer) -> tuple[int, int, int]:
 
 
 def read_request_header(buf: Buffer, flexible: bool) -> tuple[RequestHeader, int]:
-    """The header of a request frame (without its size), and the position of the body. Raises `MalformedMessage`."""
+    """Decode the header of a request frame (without its size), and return it with the position of the body.
+
+    Raises `MalformedMessage`. If the version is `flexible`, the header ends with tagged fields, which are skipped.
+    """
     try:
-        key, version, correlation_id, size = REQUEST_HEAD.unpack_from(buf)
+        key, version, correlation_id, client_id_bytes = REQUEST_HEAD.unpack_from(buf)
         pos = REQUEST_HEAD.size
         client_id = None
-        if size >= 0:
-            stop = pos + size
-            if stop > len(buf):
+        if client_id_bytes >= 0:
+            client_id_end = pos + client_id_bytes
+            if client_id_end > len(buf):
                 raise MalformedMessage("the client id is longer than the request")
-            client_id = str(buf[pos:stop], "utf-8")
-            pos = stop
-        elif size != -1:
+            client_id = str(buf[pos:client_id_end], "utf-8")
+            pos = client_id_end
+        elif client_id_bytes != -1:  # -1 is null
             raise MalformedMessage("the client id has a negative length")
         if flexible:
             pos = skip_tags(buf, pos)

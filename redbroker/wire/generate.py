@@ -19,7 +19,7 @@ from itertools import groupby
 from typing import Any
 
 from redbroker.wire import primitives
-from redbroker.wire.tables import FIXED, SIZED, Field, Struct, maker, starts_as_struct
+from redbroker.wire.tables import SIZED_TYPES, STRUCT_CODES, Field, Struct, defaults_to_struct, get_default_factory
 
 I16 = struct.Struct(">h")
 I32 = struct.Struct(">i")
@@ -28,7 +28,7 @@ ITEMS_MAX = 200_000
 
 
 class Encoded:
-    """The encoded items of an array. Encoders accept it instead of a list of structs. It contains no objects."""
+    """The encoded items of an array. Encoders accept it instead of a list of structs. Iterating it yields nothing."""
 
     __slots__ = ("count", "data")
 
@@ -44,55 +44,65 @@ class Encoded:
 
 
 class Source:
-    """Lines of Python, and the values of their global names."""
+    """The source of one generated function: lines of Python, and the values of its global names.
+
+    Methods named `emit…` append lines, indented by `depth` levels. Methods named `format_…` return an expression.
+    """
 
     def __init__(self, version: int, flexible: bool) -> None:
         self.version = version
         self.flexible = flexible
         self.lines: list[str] = []
-        self.names: dict[str, Any] = {}
-        self.count = 0
+        self.namespace: dict[str, Any] = {}
+        self._name_count = 0
 
-    def put(self, depth: int, *lines: str) -> None:
+    def emit(self, depth: int, *lines: str) -> None:
+        """Append lines of code, indented by `depth` levels."""
         self.lines.extend("    " * depth + line for line in lines)
 
-    def fresh(self, stem: str) -> str:
-        """A new name."""
-        self.count += 1
-        return f"{stem}_{self.count}"
+    def make_name(self, stem: str) -> str:
+        """Return a variable name that the generated code does not use yet, such as `size_7`."""
+        self._name_count += 1
+        return f"{stem}_{self._name_count}"
 
-    def constant(self, value: Any) -> str:
-        """An expression for a value: a literal, or a new global name."""
+    def format_constant(self, value: Any) -> str:
+        """Return an expression for a value: its literal, or else a new global name that is bound to it."""
         if value is None or type(value) in (bool, int, str, bytes):
             return repr(value)
-        name = self.fresh("K")
-        self.names[name] = value
+        name = self.make_name("K")
+        self.namespace[name] = value
         return name
 
-    def build(self, title: str) -> Any:
-        """Compile the lines, and return their function `run`."""
-        exec(compile("\n".join(self.lines), f"<{title}>", "exec"), self.names)
-        return self.names["run"]
+    def compile_function(self, title: str) -> Any:
+        """Compile the lines, and return their function `run`. Tracebacks show `title` as its file."""
+        code = compile("\n".join(self.lines), f"<{title}>", "exec")
+        exec(code, self.namespace)
+        return self.namespace["run"]
 
 
-def runs(fields: list[Field]) -> Iterator[list[Field]]:
-    """Neighbouring fields of fixed width together, all others alone."""
-    for fixed, group in groupby(fields, key=lambda f: f.type in FIXED):
-        if fixed:
+def group_fixed_fields(fields: list[Field]) -> Iterator[list[Field]]:
+    """Yield the fields in groups: neighbours of fixed width together, for one `struct` call, and all others alone."""
+    for is_fixed, group in groupby(fields, key=lambda field: field.type in STRUCT_CODES):
+        if is_fixed:
             yield list(group)
         else:
-            yield from ([f] for f in group)
+            for field in group:
+                yield [field]
 
 
-def packer_of(fields: list[Field]) -> struct.Struct:
-    return struct.Struct(">" + "".join(FIXED[f.type] for f in fields))
+def make_packer(fields: list[Field]) -> struct.Struct:
+    """Return the `struct.Struct` that packs and unpacks these fields of fixed width, in big-endian order."""
+    return struct.Struct(">" + "".join(STRUCT_CODES[field.type] for field in fields))
 
 
-class Decoder(Source):
-    """Source of `run(buf, pos) -> (obj, pos)`."""
+class DecoderSource(Source):
+    """Generates the source of a decoder: `run(buf, pos) -> (obj, pos)`."""
 
-    def write(self, root: Struct) -> None:
-        self.names |= {
+    title = "Decoder"
+
+    def emit_function(self, root: Struct) -> None:
+        """Emit the whole function that decodes the message `root`."""
+        self.namespace |= {
             "uvarint": primitives.read_uvarint,
             "skip_tags": primitives.skip_tags,
             "reject": primitives.reject,
@@ -103,136 +113,162 @@ class Decoder(Source):
             "i16": I16.unpack_from,
             "i32": I32.unpack_from,
         }
-        self.put(0, "def run(buf, pos=0):")
-        self.put(1, "end = len(buf)", f"items_left = {ITEMS_MAX}")
-        head = len(self.lines)
-        self.put(1, "try:")
-        self.struct(2, root, "result")
-        if any("view[" in line for line in self.lines):
-            self.lines.insert(head, "    view = memoryview(buf)")
-        self.put(2, "return result, pos")
-        self.put(1, "except decode_errors as error:")
-        self.put(2, f"raise Malformed(f'{root.name} v{self.version}: {{error}}') from error")
+        self.emit(0, "def run(buf, pos=0):")
+        self.emit(1, "end = len(buf)", f"items_left = {ITEMS_MAX}")
+        setup_end = len(self.lines)
+        self.emit(1, "try:")
+        self.emit_struct(2, root, "result")
+        if any("view[" in line for line in self.lines):  # only messages with bytes or records need it
+            self.lines.insert(setup_end, "    view = memoryview(buf)")
+        self.emit(2, "return result, pos")
+        self.emit(1, "except decode_errors as error:")
+        self.emit(2, f"raise Malformed(f'{root.name} v{self.version}: {{error}}') from error")
 
-    def struct(self, depth: int, shape: Struct, out: str) -> None:
-        """Read a struct into the variable `out`."""
-        variables: dict[str, str] = {}
-        for run in runs(shape.plain(self.version, self.flexible)):
-            names = [variables.setdefault(f.name, self.fresh(f.name)) for f in run]
-            if run[0].type in FIXED:
-                packer = packer_of(run)
-                self.put(depth, f"{', '.join(names)}, = {self.constant(packer.unpack_from)}(buf, pos)")
-                self.put(depth, f"pos += {packer.size}")
+    def emit_struct(self, depth: int, definition: Struct, target: str) -> None:
+        """Emit code that reads all fields of a struct, and creates its object in the variable `target`."""
+        variable_by_field: dict[str, str] = {}
+        for group in group_fixed_fields(definition.list_untagged_fields(self.version, self.flexible)):
+            for field in group:
+                variable_by_field[field.name] = self.make_name(field.name)
+            variables = [variable_by_field[field.name] for field in group]
+            if group[0].type in STRUCT_CODES:
+                packer = make_packer(group)
+                unpack = self.format_constant(packer.unpack_from)
+                self.emit(depth, f"{', '.join(variables)}, = {unpack}(buf, pos)")
+                self.emit(depth, f"pos += {packer.size}")
             else:
-                self.value(depth, run[0], names[0])
+                self.emit_value(depth, group[0], variables[0])
         if self.flexible:
-            self.tags(depth, shape.tagged(self.version, self.flexible), variables)
-        arguments = ", ".join(variables.get(f.name) or self.default(f) for f in shape.fields)
-        self.put(depth, f"{out} = {self.constant(shape.cls)}({arguments})")
+            self.emit_tagged_section(
+                depth, definition.list_tagged_fields(self.version, self.flexible), variable_by_field
+            )
+        # Fields that this version lacks get their defaults.
+        arguments = ", ".join(
+            variable_by_field.get(field.name) or self.format_default(field) for field in definition.fields
+        )
+        self.emit(depth, f"{target} = {self.format_constant(definition.cls)}({arguments})")
 
-    def default(self, line: Field) -> str:
-        make = maker(line)
-        if make is None:
-            return self.constant(line.default)
-        return "[]" if make is list else self.constant(make) + "()"
+    def format_default(self, field: Field) -> str:
+        """Return an expression for the default of a field. A list or struct is created anew each time."""
+        factory = get_default_factory(field)
+        if factory is None:
+            return self.format_constant(field.default)
+        return "[]" if factory is list else self.format_constant(factory) + "()"
 
-    def tags(self, depth: int, fields: list[Field], variables: dict[str, str]) -> None:
-        """Read the tagged section. Unknown fields are skipped by their sizes."""
-        for f in fields:
-            variables[f.name] = self.fresh(f.name)
-            self.put(depth, f"{variables[f.name]} = {self.default(f)}")
-        self.put(depth, "if buf[pos] == 0: pos += 1")
+    def emit_tagged_section(self, depth: int, fields: list[Field], variable_by_field: dict[str, str]) -> None:
+        """Emit code that reads a tagged section, and add the variables of its fields to `variable_by_field`.
+
+        Absent fields get their defaults. Unknown ones are skipped by their sizes.
+        """
+        for field in fields:
+            variable_by_field[field.name] = self.make_name(field.name)
+            self.emit(depth, f"{variable_by_field[field.name]} = {self.format_default(field)}")
+        self.emit(depth, "if buf[pos] == 0: pos += 1")
         if not fields:
-            self.put(depth, "else: pos = skip_tags(buf, pos)")
+            self.emit(depth, "else: pos = skip_tags(buf, pos)")
             return
-        tag = self.fresh("tag")
-        stop = self.fresh("stop")
-        self.put(depth, "else:")
-        self.put(depth + 1, "count, pos = tag_count(buf, pos)", "for _ in range(count):")
-        self.put(depth + 2, f"{tag}, pos = uvarint(buf, pos)", f"{stop}, pos = uvarint(buf, pos)", f"{stop} += pos")
-        self.put(depth + 2, f"if {stop} > end: reject('a tagged field is longer than the message')")
-        for word, f in zip(["if"] + ["elif"] * len(fields), fields, strict=False):
-            self.put(depth + 2, f"{word} {tag} == {f.tag}:")
-            self.value(depth + 3, f, variables[f.name])
-        self.put(depth + 2, f"else: pos = {stop}")
-        self.put(depth + 2, f"if pos != {stop}: reject('a tagged field does not have the size in its header')")
+        tag = self.make_name("tag")
+        stop = self.make_name("stop")
+        self.emit(depth, "else:")
+        self.emit(depth + 1, "count, pos = tag_count(buf, pos)", "for _ in range(count):")
+        self.emit(depth + 2, f"{tag}, pos = uvarint(buf, pos)", f"{stop}, pos = uvarint(buf, pos)", f"{stop} += pos")
+        self.emit(depth + 2, f"if {stop} > end: reject('a tagged field is longer than the message')")
+        for index, field in enumerate(fields):
+            keyword = "if" if index == 0 else "elif"
+            self.emit(depth + 2, f"{keyword} {tag} == {field.tag}:")
+            self.emit_value(depth + 3, field, variable_by_field[field.name])
+        self.emit(depth + 2, f"else: pos = {stop}")
+        self.emit(depth + 2, f"if pos != {stop}: reject('a tagged field does not have the size in its header')")
 
-    def value(self, depth: int, line: Field, out: str) -> None:
-        """Read one value of any type into the variable `out`."""
-        if line.type in FIXED:
-            packer = packer_of([line])
-            self.put(depth, f"{out}, = {self.constant(packer.unpack_from)}(buf, pos)", f"pos += {packer.size}")
-        elif line.type == "uuid":
-            self.put(depth, "if pos + 16 > end: reject('a uuid is longer than the message')")
-            self.put(depth, f"{out} = to_uuid(bytes(buf[pos:pos + 16]))", "pos += 16")
-        elif line.struct is not None and not line.array:
-            self.one_struct(depth, line, line.struct, out)
+    def emit_value(self, depth: int, field: Field, target: str) -> None:
+        """Emit code that reads one value of any type into the variable `target`."""
+        if field.type in STRUCT_CODES:
+            packer = make_packer([field])
+            self.emit(
+                depth, f"{target}, = {self.format_constant(packer.unpack_from)}(buf, pos)", f"pos += {packer.size}"
+            )
+        elif field.type == "uuid":
+            self.emit(depth, "if pos + 16 > end: reject('a uuid is longer than the message')")
+            self.emit(depth, f"{target} = to_uuid(bytes(buf[pos:pos + 16]))", "pos += 16")
+        elif field.struct is not None and not field.array:
+            self.emit_single_struct(depth, field, field.struct, target)
         else:
-            size = self.fresh("size")
-            self.size(depth, line, size, out)
-            self.put(depth, "else:")
-            if line.type in SIZED:
-                self.sized(depth + 1, line, size, out)
+            size = self.make_name("size")
+            self.emit_length(depth, field, size, target)
+            self.emit(depth, "else:")
+            if field.type in SIZED_TYPES:
+                self.emit_string_or_bytes(depth + 1, field, size, target)
             else:
-                self.array(depth + 1, line, size, out)
+                self.emit_array(depth + 1, field, size, target)
 
-    def size(self, depth: int, line: Field, size: str, out: str) -> None:
-        """Read a length or count into `size`, and write the `if` for null. The caller writes the `else`."""
+    def emit_length(self, depth: int, field: Field, size: str, target: str) -> None:
+        """Emit code that reads a length or count into the variable `size`, and the `if` that handles null.
+
+        Null sets `target` to None, or is rejected. The caller emits the `else`.
+        """
         if self.flexible:
-            self.put(depth, f"{size} = buf[pos]", "pos += 1")
-            self.put(depth, f"if {size} > 127: {size}, pos = uvarint(buf, pos - 1)")
-            self.put(depth, f"{size} -= 1")
+            self.emit(depth, f"{size} = buf[pos]", "pos += 1")
+            self.emit(depth, f"if {size} > 127: {size}, pos = uvarint(buf, pos - 1)")
+            self.emit(depth, f"{size} -= 1")  # the varint is the length + 1, and 0 is null
         else:
-            read, width = ("i16", 2) if line.type == "str" else ("i32", 4)
-            self.put(depth, f"{size}, = {read}(buf, pos)", f"pos += {width}")
-        self.put(depth, f"if {size} < 0:")
-        if self.nullable(line):
+            read, width = ("i16", 2) if field.type == "str" else ("i32", 4)
+            self.emit(depth, f"{size}, = {read}(buf, pos)", f"pos += {width}")
+        self.emit(depth, f"if {size} < 0:")
+        if field.is_nullable(self.version):
             if not self.flexible:
-                self.put(depth + 1, f"if {size} != -1: reject('{line.name} has a negative length')")
-            self.put(depth + 1, f"{out} = None")
+                self.emit(depth + 1, f"if {size} != -1: reject('{field.name} has a negative length')")
+            self.emit(depth + 1, f"{target} = None")
         else:
-            self.put(depth + 1, f"reject('{line.name} must not be null')")
+            self.emit(depth + 1, f"reject('{field.name} must not be null')")
 
-    def nullable(self, line: Field) -> bool:
-        return line.nullable(self.version)
+    def emit_string_or_bytes(self, depth: int, field: Field, size: str, target: str) -> None:
+        """Emit code that reads as many bytes as the variable `size` says into `target`, as a string or as a view."""
+        self.emit(depth, f"{size} += pos")
+        self.emit(depth, f"if {size} > end: reject('{field.name} is longer than the message')")
+        read = f"str(buf[pos:{size}], 'utf-8')" if field.type == "str" else f"view[pos:{size}]"
+        self.emit(depth, f"{target} = {read}", f"pos = {size}")
 
-    def sized(self, depth: int, line: Field, size: str, out: str) -> None:
-        self.put(depth, f"{size} += pos")
-        self.put(depth, f"if {size} > end: reject('{line.name} is longer than the message')")
-        read = f"str(buf[pos:{size}], 'utf-8')" if line.type == "str" else f"view[pos:{size}]"
-        self.put(depth, f"{out} = {read}", f"pos = {size}")
-
-    def array(self, depth: int, line: Field, count: str, out: str) -> None:
-        item = line.item
-        nbytes_min = max(1, item.nbytes_min(self.version, self.flexible))
-        self.put(depth, f"if {count} * {nbytes_min} > end - pos: reject('{line.name} has more items than bytes')")
-        if item.type in FIXED:
-            packer = packer_of([item])
-            stop = self.fresh("stop")
-            self.put(depth, f"{stop} = pos + {count} * {packer.size}")
-            self.put(depth, f"{out} = [x for x, in {self.constant(packer.iter_unpack)}(buf[pos:{stop}])]")
-            self.put(depth, f"pos = {stop}")
+    def emit_array(self, depth: int, field: Field, count: str, target: str) -> None:
+        """Emit code that reads as many items as the variable `count` says into the list `target`, within the limits."""
+        item = field.item
+        nbytes_min = max(1, item.compute_min_size(self.version, self.flexible))
+        self.emit(depth, f"if {count} * {nbytes_min} > end - pos: reject('{field.name} has more items than bytes')")
+        if item.type in STRUCT_CODES:
+            packer = make_packer([item])
+            stop = self.make_name("stop")
+            self.emit(depth, f"{stop} = pos + {count} * {packer.size}")
+            self.emit(depth, f"{target} = [x for x, in {self.format_constant(packer.iter_unpack)}(buf[pos:{stop}])]")
+            self.emit(depth, f"pos = {stop}")
             return
-        self.put(depth, f"items_left -= {count}", f"if items_left < 0: reject('more than {ITEMS_MAX} items')")
-        element = self.fresh(line.name)
-        self.put(depth, f"{out} = []", f"for _ in range({count}):")
-        self.value(depth + 1, item, element)
-        self.put(depth + 1, f"{out}.append({element})")
+        self.emit(depth, f"items_left -= {count}", f"if items_left < 0: reject('more than {ITEMS_MAX} items')")
+        element = self.make_name(field.name)
+        self.emit(depth, f"{target} = []", f"for _ in range({count}):")
+        self.emit_value(depth + 1, item, element)
+        self.emit(depth + 1, f"{target}.append({element})")
 
-    def one_struct(self, depth: int, line: Field, shape: Struct, out: str) -> None:
-        """Read a single struct. If it can be null, it begins with a byte: -1 null, 1 present (KIP-893)."""
-        if self.nullable(line):
-            self.put(depth, "pos += 1", f"if buf[pos - 1] == 255: {out} = None")
-            self.put(depth, f"elif buf[pos - 1] != 1: reject('{line.name} is neither present nor null')", "else:")
+    def emit_single_struct(self, depth: int, field: Field, definition: Struct, target: str) -> None:
+        """Emit code that reads a struct outside of an array into the variable `target`.
+
+        If it can be null, it begins with a byte: -1 null, 1 present (KIP-893).
+        """
+        if field.is_nullable(self.version):
+            self.emit(depth, "pos += 1", f"if buf[pos - 1] == 255: {target} = None")
+            self.emit(depth, f"elif buf[pos - 1] != 1: reject('{field.name} is neither present nor null')", "else:")
             depth += 1
-        self.struct(depth, shape, out)
+        self.emit_struct(depth, definition, target)
 
 
-class Encoder(Source):
-    """Source of `run(obj, write)`, which calls `write` with each part of the message."""
+class EncoderSource(Source):
+    """Generates the source of an encoder: `run(obj, write)`, which calls `write` with each part of the message.
 
-    def write(self, root: Struct) -> None:
-        self.names |= {
+    In its methods, `source`, `value` and `write` are expressions of the generated code.
+    """
+
+    title = "Encoder"
+
+    def emit_function(self, root: Struct) -> None:
+        """Emit the whole function that encodes the message `root`."""
+        self.namespace |= {
             "uvarint": primitives.to_uvarint,
             "short": primitives.SHORT_UVARINTS,
             "pack": struct.pack,
@@ -240,115 +276,137 @@ class Encoder(Source):
             "i32": I32.pack,
             "Encoded": Encoded,
         }
-        self.put(0, "def run(obj, write):")
-        self.struct(1, root, "obj", "write")
-        self.put(1, "return")
+        self.emit(0, "def run(obj, write):")
+        self.emit_struct(1, root, "obj", "write")
+        self.emit(1, "return")
 
-    def struct(self, depth: int, shape: Struct, src: str, write: str) -> None:
-        for run in runs(shape.plain(self.version, self.flexible)):
-            if run[0].type in FIXED:
-                values = ", ".join(f"{src}.{f.name}" for f in run)
-                self.put(depth, f"{write}({self.constant(packer_of(run).pack)}({values}))")
+    def emit_struct(self, depth: int, definition: Struct, source: str, write: str) -> None:
+        """Emit code that passes the encoded fields of the struct `source` to the function `write`."""
+        for group in group_fixed_fields(definition.list_untagged_fields(self.version, self.flexible)):
+            if group[0].type in STRUCT_CODES:
+                values = ", ".join(f"{source}.{field.name}" for field in group)
+                pack = self.format_constant(make_packer(group).pack)
+                self.emit(depth, f"{write}({pack}({values}))")
             else:
-                self.value(depth, run[0], f"{src}.{run[0].name}", write)
+                self.emit_value(depth, group[0], f"{source}.{group[0].name}", write)
         if self.flexible:
-            self.tags(depth, shape.tagged(self.version, self.flexible), src, write)
+            self.emit_tagged_section(depth, definition.list_tagged_fields(self.version, self.flexible), source, write)
 
-    def tags(self, depth: int, fields: list[Field], src: str, write: str) -> None:
-        """Write the tagged section. Default values are not written, because librdkafka before 2.2 misreads them."""
+    def emit_tagged_section(self, depth: int, fields: list[Field], source: str, write: str) -> None:
+        """Emit code that writes the tagged section of the struct `source`.
+
+        Fields with their default value are left out, because librdkafka before 2.2 misreads them.
+        """
         if not fields:
-            self.put(depth, f"{write}(b'\\0')")
+            self.emit(depth, f"{write}(b'\\0')")
             return
-        bag = self.fresh("bag")
-        self.put(depth, f"{bag} = []")
-        for f in fields:
-            value = self.fresh(f.name)
-            parts = self.fresh("parts")
-            self.put(depth, f"{value} = {src}.{f.name}", f"if {self.differs(f, value)}:")
-            self.put(depth + 1, f"{parts} = []")
-            self.value(depth + 1, f, value, f"{parts}.append")
-            self.put(depth + 1, f"{parts} = b''.join({parts})")
-            head = self.constant(primitives.to_uvarint(f.tag or 0))
-            self.put(depth + 1, f"{bag}.append({head} + uvarint(len({parts})) + {parts})")
-        self.put(depth, f"if {bag}: {write}(uvarint(len({bag})) + b''.join({bag}))")
-        self.put(depth, f"else: {write}(b'\\0')")
+        encoded_fields = self.make_name("bag")
+        self.emit(depth, f"{encoded_fields} = []")
+        for field in fields:
+            value = self.make_name(field.name)
+            parts = self.make_name("parts")
+            self.emit(depth, f"{value} = {source}.{field.name}", f"if {self.format_is_not_default(field, value)}:")
+            self.emit(depth + 1, f"{parts} = []")
+            self.emit_value(depth + 1, field, value, f"{parts}.append")
+            self.emit(depth + 1, f"{parts} = b''.join({parts})")
+            encoded_tag = self.format_constant(primitives.to_uvarint(field.tag or 0))
+            self.emit(depth + 1, f"{encoded_fields}.append({encoded_tag} + uvarint(len({parts})) + {parts})")
+        self.emit(depth, f"if {encoded_fields}: {write}(uvarint(len({encoded_fields})) + b''.join({encoded_fields}))")
+        self.emit(depth, f"else: {write}(b'\\0')")
 
-    def differs(self, line: Field, src: str) -> str:
-        """An expression that is true if the value is not the default, in the fields that this version has."""
-        if line.array or line.type in ("bytes", "records"):
-            if line.default is None:
-                return f"{src} is not None"
-            return f"({src} is None or len({src}))" if line.nullable(self.version) else f"len({src})"
-        if line.struct is None:
-            return f"{src} != {self.constant(line.default)}"
-        if not starts_as_struct(line):
-            return f"{src} is not None"
-        inner = line.struct
-        live = inner.plain(self.version, self.flexible) + inner.tagged(self.version, self.flexible)
-        return "(" + " or ".join(self.differs(f, f"{src}.{f.name}") for f in live) + ")" if live else "False"
+    def format_is_not_default(self, field: Field, source: str) -> str:
+        """Return an expression that is true if `source` differs from the field's default.
 
-    def value(self, depth: int, line: Field, src: str, write: str) -> None:
-        """Write one value of any type. `src` is an expression without side effects."""
-        if line.type in FIXED:
-            self.put(depth, f"{write}({self.constant(packer_of([line]).pack)}({src}))")
+        A struct is compared only in the fields that this version has.
+        """
+        if field.array or field.type in ("bytes", "records"):
+            if field.default is None:
+                return f"{source} is not None"
+            return f"({source} is None or len({source}))" if field.is_nullable(self.version) else f"len({source})"
+        if field.struct is None:
+            return f"{source} != {self.format_constant(field.default)}"
+        if not defaults_to_struct(field):
+            return f"{source} is not None"
+        members = field.struct.list_untagged_fields(self.version, self.flexible)
+        members += field.struct.list_tagged_fields(self.version, self.flexible)
+        if not members:
+            return "False"
+        conditions = [self.format_is_not_default(member, f"{source}.{member.name}") for member in members]
+        return "(" + " or ".join(conditions) + ")"
+
+    def emit_value(self, depth: int, field: Field, source: str, write: str) -> None:
+        """Emit code that writes one value of any type. `source` is an expression for it, without side effects."""
+        if field.type in STRUCT_CODES:
+            pack = self.format_constant(make_packer([field]).pack)
+            self.emit(depth, f"{write}({pack}({source}))")
             return
-        if line.type == "uuid":
-            self.put(depth, f"{write}({src}.bytes)")
+        if field.type == "uuid":
+            self.emit(depth, f"{write}({source}.bytes)")
             return
-        value = self.fresh(line.name)
-        self.put(depth, f"{value} = {src}")
-        if line.nullable(self.version):
-            self.put(depth, f"if {value} is None: {write}({self.null(line)!r})", "else:")
+        value = self.make_name(field.name)
+        self.emit(depth, f"{value} = {source}")
+        if field.is_nullable(self.version):
+            self.emit(depth, f"if {value} is None: {write}({self.encode_null(field)!r})", "else:")
             depth += 1
-        if line.array:
-            self.array(depth, line, value, write)
-        elif line.type == "str":
-            self.put(depth, f"{value} = {value}.encode()")
-            self.put(depth, f"{write}({self.size(line, f'len({value})')} + {value})")
-        elif line.type == "bytes":
-            self.put(depth, f"{write}({self.size(line, f'len({value})')})", f"{write}({value})")
-        elif line.type == "records":
-            self.records(depth, line, value, write)
-        elif line.struct is not None:
-            if line.nullable(self.version):
-                self.put(depth, f"{write}(b'\\1')")
-            self.struct(depth, line.struct, value, write)
+        length_prefix = self.format_length_prefix(field, f"len({value})")
+        if field.array:
+            self.emit_array(depth, field, value, write)
+        elif field.type == "str":
+            self.emit(depth, f"{value} = {value}.encode()")
+            self.emit(depth, f"{write}({length_prefix} + {value})")
+        elif field.type == "bytes":
+            self.emit(depth, f"{write}({length_prefix})", f"{write}({value})")
+        elif field.type == "records":
+            self.emit_records(depth, field, value, write)
+        elif field.struct is not None:
+            if field.is_nullable(self.version):
+                self.emit(depth, f"{write}(b'\\1')")  # the struct is present
+            self.emit_struct(depth, field.struct, value, write)
 
-    def null(self, line: Field) -> bytes:
-        if line.type == "{}":
+    def encode_null(self, field: Field) -> bytes:
+        """Return the bytes that stand for null in this field: -1 as its length or marker, or 0 as a flexible length."""
+        if field.type == "{}":
             return b"\xff"
         if self.flexible:
             return b"\0"
-        return b"\xff\xff" if line.type == "str" else b"\xff\xff\xff\xff"
+        return b"\xff\xff" if field.type == "str" else b"\xff\xff\xff\xff"
 
-    def size(self, line: Field, length: str) -> str:
-        """An expression for the length prefix of a string, a byte field or an array."""
+    def format_length_prefix(self, field: Field, length: str) -> str:
+        """Return an expression that encodes the length prefix of a string, bytes or an array.
+
+        In flexible versions, that is the varint of the length + 1. Short ones come from a table.
+        """
         if self.flexible:
             return f"(short[{length} + 1] if {length} < 1023 else uvarint({length} + 1))"
-        return f"i16({length})" if line.type == "str" else f"i32({length})"
+        return f"i16({length})" if field.type == "str" else f"i32({length})"
 
-    def records(self, depth: int, line: Field, value: str, write: str) -> None:
-        """Write a record set, which is one buffer or a list of segments. Segments are not joined."""
-        segment = self.fresh("segment")
-        nbytes = self.fresh("nbytes")
-        self.put(depth, f"if isinstance({value}, (list, tuple)):")
-        self.put(depth + 1, f"{nbytes} = sum(map(len, {value}))", f"{write}({self.size(line, nbytes)})")
-        self.put(depth + 1, f"for {segment} in {value}: {write}({segment})")
-        self.put(depth, "else:")
-        self.put(depth + 1, f"{write}({self.size(line, f'len({value})')})", f"{write}({value})")
+    def emit_records(self, depth: int, field: Field, value: str, write: str) -> None:
+        """Emit code that writes a record set, which is one buffer or a list of segments. Segments are not joined."""
+        segment = self.make_name("segment")
+        nbytes = self.make_name("nbytes")
+        self.emit(depth, f"if isinstance({value}, (list, tuple)):")
+        self.emit(
+            depth + 1, f"{nbytes} = sum(map(len, {value}))", f"{write}({self.format_length_prefix(field, nbytes)})"
+        )
+        self.emit(depth + 1, f"for {segment} in {value}: {write}({segment})")
+        self.emit(depth, "else:")
+        length_prefix = self.format_length_prefix(field, f"len({value})")
+        self.emit(depth + 1, f"{write}({length_prefix})", f"{write}({value})")
 
-    def array(self, depth: int, line: Field, value: str, write: str) -> None:
-        item = line.item
-        element = self.fresh(line.name)
-        self.put(depth, f"{write}({self.size(line, f'len({value})')})")
-        if item.type in FIXED:
-            self.put(depth, f"{write}(pack(f'>{{len({value})}}{FIXED[item.type]}', *{value}))")
+    def emit_array(self, depth: int, field: Field, value: str, write: str) -> None:
+        """Emit code that writes the length and items of the array `value`. An `Encoded` array is written as it is."""
+        item = field.item
+        element = self.make_name(field.name)
+        length_prefix = self.format_length_prefix(field, f"len({value})")
+        self.emit(depth, f"{write}({length_prefix})")
+        if item.type in STRUCT_CODES:
+            self.emit(depth, f"{write}(pack(f'>{{len({value})}}{STRUCT_CODES[item.type]}', *{value}))")
             return
         if item.struct is not None:
-            self.put(depth, f"if {value}.__class__ is Encoded: {write}({value}.data)")
-        self.put(depth, f"for {element} in {value}:")
+            self.emit(depth, f"if {value}.__class__ is Encoded: {write}({value}.data)")
+        self.emit(depth, f"for {element} in {value}:")
         if item.struct is not None:
-            self.struct(depth + 1, item.struct, element, write)
-            self.put(depth + 1, "pass")  # a struct can have no fields in this version
+            self.emit_struct(depth + 1, item.struct, element, write)
+            self.emit(depth + 1, "pass")  # a struct can have no fields in this version
         else:
-            self.value(depth + 1, item, element, write)
+            self.emit_value(depth + 1, item, element, write)

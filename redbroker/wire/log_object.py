@@ -22,17 +22,17 @@ from typing import NamedTuple
 from uuid import UUID
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.wire.records import LENGTH_END, OFFSET_AND_EPOCH, Buffer, crc32c
+from redbroker.wire.records import LENGTH_END, MAX_TIMESTAMP_AT, NO_TIMESTAMP, OFFSET_AND_EPOCH, Buffer, crc32c
 
 MAGIC = b"RBLOG\0\0\x01"
 HEAD_BYTES = 8_192
 BLOCK_BYTES = 262_144
-FIXED = struct.Struct(">8sIII16siiq")
+HEAD_START = struct.Struct(">8sIII16siiq")
 BLOCK = struct.Struct(">qIIqI")
 ABORTED = struct.Struct(">qqq")
 CRC = struct.Struct(">I")
 HEAD_BYTES_MAX = 64 * 1024 * 1024
-MAX_TIMESTAMP = struct.Struct(">q").unpack_from  # at byte 35 of a batch
+unpack_timestamp = struct.Struct(">q").unpack_from
 
 
 class DamagedObject(KafkaError):
@@ -67,7 +67,7 @@ class AbortedRange(NamedTuple):
 
 
 class Head(NamedTuple):
-    """What is in an object, and where."""
+    """The index at the beginning of an object: its partition, its blocks, and its aborted transactions."""
 
     topic_id: UUID
     partition: int
@@ -77,12 +77,15 @@ class Head(NamedTuple):
     aborted: Sequence[AbortedRange]
 
     def block_of(self, offset: int) -> int:
-        """The index of the block that has this offset, if the object has it."""
-        return max(0, bisect_right(self.blocks, offset, key=attrgetter("first_offset")) - 1)
+        """Return the index of the last block that begins at or before this offset, or 0 if there is none."""
+        next_index = bisect_right(self.blocks, offset, key=attrgetter("first_offset"))
+        return max(0, next_index - 1)
 
     def end_of(self, index: int) -> int:
-        """The offset after the last record of a block."""
-        return self.blocks[index + 1].first_offset if index + 1 < len(self.blocks) else self.next_offset
+        """Return the offset after the last record of the block with this index."""
+        if index + 1 < len(self.blocks):
+            return self.blocks[index + 1].first_offset
+        return self.next_offset
 
 
 class ObjectWriter:
@@ -98,11 +101,11 @@ class ObjectWriter:
         self._buffer = bytearray(HEAD_BYTES) if buffer is None else buffer
         self._end = HEAD_BYTES
         self._blocks: list[Block] = []
-        # of the block that is being filled, and after the last batch
-        self._first_offset = -1
-        self._next_offset = -1
-        self._start = HEAD_BYTES
-        self._max_timestamp = -1
+        self._next_offset = -1  # after the last batch; -1 without one
+        # The block that is being filled:
+        self._block_start = HEAD_BYTES
+        self._block_first_offset = -1  # -1 while it is empty
+        self._block_max_timestamp = NO_TIMESTAMP
 
     @property
     def nbytes(self) -> int:
@@ -110,92 +113,110 @@ class ObjectWriter:
         return self._end - HEAD_BYTES
 
     def add(self, batch: Buffer, base_offset: int, next_offset: int) -> None:
-        """Add a batch as Redis has it."""
-        if self._end - self._start + len(batch) > BLOCK_BYTES:
-            self._end_block()
+        """Append a batch from Redis, with its offset and leader epoch written into it. Begin a new block if needed."""
+        if self._end - self._block_start + len(batch) > BLOCK_BYTES:
+            self._close_block()
         buffer = self._buffer
-        at = self._end
-        self._end = end = at + len(batch)
+        start = self._end
+        end = start + len(batch)
+        self._end = end
         if end > len(buffer):
-            buffer += bytes(max(end - len(buffer), len(buffer) // 4))
-        if self._first_offset < 0:
-            self._first_offset = base_offset
-        buffer[at:end] = batch
-        OFFSET_AND_EPOCH.pack_into(buffer, at, base_offset, len(batch) - LENGTH_END, self._leader_epoch)
-        self._max_timestamp = max(self._max_timestamp, MAX_TIMESTAMP(batch, 35)[0])
+            buffer += bytes(max(end - len(buffer), len(buffer) // 4))  # grows in place, by at least a quarter
+        if self._block_first_offset < 0:
+            self._block_first_offset = base_offset
+        buffer[start:end] = batch
+        OFFSET_AND_EPOCH.pack_into(buffer, start, base_offset, len(batch) - LENGTH_END, self._leader_epoch)
+        (max_timestamp,) = unpack_timestamp(batch, MAX_TIMESTAMP_AT)
+        self._block_max_timestamp = max(self._block_max_timestamp, max_timestamp)
         self._next_offset = next_offset
 
-    def _end_block(self) -> None:
-        start = self._start
+    def _close_block(self) -> None:
+        """Add the block that is being filled to the index, with its checksum, unless it is empty."""
+        start = self._block_start
         end = self._end
         if end == start:
             return
         crc = crc32c(memoryview(self._buffer)[start:end])
-        self._blocks.append(Block(self._first_offset, start, end - start, self._max_timestamp, crc))
-        self._start = end
-        self._first_offset = -1
-        self._max_timestamp = -1
+        self._blocks.append(Block(self._block_first_offset, start, end - start, self._block_max_timestamp, crc))
+        self._block_start = end
+        self._block_first_offset = -1
+        self._block_max_timestamp = NO_TIMESTAMP
 
     def finish(self, aborted: Sequence[AbortedRange] = ()) -> tuple[memoryview, Head]:
-        """The whole object, and its head. `aborted`: the aborted transactions that have records in it."""
-        self._end_block()
-        size = FIXED.size + BLOCK.size * len(self._blocks) + ABORTED.size * len(aborted) + CRC.size
-        moved = max(0, size - HEAD_BYTES)
-        if moved:
-            self._buffer[:0] = bytes(moved)
-            self._blocks = [block._replace(position=block.position + moved) for block in self._blocks]
-        head = Head(self._topic_id, self._partition, self._leader_epoch, self._next_offset, self._blocks, aborted)
-        packed = b"".join(
-            (
-                FIXED.pack(
-                    MAGIC,
-                    HEAD_BYTES + moved,
-                    len(self._blocks),
-                    len(aborted),
-                    self._topic_id.bytes,
-                    self._partition,
-                    self._leader_epoch,
-                    self._next_offset,
-                ),
-                *(BLOCK.pack(*block) for block in self._blocks),
-                *(ABORTED.pack(*each) for each in aborted),
-            )
+        """Write the head before the batches, and return a view of the whole object, and the head.
+
+        `aborted` are the aborted transactions that have records in the object.
+        """
+        self._close_block()
+        used_bytes = HEAD_START.size + BLOCK.size * len(self._blocks) + ABORTED.size * len(aborted) + CRC.size
+        shift = max(0, used_bytes - HEAD_BYTES)
+        if shift:  # the head needs more room than was reserved, so the batches move
+            self._buffer[:0] = bytes(shift)
+            self._blocks = [block._replace(position=block.position + shift) for block in self._blocks]
+        head = Head(
+            topic_id=self._topic_id,
+            partition=self._partition,
+            leader_epoch=self._leader_epoch,
+            next_offset=self._next_offset,
+            blocks=self._blocks,
+            aborted=aborted,
         )
-        data = memoryview(self._buffer)[: self._end + moved]
-        data[:size] = packed + CRC.pack(crc32c(packed))
-        data[size : HEAD_BYTES + moved] = bytes(HEAD_BYTES + moved - size)
+        head_bytes = HEAD_BYTES + shift
+        data = memoryview(self._buffer)[: self._end + shift]
+        data[:head_bytes] = _encode_head(head, head_bytes)
         return data, head
 
 
+def _encode_head(head: Head, head_bytes: int) -> bytes:
+    """Encode a head with its checksum, and fill it up to `head_bytes` with zeros."""
+    start = HEAD_START.pack(
+        MAGIC,
+        head_bytes,
+        len(head.blocks),
+        len(head.aborted),
+        head.topic_id.bytes,
+        head.partition,
+        head.leader_epoch,
+        head.next_offset,
+    )
+    blocks = b"".join(BLOCK.pack(*block) for block in head.blocks)
+    aborted = b"".join(ABORTED.pack(*transaction) for transaction in head.aborted)
+    content = start + blocks + aborted
+    checksum = CRC.pack(crc32c(content))
+    return (content + checksum).ljust(head_bytes, b"\0")
+
+
 def read_head(data: Buffer) -> Head | int:
-    """The head at the beginning of an object, or how many bytes it needs if `data` is too short.
+    """Decode the head at the beginning of an object. If `data` has only a part of it, return its size instead.
 
     Raises KAFKA_STORAGE_ERROR if this is not an object of RedBroker, or it is damaged.
     """
-    if len(data) < FIXED.size or bytes(data[: len(MAGIC)]) != MAGIC:
+    if len(data) < HEAD_START.size or bytes(data[: len(MAGIC)]) != MAGIC:
         raise DamagedObject("it does not begin like an object of this version of RedBroker")
-    _, nbytes, blocks, aborted, topic_id, partition, leader_epoch, next_offset = FIXED.unpack_from(data)
-    size = FIXED.size + BLOCK.size * blocks + ABORTED.size * aborted
-    if not size + CRC.size <= nbytes <= HEAD_BYTES_MAX:
+    fields = HEAD_START.unpack_from(data)
+    _, head_bytes, block_count, aborted_count, topic_id, partition, leader_epoch, next_offset = fields
+    blocks_end = HEAD_START.size + BLOCK.size * block_count
+    aborted_end = blocks_end + ABORTED.size * aborted_count
+    if not aborted_end + CRC.size <= head_bytes <= HEAD_BYTES_MAX:
         raise DamagedObject("the size of its head is wrong")
-    if len(data) < nbytes:
-        return int(nbytes)
+    if len(data) < head_bytes:
+        return int(head_bytes)
     view = memoryview(data)
-    if crc32c(view[:size]) != CRC.unpack_from(view, size)[0]:
+    (stored_crc,) = CRC.unpack_from(view, aborted_end)
+    if crc32c(view[:aborted_end]) != stored_crc:
         raise DamagedObject("the checksum of its head is wrong")
-    start = FIXED.size + BLOCK.size * blocks
     return Head(
-        UUID(bytes=topic_id),
-        partition,
-        leader_epoch,
-        next_offset,
-        [Block(*each) for each in BLOCK.iter_unpack(view[FIXED.size : start])],
-        [AbortedRange(*each) for each in ABORTED.iter_unpack(view[start:size])],
+        topic_id=UUID(bytes=topic_id),
+        partition=partition,
+        leader_epoch=leader_epoch,
+        next_offset=next_offset,
+        blocks=[Block(*row) for row in BLOCK.iter_unpack(view[HEAD_START.size : blocks_end])],
+        aborted=[AbortedRange(*row) for row in ABORTED.iter_unpack(view[blocks_end:aborted_end])],
     )
 
 
 def check_blocks(blocks: Sequence[Block], data: Buffer) -> None:
-    """Raise KAFKA_STORAGE_ERROR if these are not the bytes of these neighbouring blocks."""
+    """Raise KAFKA_STORAGE_ERROR if `data`, which begins with the first of these blocks, is too short or damaged."""
     start = blocks[0].position
     view = memoryview(data)
     if len(data) < blocks[-1].end - start:

@@ -15,17 +15,27 @@ __all__ = ["filler_batch", "marker_batch"]
 
 KEY = struct.Struct(">hh")
 VALUE = struct.Struct(">hi")
-ABORT, COMMIT = (bytes(join_records([Record(0, 0, KEY.pack(0, kind), VALUE.pack(0, 0))], 0)[0]) for kind in (0, 1))
+
+
+def _encode_marker_record(marker_type: int) -> bytes:
+    """Encode the only record of a marker. Both versions and the coordinator epoch are 0."""
+    record = Record(offset=0, timestamp=0, key=KEY.pack(0, marker_type), value=VALUE.pack(0, 0))
+    payload, *_ = join_records([record], base_offset=0)
+    return bytes(payload)
+
+
+ABORT = _encode_marker_record(marker_type=0)
+COMMIT = _encode_marker_record(marker_type=1)
 
 
 def marker_batch(producer_id: int, producer_epoch: int, *, commits: bool, now_ms: int) -> bytes:
-    """The control batch that commits or aborts the open transaction of a producer."""
+    """Build the control batch that commits or aborts the open transaction of a producer."""
     return batch_of_payload(
         COMMIT if commits else ABORT,
-        1,
-        0,
-        now_ms,
-        now_ms,
+        count=1,
+        last_delta=0,
+        first_ms=now_ms,
+        max_ms=now_ms,
         producer_id=producer_id,
         producer_epoch=producer_epoch,
         flags=TRANSACTIONAL | CONTROL,
@@ -33,5 +43,5 @@ def marker_batch(producer_id: int, producer_epoch: int, *, commits: bool, now_ms
 
 
 def filler_batch(time_ms: int) -> bytes:
-    """A control batch of no producer: it ends no transaction, and consumers move past it."""
-    return batch_of_payload(ABORT, 1, 0, time_ms, time_ms, flags=CONTROL)
+    """Build a control batch without a producer. It takes one offset, ends no transaction, and consumers skip it."""
+    return batch_of_payload(ABORT, count=1, last_delta=0, first_ms=time_ms, max_ms=time_ms, flags=CONTROL)

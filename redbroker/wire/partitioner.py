@@ -8,24 +8,24 @@ from __future__ import annotations
 
 SEED = 0x9747B28C
 MULTIPLIER = 0x5BD1E995
-WORD = 0xFFFFFFFF
+MASK_32 = 0xFFFFFFFF
 
 
 def murmur2(data: bytes) -> int:
-    """The unsigned 32-bit murmur2 hash of the bytes."""
+    """Return the unsigned 32-bit murmur2 hash of the bytes."""
     length = len(data)
-    value = SEED ^ length
-    whole = length & ~3
-    for at in range(0, whole, 4):
-        piece = int.from_bytes(data[at : at + 4], "little") * MULTIPLIER & WORD
-        piece = (piece ^ piece >> 24) * MULTIPLIER & WORD
-        value = value * MULTIPLIER & WORD ^ piece
-    if rest := data[whole:]:
-        value = (value ^ int.from_bytes(rest, "little")) * MULTIPLIER & WORD
-    value = (value ^ value >> 13) * MULTIPLIER & WORD
-    return value ^ value >> 15
+    state = SEED ^ length
+    words_end = length & ~3  # rounded down to whole words of four bytes
+    for start in range(0, words_end, 4):
+        word = (int.from_bytes(data[start : start + 4], "little") * MULTIPLIER) & MASK_32
+        word = ((word ^ (word >> 24)) * MULTIPLIER) & MASK_32
+        state = ((state * MULTIPLIER) & MASK_32) ^ word
+    if tail := data[words_end:]:
+        state = ((state ^ int.from_bytes(tail, "little")) * MULTIPLIER) & MASK_32
+    state = ((state ^ (state >> 13)) * MULTIPLIER) & MASK_32
+    return state ^ (state >> 15)
 
 
 def partition_of(key: bytes, partitions: int) -> int:
-    """The partition of a key among `partitions`."""
+    """Return the partition that Kafka's Java client chooses for a key, in a topic with this number of partitions."""
     return (murmur2(key) & 0x7FFFFFFF) % partitions

@@ -32,13 +32,16 @@ def reject(reason: str) -> NoReturn:
 
 
 def read_uvarint(buf: bytes | bytearray | memoryview, pos: int) -> tuple[int, int]:
-    """(value, next position). Raises IndexError at the end of the buffer, and `MalformedMessage` above 32 bits."""
-    low = buf[pos]
+    """Read the unsigned varint at `pos`, and return it with the position after it.
+
+    Raises IndexError at the end of the buffer, and `MalformedMessage` above 32 bits.
+    """
+    low = buf[pos]  # most varints have one or two bytes, so these avoid the loop
     if low < 0x80:
         return low, pos + 1
     high = buf[pos + 1]
     if high < 0x80:
-        return low + (high - 1 << 7), pos + 2
+        return low + ((high - 1) << 7), pos + 2  # the - 1 removes the top bit of `low`
     value = 0
     for shift in range(0, 7 * UVARINT_BYTES_MAX, 7):
         byte = buf[pos]
@@ -51,25 +54,29 @@ def read_uvarint(buf: bytes | bytearray | memoryview, pos: int) -> tuple[int, in
     raise MalformedMessage("a varint exceeds 32 bits")
 
 
-def _long_uvarint(value: int) -> bytes:
-    out = bytearray()
+def _encode_uvarint(value: int) -> bytes:
+    """Encode a value >= 0 as an unsigned varint: seven bits per byte, the lowest first."""
+    encoded = bytearray()
     while value >= 0x80:
-        out.append(value & 0x7F | 0x80)
+        encoded.append(value & 0x7F | 0x80)
         value >>= 7
-    out.append(value)
-    return bytes(out)
+    encoded.append(value)
+    return bytes(encoded)
 
 
-SHORT_UVARINTS = tuple(_long_uvarint(value) for value in range(1 << 10))
+SHORT_UVARINTS = tuple(_encode_uvarint(value) for value in range(1 << 10))
 
 
 def to_uvarint(value: int) -> bytes:
-    """The varint of a value >= 0. Small values use a table."""
-    return SHORT_UVARINTS[value] if value < 1 << 10 else _long_uvarint(value)
+    """Encode a value >= 0 as an unsigned varint. Small values come from a table."""
+    return SHORT_UVARINTS[value] if value < 1 << 10 else _encode_uvarint(value)
 
 
 def read_tag_count(buf: bytes | bytearray | memoryview, pos: int) -> tuple[int, int]:
-    """(number of fields in a tagged section, next position). Raises `MalformedMessage` above `TAGS_MAX`."""
+    """Read the number of fields in a tagged section, and return it with the position after it.
+
+    Raises `MalformedMessage` above `TAGS_MAX`.
+    """
     count, pos = read_uvarint(buf, pos)
     if count > TAGS_MAX:
         raise MalformedMessage(f"a section has more than {TAGS_MAX} tagged fields")
@@ -77,7 +84,7 @@ def read_tag_count(buf: bytes | bytearray | memoryview, pos: int) -> tuple[int, 
 
 
 def skip_tags(buf: bytes | bytearray | memoryview, pos: int) -> int:
-    """The position after a tagged section in which all fields are unknown."""
+    """Skip the tagged section at `pos`, and return the position after it. Raises `MalformedMessage` or IndexError."""
     count, pos = read_tag_count(buf, pos)
     for _ in range(count):
         _, pos = read_uvarint(buf, pos)
@@ -90,5 +97,5 @@ def skip_tags(buf: bytes | bytearray | memoryview, pos: int) -> int:
 
 @lru_cache(maxsize=4096)
 def to_uuid(raw: bytes) -> UUID:
-    """The UUID of sixteen bytes. Cached, because most requests contain the same topic ids."""
+    """Return the UUID of sixteen bytes. Cached, because most requests contain the same topic ids."""
     return UUID(bytes=raw)

@@ -35,6 +35,8 @@ UINT64_MAX = (1 << 64) - 1
 new_tuple = tuple.__new__  # faster than the constructor of a named tuple
 Buffer = bytes | bytearray | memoryview
 Shape = tuple[type[Any], tuple[Any, ...], tuple[Any, ...]]
+"""How to build a decoded record: the class of a named tuple, the values of its fields before the offset, and the values
+of its fields after the headers."""
 
 
 class Record(NamedTuple):
@@ -47,51 +49,59 @@ class Record(NamedTuple):
     headers: Sequence[tuple[str, bytes | None]] = ()
 
 
-def _long_varint(value: int) -> bytes:
-    rest = value << 1 if value >= 0 else (~value << 1) | 1
-    out = bytearray()
-    while rest >= 0x80:
-        out.append(rest & 0x7F | 0x80)
-        rest >>= 7
-    out.append(rest)
-    return bytes(out)
+def _encode_varint(value: int) -> bytes:
+    """Encode a signed integer as a zig-zag varint."""
+    zigzag = value << 1 if value >= 0 else (~value << 1) | 1
+    encoded = bytearray()
+    while zigzag >= 0x80:
+        encoded.append(zigzag & 0x7F | 0x80)
+        zigzag >>= 7
+    encoded.append(zigzag)
+    return bytes(encoded)
 
 
-VARINTS = tuple(_long_varint(value) for value in range(VARINTS_MAX))
-NULL = _long_varint(-1)
+VARINTS = tuple(_encode_varint(value) for value in range(VARINTS_MAX))
+NULL = _encode_varint(-1)
 
 
 def to_varint(value: int) -> bytes:
-    """The zig-zag varint of a 64-bit integer."""
-    return VARINTS[value] if 0 <= value < VARINTS_MAX else _long_varint(value)
+    """Encode a 64-bit integer as a zig-zag varint. Small values come from a table."""
+    return VARINTS[value] if 0 <= value < VARINTS_MAX else _encode_varint(value)
 
 
 def read_varint(data: bytes, pos: int) -> tuple[int, int]:
-    """(value, next position). Raises IndexError at the end of the data, and CORRUPT_MESSAGE above 64 bits."""
+    """Read the zig-zag varint at `pos`, and return it with the position after it.
+
+    Raises IndexError at the end of the data, and CORRUPT_MESSAGE above 64 bits.
+    """
+    # This runs several times per record, so one and two bytes avoid the loop. (n >> 1) ^ -(n & 1) undoes the zig-zag.
     low = data[pos]
     if low < 0x80:
-        return low >> 1 ^ -(low & 1), pos + 1
+        return (low >> 1) ^ -(low & 1), pos + 1
     high = data[pos + 1]
     if high < 0x80:
-        low += (high - 1) << 7
-        return low >> 1 ^ -(low & 1), pos + 2
-    rest = 0
+        low += (high - 1) << 7  # the - 1 removes the top bit of `low`
+        return (low >> 1) ^ -(low & 1), pos + 2
+    zigzag = 0
     for shift in range(0, 7 * VARLONG_BYTES_MAX, 7):
         byte = data[pos]
         pos += 1
-        rest |= (byte & 0x7F) << shift
-        if byte < 0x80 and rest <= UINT64_MAX:
-            return rest >> 1 ^ -(rest & 1), pos
-    raise malformed("a varint exceeds 64 bits")
+        zigzag |= (byte & 0x7F) << shift
+        if byte < 0x80 and zigzag <= UINT64_MAX:
+            return (zigzag >> 1) ^ -(zigzag & 1), pos
+    raise make_malformed_error("a varint exceeds 64 bits")
 
 
-def malformed(why: str) -> KafkaError:
-    """CORRUPT_MESSAGE for the records of a batch."""
-    return KafkaError(ErrorCode.CORRUPT_MESSAGE, f"The records of a batch are malformed: {why}.")
+def make_malformed_error(reason: str) -> KafkaError:
+    """Return the CORRUPT_MESSAGE error for malformed records in a batch."""
+    return KafkaError(ErrorCode.CORRUPT_MESSAGE, f"The records of a batch are malformed: {reason}.")
 
 
 def join_records(records: Iterable[Record], base_offset: int) -> tuple[bytearray, int, int, int, int]:
-    """Encode records. Returns their bytes and count, and for the batch: last offset delta, first and max timestamp."""
+    """Encode records, and return (bytes, count, last offset delta, first timestamp, largest timestamp).
+
+    The last three are for the header of the batch, and are -1 without records.
+    """
     joined = bytearray()
     first_ms = -1
     max_ms = -1
@@ -112,14 +122,15 @@ def join_records(records: Iterable[Record], base_offset: int) -> tuple[bytearray
 def add_record(
     records: bytearray,
     delta_ms: int,
-    delta: int,
+    offset_delta: int,
     key: bytes | None,
     value: bytes | None,
     headers: Sequence[tuple[str, bytes | None]],
 ) -> None:
-    """Append a record to `records`. `delta_ms` and `delta` are relative to the first record of the batch."""
-    head = b"\0" + (VARINTS[delta_ms] if 0 <= delta_ms < VARINTS_MAX else _long_varint(delta_ms))
-    head += VARINTS[delta] if delta < VARINTS_MAX else _long_varint(delta)
+    """Encode a record, and append it to `records`. The deltas are relative to the first record of the batch."""
+    # This runs for each record, so it has the body of `to_varint` inline. `head` is all before the value's bytes.
+    head = b"\0" + (VARINTS[delta_ms] if 0 <= delta_ms < VARINTS_MAX else _encode_varint(delta_ms))
+    head += VARINTS[offset_delta] if offset_delta < VARINTS_MAX else _encode_varint(offset_delta)
     head += NULL if key is None else to_varint(len(key)) + key
     if value is None:
         head += NULL
@@ -127,10 +138,10 @@ def add_record(
         nbytes = 0
     else:
         nbytes = len(value)
-        head += VARINTS[nbytes] if nbytes < VARINTS_MAX else _long_varint(nbytes)
-    tail = _join_headers(headers) if headers else b"\0"
+        head += VARINTS[nbytes] if nbytes < VARINTS_MAX else _encode_varint(nbytes)
+    tail = _encode_headers(headers) if headers else b"\0"  # no headers
     nbytes += len(head) + len(tail)
-    records += (VARINTS[nbytes] if nbytes < VARINTS_MAX else _long_varint(nbytes)) + head
+    records += (VARINTS[nbytes] if nbytes < VARINTS_MAX else _encode_varint(nbytes)) + head
     records += value
     records += tail
 
@@ -142,26 +153,31 @@ def join_columns(
     since: Sequence[int],
     times_ms: Sequence[int],
 ) -> bytes | bytearray:
-    """Encode records from columns. `times_ms[i]` is the time of all records from position `since[i]` on.
+    """Encode records from columns. The speed of a producer depends on this function.
 
-    `keys` None means that no record has a key. The speed of a producer depends on this function.
+    keys             None if no record has a key
+    headers          by the index of the record
+    since, times_ms  `times_ms[i]` is the timestamp of the records from index `since[i]` up to `since[i + 1]`
     """
     if hasattr(compiled, "encode_records"):
-        encoded = {place: _join_headers(each) for place, each in headers.items() if each}
-        return compiled.encode_records(values, keys, encoded, since, times_ms)
+        encoded_headers = {index: _encode_headers(pairs) for index, pairs in headers.items() if pairs}
+        return compiled.encode_records(values, keys, encoded_headers, since, times_ms)
     joined = bytearray()
-    for first, end, time_ms in zip(since, (*since[1:], len(values)), times_ms, strict=True):
-        for place in range(first, end):
-            key = None if keys is None else keys[place]
-            add_record(joined, time_ms - times_ms[0], place, key, values[place], headers.get(place, ()))
+    ends = (*since[1:], len(values))
+    for start, end, time_ms in zip(since, ends, times_ms, strict=True):
+        delta_ms = time_ms - times_ms[0]
+        for index in range(start, end):
+            key = None if keys is None else keys[index]
+            add_record(joined, delta_ms, index, key, values[index], headers.get(index, ()))
     return joined
 
 
-def _join_headers(headers: Sequence[tuple[str, bytes | None]]) -> bytes:
+def _encode_headers(headers: Sequence[tuple[str, bytes | None]]) -> bytes:
+    """Encode the headers of a record: their number, and then each name and value after its length."""
     parts = [to_varint(len(headers))]
     for name, value in headers:
-        key = name.encode()
-        parts += to_varint(len(key)), key
+        encoded_name = name.encode()
+        parts += to_varint(len(encoded_name)), encoded_name
         parts += (NULL,) if value is None else (to_varint(len(value)), value)
     return b"".join(parts)
 
@@ -180,117 +196,137 @@ def split_records(
     before the offset, values for its fields after the headers). Records are decoded one at a time, because all together
     may not fit into memory.
     """
-    kind, before, behind = shape
+    record_class, leading_fields, trailing_fields = shape
     data = bytes(data)
     pos = 0
     end = len(data)
     if count > end // RECORD_BYTES_MIN:  # before anything is allocated for them
-        raise malformed("there are fewer bytes than records take")
+        raise make_malformed_error("there are fewer bytes than records take")
     try:
         for _ in range(count):
             size, pos = read_varint(data, pos)
-            stop = pos + size
-            if not pos < stop <= end:
-                raise malformed("a record reaches past the end")
+            record_end = pos + size
+            if not pos < record_end <= end:
+                raise make_malformed_error("a record reaches past the end")
             delta_ms, pos = read_varint(data, pos + 1)  # the attributes of a record are not used
-            delta, pos = read_varint(data, pos)
-            size, pos = read_varint(data, pos)
-            key = None if size < 0 else data[pos : (pos := pos + size)]
-            size, pos = read_varint(data, pos)
-            value = None if size < 0 else data[pos : (pos := pos + size)]
+            offset_delta, pos = read_varint(data, pos)
+            key_size, pos = read_varint(data, pos)
+            key = None
+            if key_size >= 0:
+                key = data[pos : pos + key_size]
+                pos += key_size
+            value_size, pos = read_varint(data, pos)
+            value = None
+            if value_size >= 0:
+                value = data[pos : pos + value_size]
+                pos += value_size
             headers: Sequence[tuple[str, bytes | None]] = ()
-            if data[pos]:
+            if data[pos]:  # the number of headers is not 0
                 headers, pos = _read_headers(data, pos)
             else:
                 pos += 1
-            if pos != stop:  # also finds each length that was too large
-                raise malformed("a record has not the size it states")
-            offset = base_offset + delta
+            if pos != record_end:  # also finds each length that was too large
+                raise make_malformed_error("a record has not the size it states")
+            offset = base_offset + offset_delta
             timestamp = first_ms + delta_ms if append_time_ms is None else append_time_ms
             if not (INT64_MIN <= offset <= INT64_MAX and INT64_MIN <= timestamp <= INT64_MAX):
-                raise malformed("an offset or a time exceeds 64 bits")
-            yield new_tuple(kind, (*before, offset, timestamp, key, value, headers, *behind))
+                raise make_malformed_error("an offset or a time exceeds 64 bits")
+            yield new_tuple(record_class, (*leading_fields, offset, timestamp, key, value, headers, *trailing_fields))
     except IndexError as error:
-        raise malformed("they end early") from error
+        raise make_malformed_error("they end early") from error
     if pos != end:
-        raise malformed("there are more than it states")
+        raise make_malformed_error("there are more than it states")
 
 
 def is_compiled() -> bool:
-    """Whether `decode_records` runs in C."""
+    """Return whether `decode_records` runs in C."""
     return compiled is not None
 
 
 def decode_records(
     data: Buffer, count: int, base_offset: int, first_ms: int, append_time_ms: int | None, shape: Shape
 ) -> list[Any]:
-    """As `split_records`, but returns all records at once. The speed of a consumer depends on it."""
+    """Decode `count` records to a list of the named tuples that `shape` describes, in C if possible.
+
+    `append_time_ms` replaces the timestamp of each record. Raises CORRUPT_MESSAGE if the records do not fill `data`.
+    The speed of a consumer depends on this function.
+    """
     if compiled is None:
         return list(split_records(data, count, base_offset, first_ms, append_time_ms, shape))
     try:
         return compiled.decode_records(data, count, base_offset, first_ms, append_time_ms, shape)
     except ValueError as error:
-        raise malformed(str(error)) from None
+        raise make_malformed_error(str(error)) from None
 
 
 def newest_time(data: Buffer, count: int, first_ms: int) -> int:
-    """The largest timestamp of the records (at least one). Raises CORRUPT_MESSAGE as `split_records`.
+    """Return the largest timestamp of `count` records (at least one). Raises CORRUPT_MESSAGE if they are malformed.
 
     The C version creates no objects, and does not check whether header names are UTF-8.
     """
     if compiled is None:
-        return max(record.timestamp for record in split_records(data, count, 0, first_ms))
+        records = split_records(data, count, base_offset=0, first_ms=first_ms)
+        return max(record.timestamp for record in records)
     try:
         return compiled.newest_time(data, count, first_ms)
     except ValueError as error:
-        raise malformed(str(error)) from None
+        raise make_malformed_error(str(error)) from None
 
 
 def count_headers(data: Buffer) -> int:
-    """How many headers the records state, up to the first malformed one. It creates no objects."""
+    """Return how many headers the records state in total, up to the first malformed record. Creates no objects."""
     if hasattr(compiled, "count_headers"):
         return compiled.count_headers(data)
     data = bytes(data)
     total = 0
-    stop = 0
+    record_end = 0
     with contextlib.suppress(IndexError, KafkaError):
         while True:
-            size, pos = read_varint(data, stop)
-            if not pos < (stop := pos + size) <= len(data):
+            size, pos = read_varint(data, record_end)
+            record_end = pos + size
+            if not pos < record_end <= len(data):
                 break
-            pos = read_varint(data, read_varint(data, pos + 1)[1])[1]
-            for _ in ("key", "value"):
+            _, pos = read_varint(data, pos + 1)  # the timestamp delta, after the attributes
+            _, pos = read_varint(data, pos)  # the offset delta
+            for _field in ("key", "value"):
                 size, pos = read_varint(data, pos)
                 pos += max(0, size)
             count, pos = read_varint(data, pos)
             if not 0 <= count <= len(data) - pos:
                 break
             total += count
-            if pos > stop:
+            if pos > record_end:
                 break
     return total
 
 
 def _read_headers(data: bytes, pos: int) -> tuple[Sequence[tuple[str, bytes | None]], int]:
+    """Decode the headers at `pos`, and return them with the position after them. Raises CORRUPT_MESSAGE, IndexError."""
     count, pos = read_varint(data, pos)
     if not 0 <= count <= len(data) - pos:
-        raise malformed("there are more headers than bytes")
+        raise make_malformed_error("there are more headers than bytes")
     headers = []
     for _ in range(count):
         name, pos = _read_nullable(data, pos)
         if name is None:
-            raise malformed("a header has no key")
+            raise make_malformed_error("a header has no key")
         try:
             key = name.decode()
         except UnicodeDecodeError as error:
-            raise malformed("the key of a header is not UTF-8") from error
+            raise make_malformed_error("the key of a header is not UTF-8") from error
         value, pos = _read_nullable(data, pos)
         headers.append((key, value))
     return headers, pos
 
 
 def _read_nullable(data: bytes, pos: int) -> tuple[bytes | None, int]:
+    """Read bytes that follow their length, or None for a negative length, and return them with the next position.
+
+    Raises IndexError if they reach past the end of the data.
+    """
     size, pos = read_varint(data, pos)
     if size > len(data) - pos:
         raise IndexError
-    return (None, pos) if size < 0 else (data[pos : pos + size], pos + size)
+    if size < 0:
+        return None, pos
+    return data[pos : pos + size], pos + size

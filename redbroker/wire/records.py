@@ -32,10 +32,24 @@ from redbroker.wire.compression import CODECS, compress, decompress
 from redbroker.wire.record_set import Record, Shape, count_headers, decode_records, join_records, split_records
 
 __all__ = [
-    "HEADER_BYTES", "BatchHeader", "Record", "batch_of_payload", "build_batch", "corrupt", "count_records",
-    "decode_batch", "has_null_keys", "iter_records", "read_header", "read_headers", "read_payload", "with_append_time",
-    "with_max_timestamp", "with_offset", "with_producer",
-]  # fmt: skip
+    "HEADER_BYTES",
+    "BatchHeader",
+    "Record",
+    "batch_of_payload",
+    "build_batch",
+    "count_records",
+    "decode_batch",
+    "has_null_keys",
+    "iter_records",
+    "make_corrupt_error",
+    "read_header",
+    "read_headers",
+    "read_payload",
+    "with_append_time",
+    "with_max_timestamp",
+    "with_offset",
+    "with_producer",
+]
 
 Buffer = bytes | bytearray | memoryview
 
@@ -67,7 +81,7 @@ NO_TIMESTAMP = -1
 NO_PRODUCER = -1
 
 COUNT_AT = 57
-COUNT = struct.Struct(">i").unpack_from
+unpack_count = struct.Struct(">i").unpack_from
 COPY_BYTES_MAX = 4096
 """Up to this size, one segment with a copy is faster than two segments without."""
 
@@ -115,39 +129,42 @@ class BatchHeader(NamedTuple):
 
 
 def read_header(buf: Buffer) -> BatchHeader:
-    """The header of the first batch in a buffer. Raises CORRUPT_MESSAGE if it is too short or does not have magic 2."""
+    """Decode the header of the first batch in a buffer. Raises CORRUPT_MESSAGE if it is too short, or not magic 2."""
     try:
         header = new_tuple(BatchHeader, HEADER.unpack_from(buf))
     except struct.error as error:
-        raise corrupt(f"{len(buf)} bytes are too short for a record batch") from error
+        raise make_corrupt_error(f"{len(buf)} bytes are too short for a record batch") from error
     if header.magic != 2:
-        raise corrupt(f"a record batch of magic {header.magic}")
+        raise make_corrupt_error(f"a record batch of magic {header.magic}")
     if header.length < HEADER_BYTES - LENGTH_END:
-        raise corrupt(f"a record batch whose length field is {header.length}")
+        raise make_corrupt_error(f"a record batch whose length field is {header.length}")
     return header
 
 
 def read_headers(buf: Buffer) -> Iterator[BatchHeader]:
-    """The headers of all batches in a buffer, which has only whole batches."""
-    at = 0
-    while at < len(buf):
-        header = read_header(memoryview(buf)[at:])
+    """Yield the header of each batch in a buffer, which has only whole batches."""
+    position = 0
+    while position < len(buf):
+        header = read_header(memoryview(buf)[position:])
         yield header
-        at += header.nbytes
+        position += header.nbytes
 
 
-def corrupt(what: str) -> KafkaError:
-    """CORRUPT_MESSAGE, because of `what` was received."""
+def make_corrupt_error(what: str) -> KafkaError:
+    """Return a CORRUPT_MESSAGE error that says `what` was received."""
     return KafkaError(ErrorCode.CORRUPT_MESSAGE, f"Received {what}.")
 
 
 def count_records(batches: Iterable[Buffer]) -> int:
-    """The number of records in all batches together, from their headers."""
-    return sum([COUNT(batch, COUNT_AT)[0] for batch in batches])
+    """Return the number of records in all batches together, from their headers."""
+    return sum([unpack_count(batch, COUNT_AT)[0] for batch in batches])
 
 
 def with_offset(batch: Buffer, base_offset: int, leader_epoch: int) -> list[Buffer]:
-    """The batch with its offset and leader epoch, as consumers receive it. The segments share its records."""
+    """Return a batch as consumers receive it, with its offset and leader epoch, as one or two segments to send.
+
+    The records of a large batch are not copied: the second segment is a view of them.
+    """
     head = OFFSET_AND_EPOCH.pack(base_offset, len(batch) - LENGTH_END, leader_epoch)
     if len(batch) <= COPY_BYTES_MAX:
         return [head + batch[EPOCH_END:]]
@@ -155,32 +172,32 @@ def with_offset(batch: Buffer, base_offset: int, leader_epoch: int) -> list[Buff
 
 
 def with_append_time(batch: Buffer, now_ms: int) -> bytes:
-    """A copy of the batch for a topic with LogAppendTime: all its records have this time."""
+    """Return a copy of the batch for a topic with LogAppendTime: all its records have this time."""
     return with_max_timestamp(batch, now_ms, LOG_APPEND_TIME)
 
 
 def with_max_timestamp(batch: Buffer, max_ms: int, timestamp_type: int = 0) -> bytes:
-    """A copy of the batch with this maxTimestamp and timestamp type (0: CreateTime)."""
-    copy = bytearray(batch)
-    (attributes,) = struct.unpack_from(">h", copy, ATTRIBUTES_AT)
-    struct.pack_into(">h", copy, ATTRIBUTES_AT, attributes & ~LOG_APPEND_TIME | timestamp_type)
-    struct.pack_into(">q", copy, MAX_TIMESTAMP_AT, max_ms)
-    struct.pack_into(">I", copy, CRC_AT, crc32c(memoryview(copy)[CRC_END:]))
-    return bytes(copy)
+    """Return a copy of the batch with this maxTimestamp and timestamp type (0: CreateTime)."""
+    changed = bytearray(batch)
+    (attributes,) = struct.unpack_from(">h", changed, ATTRIBUTES_AT)
+    struct.pack_into(">h", changed, ATTRIBUTES_AT, attributes & ~LOG_APPEND_TIME | timestamp_type)
+    struct.pack_into(">q", changed, MAX_TIMESTAMP_AT, max_ms)
+    struct.pack_into(">I", changed, CRC_AT, crc32c(memoryview(changed)[CRC_END:]))
+    return bytes(changed)
 
 
 def with_producer(batch: Buffer, producer_id: int, epoch: int, base_sequence: int) -> bytes:
-    """A copy of the batch with this producer, and without a transaction."""
-    copy = bytearray(batch)
-    (attributes,) = struct.unpack_from(">h", copy, ATTRIBUTES_AT)
-    struct.pack_into(">h", copy, ATTRIBUTES_AT, attributes & ~TRANSACTIONAL)
-    struct.pack_into(">qhi", copy, PRODUCER_AT, producer_id, epoch, base_sequence)
-    struct.pack_into(">I", copy, CRC_AT, crc32c(memoryview(copy)[CRC_END:]))
-    return bytes(copy)
+    """Return a copy of the batch with this producer, and without a transaction."""
+    changed = bytearray(batch)
+    (attributes,) = struct.unpack_from(">h", changed, ATTRIBUTES_AT)
+    struct.pack_into(">h", changed, ATTRIBUTES_AT, attributes & ~TRANSACTIONAL)
+    struct.pack_into(">qhi", changed, PRODUCER_AT, producer_id, epoch, base_sequence)
+    struct.pack_into(">I", changed, CRC_AT, crc32c(memoryview(changed)[CRC_END:]))
+    return bytes(changed)
 
 
 def without_records(batch: Buffer) -> bytes:
-    """Only the header of a batch, as a control batch: consumers move past it and return nothing."""
+    """Return only the header of a batch, marked as a control batch: consumers move past it and return nothing."""
     header = bytearray(batch[:HEADER_BYTES])
     (attributes,) = struct.unpack_from(">h", header, ATTRIBUTES_AT)
     struct.pack_into(">h", header, ATTRIBUTES_AT, attributes | CONTROL)
@@ -188,7 +205,7 @@ def without_records(batch: Buffer) -> bytes:
 
 
 def iter_records(batch: Buffer, *, bytes_max: int = RECORDS_BYTES_MAX) -> Iterator[Record]:
-    """The records of a batch. Raises CORRUPT_MESSAGE if they are malformed, or exceed `bytes_max` when decompressed.
+    """Yield the records of a batch. Raises CORRUPT_MESSAGE if they are malformed, or decompress beyond `bytes_max`.
 
     The checksum was checked before the batch was stored, so it is not checked again.
     """
@@ -200,30 +217,37 @@ def iter_records(batch: Buffer, *, bytes_max: int = RECORDS_BYTES_MAX) -> Iterat
 def decode_batch(
     batch: Buffer, header: BatchHeader, base_offset: int, shape: Shape, *, bytes_max: int = RECORDS_BYTES_MAX
 ) -> list[Any]:
-    """All records of a batch that is stored at `base_offset`. `shape`: see `record_set.split_records`."""
+    """Decode all records of a batch that is stored at `base_offset`, to the named tuples that `shape` describes.
+
+    Raises CORRUPT_MESSAGE if they are malformed, or decompress beyond `bytes_max`.
+    """
     payload, append_time_ms = read_payload(batch, header, bytes_max)
-    return decode_records(payload, header.count, base_offset, header.first_timestamp, append_time_ms, shape)
+    return decode_records(payload, header.count, base_offset, header.first_timestamp, append_time_ms, shape=shape)
 
 
 def read_payload(batch: Buffer, header: BatchHeader, bytes_max: int) -> tuple[Buffer, int | None]:
-    """The decompressed records, and the timestamp of all of them if the broker has set it.
+    """Return the decompressed records of a batch, and their timestamp if the broker has set it (else None).
 
-    `bytes_max` also limits the number of records and headers, but never to fewer than its default.
+    Raises CORRUPT_MESSAGE if they exceed `bytes_max`, or if the decoded records and headers would need more memory than
+    both `bytes_max` and `RECORDS_BYTES_MAX`.
     """
     if header.nbytes > len(batch):
-        raise corrupt(f"{len(batch)} bytes of a record batch of {header.nbytes}")
+        raise make_corrupt_error(f"{len(batch)} bytes of a record batch of {header.nbytes}")
     payload: Buffer = memoryview(batch)[HEADER_BYTES : header.nbytes]
     if header.codec or len(payload) > bytes_max:  # if it is too large, `decompress` raises
         payload = decompress(header.codec, payload, bytes_max)
-    if len(payload) > 2 * RECORDS_BYTES_MAX // ITEM_BYTES:
-        most = max(bytes_max, RECORDS_BYTES_MAX) // ITEM_BYTES
-        if header.count > most or header.count + count_headers(payload) > most:
-            raise corrupt(f"a batch with more than {most:,} records and headers. Fix: raise batch_bytes_max of the app")
-    return payload, header.max_timestamp if header.log_append_time else None
+    if len(payload) > 2 * RECORDS_BYTES_MAX // ITEM_BYTES:  # an item has two bytes or more, so less is always safe
+        items_max = max(bytes_max, RECORDS_BYTES_MAX) // ITEM_BYTES
+        if header.count > items_max or header.count + count_headers(payload) > items_max:
+            raise make_corrupt_error(
+                f"a batch with more than {items_max:,} records and headers. Fix: raise batch_bytes_max of the app"
+            )
+    append_time_ms = header.max_timestamp if header.log_append_time else None
+    return payload, append_time_ms
 
 
 def has_null_keys(batch: Buffer) -> bool:
-    """Whether a record has no key. Compacted topics reject such batches. Raises as `iter_records`."""
+    """Return whether a record has no key, which compacted topics reject. Raises CORRUPT_MESSAGE if one is malformed."""
     return any(record.key is None for record in iter_records(batch))
 
 
@@ -248,19 +272,24 @@ def build_batch(
     payload, count, last_delta, first_ms, max_ms = join_records(records, base_offset)
     if last_offset_delta is not None:
         last_delta = last_offset_delta
+    flags = 0
+    if transactional:
+        flags |= TRANSACTIONAL
+    if control:
+        flags |= CONTROL
     return batch_of_payload(
         payload,
-        count,
-        last_delta,
-        first_ms,
-        max_ms,
-        codec,
+        count=count,
+        last_delta=last_delta,
+        first_ms=first_ms,
+        max_ms=max_ms,
+        codec=codec,
         base_offset=base_offset,
         leader_epoch=leader_epoch,
         producer_id=producer_id,
         producer_epoch=producer_epoch,
         base_sequence=base_sequence,
-        flags=TRANSACTIONAL * transactional | CONTROL * control,
+        flags=flags,
     )
 
 
@@ -280,13 +309,19 @@ def batch_of_payload(
     flags: int = 0,
     level: int | None = None,
 ) -> bytes:
-    """Build a batch of records that are already encoded and not compressed (`record_set.add_record`)."""
-    number = CODECS[codec]
-    if number:
-        payload = compress(number, bytes(payload), level)
-    head = AFTER_CRC.pack(
-        number | flags, last_delta, first_ms, max_ms, producer_id, producer_epoch, base_sequence, count
+    """Compress `count` encoded records (`record_set.add_record`) with `codec`, and put a batch header before them.
+
+    `last_delta` is the offset of the last record minus `base_offset`. `flags` are further bits of the attributes, and
+    `level` is that of the compression. For leader epoch and producer, -1 is Kafka's "none".
+    """
+    codec_number = CODECS[codec]
+    if codec_number:
+        payload = compress(codec_number, bytes(payload), level)
+    after_crc = AFTER_CRC.pack(
+        codec_number | flags, last_delta, first_ms, max_ms, producer_id, producer_epoch, base_sequence, count
     )
-    crc = crc32c(payload, crc32c(head))
+    crc = crc32c(payload, crc32c(after_crc))
     length = HEADER_BYTES - LENGTH_END + len(payload)
-    return b"".join((BEFORE_CRC.pack(base_offset, length, leader_epoch, 2, crc), head, payload))
+    magic = 2
+    up_to_crc = BEFORE_CRC.pack(base_offset, length, leader_epoch, magic, crc)
+    return b"".join((up_to_crc, after_crc, payload))

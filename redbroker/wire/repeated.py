@@ -18,27 +18,28 @@ __all__ = ["compiled", "place_batches"]
 
 
 def place_in_python(
-    buffer: memoryview, at: int, batches: list[Buffer], offset: int, leader_epoch: int, records: int
+    buffer: memoryview, position: int, batches: list[Buffer], offset: int, leader_epoch: int, record_count: int
 ) -> tuple[list[int], list[int], list[int]]:
-    """Copy neighbouring batches into `buffer` from position `at` on, with their offsets and leader epoch.
+    """Copy consecutive batches into `buffer` from `position` on, and write their offsets and leader epoch into them.
 
-    Returns one number per batch: the position after it, the offset after it, and the records up to there.
+    The first batch begins at `offset`. Returns three lists with one number per batch: the position after it, the offset
+    after it, and the running total of records, which starts at `record_count`.
     """
-    ends = []
+    end_positions = []
     next_offsets = []
-    counts = []
+    record_counts = []
     for batch in batches:
         size = len(batch)
         header = read_header(batch)
-        buffer[at : at + size] = batch
-        OFFSET_AND_EPOCH.pack_into(buffer, at, offset, size - LENGTH_END, leader_epoch)
-        at = at + size
-        offset = offset + header.last_offset_delta + 1
-        records = records + header.count
-        ends.append(at)
+        buffer[position : position + size] = batch
+        OFFSET_AND_EPOCH.pack_into(buffer, position, offset, size - LENGTH_END, leader_epoch)
+        position += size
+        offset += header.last_offset_delta + 1
+        record_count += header.count
+        end_positions.append(position)
         next_offsets.append(offset)
-        counts.append(records)
-    return ends, next_offsets, counts
+        record_counts.append(record_count)
+    return end_positions, next_offsets, record_counts
 
 
 place_batches: Any = place_in_python if compiled is None else compiled.place_batches

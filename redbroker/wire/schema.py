@@ -5,7 +5,8 @@
     request, pos = decode(frame, pos)                       # REQUEST.cls(groups=["a", "b"])
 
     parts: list[bytes] = []
-    encoder(REQUEST, 2, True)(REQUEST.cls(groups=["a"]), parts.append)
+    encode = encoder(REQUEST, version=2, flexible=True)
+    encode(REQUEST.cls(groups=["a"]), parts.append)
 
 `tables` parses the text, and `generate` writes the functions. A codec is compiled at its first use (about 1 ms) and
 cached in its `Struct`.
@@ -19,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from redbroker.wire.generate import Decoder, Encoded, Encoder
+from redbroker.wire.generate import DecoderSource, Encoded, EncoderSource
 from redbroker.wire.primitives import NULL_UUID, MalformedMessage
 from redbroker.wire.tables import Field, Struct, Versions, parse
 
@@ -46,20 +47,25 @@ Decode = Callable[[Buffer, int], tuple[Any, int]]
 
 
 def decoder(root: Struct, version: int, flexible: bool) -> Decode:
-    """The decoder of a message in one version. It is compiled once."""
-    codec: Decode = root.codecs.get((Decoder, version, flexible)) or _compile(Decoder, root, version, flexible)
+    """Return the decoder of a message in one version. It is compiled once."""
+    codec: Decode = root.codecs.get((DecoderSource, version, flexible)) or _compile(
+        DecoderSource, root, version, flexible
+    )
     return codec
 
 
 def encoder(root: Struct, version: int, flexible: bool) -> Encode:
-    """The encoder of a message in one version. It is compiled once, and does not check the types of values."""
-    codec: Encode = root.codecs.get((Encoder, version, flexible)) or _compile(Encoder, root, version, flexible)
+    """Return the encoder of a message in one version. It is compiled once, and does not check the types of values."""
+    codec: Encode = root.codecs.get((EncoderSource, version, flexible)) or _compile(
+        EncoderSource, root, version, flexible
+    )
     return codec
 
 
-def _compile(kind: type[Decoder] | type[Encoder], root: Struct, version: int, flexible: bool) -> Any:
-    source = kind(version, flexible)
-    source.write(root)
-    codec = source.build(f"{kind.__name__} of {root.name} v{version}")
-    root.codecs[kind, version, flexible] = codec
+def _compile(source_class: type[DecoderSource | EncoderSource], root: Struct, version: int, flexible: bool) -> Any:
+    """Generate and compile a decoder or encoder, cache it in `root.codecs`, and return it."""
+    source = source_class(version, flexible)
+    source.emit_function(root)
+    codec = source.compile_function(f"{source_class.title} of {root.name} v{version}")
+    root.codecs[source_class, version, flexible] = codec
     return codec

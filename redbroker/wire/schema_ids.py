@@ -10,28 +10,45 @@ from collections.abc import Sequence
 
 Headers = Sequence[tuple[str, bytes | None]]
 
+ID_MAGIC = 0
+ID_PREFIX_BYTES = 5
+GUID_MAGIC = 1
+GUID_PREFIX_BYTES = 17
+
 
 class FromHeader(bytes):
-    """A key or value that begins with its header. Only then is a 0x01 at its start more than chance."""
+    """A key or value with its schema id header put before it. Only then does a leading 0x01 mean a GUID."""
 
 
 def with_id(data: bytes | None, headers: Headers, part: str) -> bytes | None:
-    """The key or the value (`part`), which now begins with its id, also if that was in a header."""
-    if headers and isinstance(data, bytes) and (header := dict(headers).get(f"__{part}_schema_id")):
-        return FromHeader(header + data)
-    return data
+    """If a header has the schema id of the key or value, return the data with this id before it. Else return the data.
+
+    `part` is "key" or "value".
+    """
+    if not headers or not isinstance(data, bytes):
+        return data
+    schema_id = dict(headers).get(f"__{part}_schema_id")
+    return FromHeader(schema_id + data) if schema_id else data
 
 
 def without_id(headers: Headers, part: str) -> Headers:
-    """The headers of a decoded record. If they are sent with other bytes, consumers must not use the old schema."""
-    return [each for each in headers if each[0] != f"__{part}_schema_id"] if headers else headers
+    """Return the headers without the schema id of the key or value (`part`).
+
+    If the headers of a decoded record are sent on with other bytes, consumers must not use the old schema.
+    """
+    if not headers:
+        return headers
+    id_header = f"__{part}_schema_id"
+    return [header for header in headers if header[0] != id_header]
 
 
 def head_of(data: bytes) -> bytes:
-    """The magic byte and the id; empty if there are none.
+    """Return the magic byte and the schema id or GUID with which the data begin, or empty bytes if there are none.
 
     Ids are below 2**31. A registry would respond to others as to a wrong URL, and the record would wait forever.
     """
-    if len(data) >= 5 and data[0] == 0 and data[1] < 0x80:
-        return data[:5]
-    return data[:17] if type(data) is FromHeader and len(data) >= 17 and data[0] == 1 else b""
+    if len(data) >= ID_PREFIX_BYTES and data[0] == ID_MAGIC and data[1] < 0x80:
+        return data[:ID_PREFIX_BYTES]
+    if type(data) is FromHeader and len(data) >= GUID_PREFIX_BYTES and data[0] == GUID_MAGIC:
+        return data[:GUID_PREFIX_BYTES]
+    return b""

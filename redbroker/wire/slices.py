@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from redbroker.wire.compression import NAMES
-from redbroker.wire.record_set import malformed, read_varint
-from redbroker.wire.records import BatchHeader, batch_of_payload
+from redbroker.wire.record_set import make_malformed_error, read_varint
+from redbroker.wire.records import NO_TIMESTAMP, BatchHeader, batch_of_payload
 
 new_tuple = tuple.__new__
 
@@ -28,7 +28,10 @@ class Slice(NamedTuple):
 
 
 def slices(payload: bytes, count: int) -> Iterator[Slice]:
-    """The `count` records of a payload. Raises CORRUPT_MESSAGE if they do not fill it."""
+    """Yield the position, deltas and key of each of the `count` records in a decompressed batch.
+
+    Raises CORRUPT_MESSAGE if they do not fill the payload exactly.
+    """
     pos = 0
     end = len(payload)
     try:
@@ -37,36 +40,39 @@ def slices(payload: bytes, count: int) -> Iterator[Slice]:
             size, pos = read_varint(payload, pos)
             stop = pos + size
             if not pos < stop <= end:
-                raise malformed("a record reaches past the end")
-            delta_ms, pos = read_varint(payload, pos + 1)
-            delta, pos = read_varint(payload, pos)
-            size, pos = read_varint(payload, pos)
-            key = None if size < 0 else payload[pos : (pos := pos + size)]
-            size, pos = read_varint(payload, pos)
-            if pos + max(0, size) >= stop:
-                raise malformed("a record has not the size it states")
-            yield new_tuple(Slice, (start, stop, delta, delta_ms, key, size < 0))
+                raise make_malformed_error("a record reaches past the end")
+            delta_ms, pos = read_varint(payload, pos + 1)  # after the attributes
+            offset_delta, pos = read_varint(payload, pos)
+            key_size, pos = read_varint(payload, pos)
+            key = None
+            if key_size >= 0:
+                key = payload[pos : pos + key_size]
+                pos += key_size
+            value_size, pos = read_varint(payload, pos)
+            if pos + max(0, value_size) >= stop:  # the number of headers must follow
+                raise make_malformed_error("a record has not the size it states")
+            yield new_tuple(Slice, (start, stop, offset_delta, delta_ms, key, value_size < 0))
             pos = stop
     except IndexError as error:
-        raise malformed(str(error)) from error
+        raise make_malformed_error(str(error)) from error
     if pos != end:
-        raise malformed("there are more than it states")
+        raise make_malformed_error("there are more than it states")
 
 
 def keep_slices(header: BatchHeader, payload: bytes, kept: Iterable[Slice]) -> bytes:
-    """The batch with only these records, in the same compression."""
+    """Build a batch of only the `kept` records of a payload, with the offsets, producer and codec in `header`."""
     parts: list[bytes] = []
-    youngest = -1
-    for start, stop, _, delta_ms, _, _ in kept:
-        parts.append(payload[start:stop])
-        youngest = max(youngest, header.first_timestamp + delta_ms)
+    max_timestamp = NO_TIMESTAMP
+    for record in kept:
+        parts.append(payload[record.start : record.stop])
+        max_timestamp = max(max_timestamp, header.first_timestamp + record.delta_ms)
     return batch_of_payload(
         b"".join(parts),
-        len(parts),
-        header.last_offset_delta,
-        header.first_timestamp,
-        header.max_timestamp if header.log_append_time else youngest,
-        NAMES[header.codec],
+        count=len(parts),
+        last_delta=header.last_offset_delta,
+        first_ms=header.first_timestamp,
+        max_ms=header.max_timestamp if header.log_append_time else max_timestamp,
+        codec=NAMES[header.codec],
         base_offset=header.base_offset,
         leader_epoch=header.partition_leader_epoch,
         producer_id=header.producer_id,

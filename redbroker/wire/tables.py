@@ -22,18 +22,20 @@ The names (in snake_case), types and versions are those of Kafka's message defin
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from struct import calcsize
 from typing import Any, ClassVar
 from uuid import UUID
 
 from redbroker.wire.primitives import NULL_UUID
 
-FIXED = {"bool": "?", "i8": "b", "i16": "h", "i32": "i", "i64": "q", "u16": "H", "u32": "I", "f64": "d"}
+STRUCT_CODES = {"bool": "?", "i8": "b", "i16": "h", "i32": "i", "i64": "q", "u16": "H", "u32": "I", "f64": "d"}
 """Types of fixed width, and their letters in `struct`."""
-SIZED = ("str", "bytes", "records")
+SIZED_TYPES = ("str", "bytes", "records")
 """Types with a length prefix."""
-EMPTY: dict[str, Any] = {"bool": False, "f64": 0.0, "str": "", "bytes": b"", "records": None, "uuid": NULL_UUID}
+EMPTY_VALUES: dict[str, Any] = {"bool": False, "f64": 0.0, "str": "", "bytes": b"", "records": None, "uuid": NULL_UUID}
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +46,7 @@ class Versions:
     high: int = 1 << 15
 
     @classmethod
-    def of(cls, text: str) -> Versions:
+    def parse(cls, text: str) -> Versions:
         """Parse `4+`, `0-12` or `7`."""
         low, dash, high = text.removesuffix("+").partition("-")
         if text.endswith("+"):
@@ -60,36 +62,45 @@ class Struct:
     """A message, or a struct inside one. `cls` is its class, which has a default for every field."""
 
     name: str
-    fields: list[Field] = field(default_factory=list)
+    fields: list[Field] = dataclasses.field(default_factory=list)
     cls: type[Any] = object
-    codecs: dict[Any, Any] = field(default_factory=dict, repr=False)
+    codecs: dict[Any, Any] = dataclasses.field(default_factory=dict, repr=False)
 
     def struct(self, path: str) -> type[Any]:
-        """The class of a nested struct: `response.struct("topics.partitions")`. Raises KeyError."""
+        """Return the class of a nested struct: `response.struct("topics.partitions")`. Raises KeyError."""
         return self.nested(path).cls
 
     def nested(self, path: str) -> Struct:
-        """A nested struct. It has encoders of its own. Raises KeyError."""
-        here = self
+        """Return the struct at a dotted path of field names. It has encoders of its own. Raises KeyError."""
+        current = self
         for name in path.split("."):
-            inner = next((f.struct for f in here.fields if f.name == name), None)
+            inner = next((field.struct for field in current.fields if field.name == name), None)
             if inner is None:
-                raise KeyError(f"{here.name} has no struct {name!r}")
-            here = inner
-        return here
+                raise KeyError(f"{current.name} has no struct {name!r}")
+            current = inner
+        return current
 
-    def plain(self, version: int, flexible: bool) -> list[Field]:
-        """The fields of this version, without tagged ones."""
-        return [f for f in self.fields if version in f.versions and not (flexible and f.tag is not None)]
+    def list_untagged_fields(self, version: int, flexible: bool) -> list[Field]:
+        """Return the fields that this version writes in their order. Unless it is flexible, tags are ignored."""
+        fields = [field for field in self.fields if version in field.versions]
+        if not flexible:
+            return fields
+        return [field for field in fields if field.tag is None]
 
-    def tagged(self, version: int, flexible: bool) -> list[Field]:
-        """The tagged fields of this version, ordered by tag."""
-        live = [f for f in self.fields if version in f.versions and flexible and f.tag is not None]
-        return sorted(live, key=lambda f: f.tag or 0)
+    def list_tagged_fields(self, version: int, flexible: bool) -> list[Field]:
+        """Return the fields in the tagged section of this version, ordered by tag. Only flexible versions have any."""
+        if not flexible:
+            return []
+        fields = [field for field in self.fields if version in field.versions and field.tag is not None]
+        return sorted(fields, key=lambda field: field.tag or 0)
 
-    def nbytes_min(self, version: int, flexible: bool) -> int:
-        """The smallest size of the struct. It limits how many of them an array can contain."""
-        return flexible + sum(f.nbytes_min(version, flexible) for f in self.plain(version, flexible))
+    def compute_min_size(self, version: int, flexible: bool) -> int:
+        """Return the smallest encoded size of this struct. It limits how many of them an array can contain."""
+        fields = self.list_untagged_fields(version, flexible)
+        nbytes = sum(field.compute_min_size(version, flexible) for field in fields)
+        if flexible:
+            nbytes += 1  # an empty tagged section
+        return nbytes
 
 
 @dataclass(slots=True)
@@ -100,7 +111,7 @@ class Field:
     type: str
     versions: Versions = Versions()
     tag: int | None = None
-    nulls: Versions | None = None
+    nullable_versions: Versions | None = None
     default: Any = None
     struct: Struct | None = None
 
@@ -111,20 +122,20 @@ class Field:
     @property
     def item(self) -> Field:
         """The type of the items of an array, as a field."""
-        kind = self.type[2:] or "{}"
-        return Field(self.name, kind, default=EMPTY.get(kind, 0), struct=self.struct)
+        item_type = self.type[2:] or "{}"
+        return Field(self.name, item_type, default=EMPTY_VALUES.get(item_type, 0), struct=self.struct)
 
-    def nullable(self, version: int) -> bool:
-        return self.type == "records" or (self.nulls is not None and version in self.nulls)
+    def is_nullable(self, version: int) -> bool:
+        return self.type == "records" or (self.nullable_versions is not None and version in self.nullable_versions)
 
-    def nbytes_min(self, version: int, flexible: bool) -> int:
-        """The smallest size of a value in this version."""
-        if self.type in FIXED:
-            return {"?": 1, "b": 1, "h": 2, "i": 4, "q": 8, "H": 2, "I": 4, "d": 8}[FIXED[self.type]]
+    def compute_min_size(self, version: int, flexible: bool) -> int:
+        """Return the smallest encoded size of this field in a version. For a string or array, it is the prefix."""
+        if self.type in STRUCT_CODES:
+            return calcsize(">" + STRUCT_CODES[self.type])
         if self.type == "uuid":
             return 16
         if self.struct is not None and not self.array:
-            return 1 if self.nullable(version) else self.struct.nbytes_min(version, flexible)
+            return 1 if self.is_nullable(version) else self.struct.compute_min_size(version, flexible)
         if flexible:
             return 1
         return 2 if self.type == "str" else 4
@@ -137,10 +148,13 @@ class Message:
     __hash__ = None  # type: ignore[assignment]
     struct: ClassVar[Struct]
 
-    def __init__(self, *values: Any, **named: Any) -> None:
-        """Compile the constructor of this class, and call it. Most workers need few of the 260 classes."""
-        type(self).__init__ = _constructor(self.struct)  # type: ignore[method-assign]
-        type(self).__init__(self, *values, **named)
+    def __init__(self, *values: Any, **keywords: Any) -> None:
+        """Compile the constructor of this class, install it in place of this method, and call it.
+
+        This happens at the first use, because most workers need few of the 260 classes.
+        """
+        type(self).__init__ = _compile_constructor(self.struct)  # type: ignore[method-assign]
+        type(self).__init__(self, *values, **keywords)
 
     def __eq__(self, other: object) -> bool:
         if type(other) is not type(self):
@@ -152,111 +166,118 @@ class Message:
         return f"{type(self).__name__}({values})"
 
 
-def _constructor(struct: Struct) -> Callable[..., None]:
-    """Compile `__init__(self, a=…, b=…)`, which sets all fields."""
+def _compile_constructor(struct: Struct) -> Callable[..., None]:
+    """Compile `__init__(self, a=…, b=…)`, which sets all fields. A default list or struct is new for each object."""
     parameters = ["self"]
-    lines = ["pass"]
-    names: dict[str, Any] = {"MISSING": object()}
-    for line in struct.fields:
-        name = line.name
-        make = maker(line)
-        if make is None:
-            names[f"default_{name}"] = line.default
+    statements = ["pass"]
+    namespace: dict[str, Any] = {"MISSING": object()}
+    for field in struct.fields:
+        name = field.name
+        factory = get_default_factory(field)
+        if factory is None:
+            namespace[f"default_{name}"] = field.default
             parameters.append(f"{name}=default_{name}")
-            lines.append(f"self.{name} = {name}")
+            statements.append(f"self.{name} = {name}")
         else:
-            names[f"make_{name}"] = make
+            namespace[f"make_{name}"] = factory
             parameters.append(f"{name}=MISSING")
-            lines.append(f"self.{name} = make_{name}() if {name} is MISSING else {name}")
-    exec(f"def __init__({', '.join(parameters)}):\n " + "\n ".join(lines), names)
-    constructor: Callable[..., None] = names["__init__"]
+            statements.append(f"self.{name} = make_{name}() if {name} is MISSING else {name}")
+    signature = f"def __init__({', '.join(parameters)}):"
+    exec("\n ".join([signature, *statements]), namespace)
+    constructor: Callable[..., None] = namespace["__init__"]
     return constructor
 
 
-def parse(text: str, name: str) -> Struct:
-    """The message that a table defines. Raises ValueError with the wrong line."""
+def parse(table: str, name: str) -> Struct:
+    """Parse a table to the message `name`, and create its classes. Raises ValueError with the wrong line."""
     root = Struct(name)
-    open_blocks = [(-1, root)]
-    for depth, words in _lines(text):
-        while open_blocks[-1][0] >= depth:
+    open_blocks = [(-1, root)]  # the structs around the current line, each with the indentation of its own line
+    for indent, words in _split_lines(table):
+        while open_blocks[-1][0] >= indent:
             open_blocks.pop()
         parent = open_blocks[-1][1]
         try:
-            line = _field(words, parent.name)
+            field = _parse_field(words, parent.name)
         except (ValueError, LookupError) as error:
             raise ValueError(f"{name}: cannot read {' '.join(words)!r}: {error}") from error
-        if any(f.name == line.name for f in parent.fields):
-            raise ValueError(f"{name}: {line.name!r} appears twice in {parent.name}")
-        parent.fields.append(line)
-        if line.struct is not None:
-            open_blocks.append((depth, line.struct))
+        if any(sibling.name == field.name for sibling in parent.fields):
+            raise ValueError(f"{name}: {field.name!r} appears twice in {parent.name}")
+        parent.fields.append(field)
+        if field.struct is not None:
+            open_blocks.append((indent, field.struct))
     _build_classes(root)
     return root
 
 
-def _lines(text: str) -> Iterator[tuple[int, list[str]]]:
-    """(indentation, words) of each line that is not empty."""
+def _split_lines(text: str) -> Iterator[tuple[int, list[str]]]:
+    """Yield the indentation and the words of each line, without comments and empty lines."""
     for line in text.splitlines():
         words = line.split("--")[0].split()
         if words:
             yield len(line) - len(line.lstrip()), words
 
 
-def _field(words: list[str], parent: str) -> Field:
-    result = Field(words[0], words[1])
-    kind = result.type.removeprefix("[]")
-    if result.type in ("[]", "{}"):
-        result.struct = Struct(f"{parent}_{result.name}")
-    elif kind not in FIXED and kind not in SIZED and kind != "uuid":
-        raise ValueError(f"unknown type {kind!r}")
-    default = None
+def _parse_field(words: list[str], parent_name: str) -> Field:
+    """Parse the words of one line: name, type and options. Raises ValueError or LookupError if they are wrong."""
+    field = Field(words[0], words[1])
+    item_type = field.type.removeprefix("[]")
+    if field.type in ("[]", "{}"):
+        field.struct = Struct(f"{parent_name}_{field.name}")
+    elif item_type not in STRUCT_CODES and item_type not in SIZED_TYPES and item_type != "uuid":
+        raise ValueError(f"unknown type {item_type!r}")
+    default_literal = None
     for word in words[2:]:
         if word[0] == "#":
-            result.tag = int(word[1:])
+            field.tag = int(word[1:])
         elif word[0] == "?":
-            result.nulls = Versions.of(word[1:])
+            field.nullable_versions = Versions.parse(word[1:])
         elif word[0] == "=":
-            default = word[1:]
+            default_literal = word[1:]
         else:
-            result.versions = Versions.of(word)
-    result.default = _default(result, default)
-    return result
+            field.versions = Versions.parse(word)
+    field.default = _parse_default(field, default_literal)
+    return field
 
 
-def _default(line: Field, text: str | None) -> Any:
-    if text == "null":
-        return NULL_UUID if line.type == "uuid" else None
-    if text is None:
-        return [] if line.array else EMPTY.get(line.type, None if line.struct else 0)
-    if line.type == "bool":
-        return {"true": True, "false": False}[text]
-    if line.type == "f64":
-        return float(text)
-    if line.type == "uuid":
-        return UUID(text)
-    if line.type in FIXED:
-        return int(text, 0)
-    if line.type == "str":
-        return text
-    raise ValueError(f"the default of a {line.type} can only be null")
+def _parse_default(field: Field, literal: str | None) -> Any:
+    """Convert what follows `=` in a field's line to its type. Without a literal, return the type's empty value."""
+    if literal == "null":
+        return NULL_UUID if field.type == "uuid" else None
+    if literal is None:
+        if field.array:
+            return []
+        if field.struct is not None:
+            return None
+        return EMPTY_VALUES.get(field.type, 0)
+    if field.type == "bool":
+        return {"true": True, "false": False}[literal]
+    if field.type == "f64":
+        return float(literal)
+    if field.type == "uuid":
+        return UUID(literal)
+    if field.type in STRUCT_CODES:
+        return int(literal, base=0)  # also hexadecimal
+    if field.type == "str":
+        return literal
+    raise ValueError(f"the default of a {field.type} can only be null")
 
 
-def starts_as_struct(line: Field) -> bool:
-    """Whether the default is a struct, not null."""
-    return line.type == "{}" and line.nulls is None
+def defaults_to_struct(field: Field) -> bool:
+    """Return whether the field is a single struct that is never null, so that its default is a struct of defaults."""
+    return field.type == "{}" and field.nullable_versions is None
 
 
-def maker(line: Field) -> Callable[[], Any] | None:
-    """The function that creates the default, if each object needs its own (a list or a struct). Else None."""
-    if starts_as_struct(line) and line.struct is not None:
-        return line.struct.cls
-    return list if line.default == [] else None
+def get_default_factory(field: Field) -> Callable[[], Any] | None:
+    """Return the function that creates the field's default if each object needs its own (list or struct), else None."""
+    if defaults_to_struct(field) and field.struct is not None:
+        return field.struct.cls
+    return list if field.default == [] else None
 
 
 def _build_classes(struct: Struct) -> None:
     """Create the classes of a struct and of those inside it."""
-    for line in struct.fields:
-        if line.struct is not None:
-            _build_classes(line.struct)
-    names = tuple(line.name for line in struct.fields)
+    for field in struct.fields:
+        if field.struct is not None:
+            _build_classes(field.struct)
+    names = tuple(field.name for field in struct.fields)
     struct.cls = type(struct.name, (Message,), {"__slots__": names, "struct": struct})

@@ -31,8 +31,8 @@ from redbroker.wire.records import (
     BatchHeader,
     Buffer,
     batch_of_payload,
-    corrupt,
     crc32c,
+    make_corrupt_error,
     new_tuple,
 )
 
@@ -40,126 +40,139 @@ FRESH_MS = 60_000
 """Records are not from the future, so a maxTimestamp of the last minute is wrong by less than a minute."""
 BYTES_MAX = (1 << 31) - 1
 """The largest value of max.message.bytes."""
-COUNT_READ = 10_000
-RATIO_READ = 50
-"""A batch with more records, or with smaller ones after compression, is read. With a false count, it would take offsets
-that share groups must acquire, although there are no records."""
+UNREAD_COUNT_MAX = 10_000
+UNREAD_RATIO_MAX = 50
+"""A compressed batch is read if it states more records, or so many that its compression ratio would be higher. With a
+false count, it would take offsets that share groups must acquire, although there are no records."""
+MAGIC_AT = 16
 
 
 def too_large(what: str, nbytes: int, bytes_max: int, topic: str) -> str:
-    """The message of MESSAGE_TOO_LARGE: the size, the limit of the topic, and the command that raises it."""
-    enough = min(BYTES_MAX, 1 << (nbytes - 1).bit_length())
+    """Format the message of MESSAGE_TOO_LARGE: the size, the limit of the topic, and the command that raises it."""
+    next_power_of_two = 1 << (nbytes - 1).bit_length()
+    suggested_limit = min(BYTES_MAX, next_power_of_two)
     return (
         f"{what} of {nbytes} bytes exceeds max.message.bytes of {topic}, {bytes_max}."
-        f" Fix: redbroker topic config {topic} --set max.message.bytes={enough}"
+        f" Fix: redbroker topic config {topic} --set max.message.bytes={suggested_limit}"
     )
 
 
 def check_produced(batch: Buffer, bytes_max: int, topic: str = "TOPIC") -> BatchHeader:
     """Check a batch from a producer as Kafka does, but without reading its records. Returns its header.
 
-    `topic`: its name, for the error if the batch exceeds `bytes_max`.
+    Raises KafkaError if it is invalid. `topic` is for the message if the batch exceeds `bytes_max`.
 
     This runs for every batch, so it is only one unpack and one checksum.
     """
     nbytes = len(batch)
     if nbytes < HEADER_BYTES:
-        raise _wrong_format(batch)
+        raise _make_format_error(batch)
     fields = HEADER.unpack_from(batch)
-    base, length, _, magic, crc, attributes, last_delta, _, _, producer_id, epoch, sequence, count = fields
+    base_offset, length, _, magic, crc, attributes, last_delta, _, _, producer_id, epoch, sequence, count = fields
     if magic != 2:
-        raise _wrong_format(batch)
+        raise _make_format_error(batch)
     if length + LENGTH_END != nbytes:
-        raise _wrong_length(length + LENGTH_END, nbytes)
+        raise _make_length_error(length + LENGTH_END, nbytes)
     if nbytes > bytes_max:
         raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, too_large("A record batch", nbytes, bytes_max, topic))
     if crc32c(memoryview(batch)[CRC_END:]) != crc:
-        raise corrupt("a record batch whose checksum does not match")
-    if attributes & CONTROL or attributes & CODEC_BITS > ZSTD:
-        raise _wrong_attributes(attributes)
-    if base != 0 or count < 1 or last_delta != count - 1:
-        raise _invalid(f"base offset {base}, {count} records, last offset delta {last_delta}")
+        raise make_corrupt_error("a record batch whose checksum does not match")
+    if attributes & CONTROL or (attributes & CODEC_BITS) > ZSTD:
+        raise _make_attributes_error(attributes)
+    if base_offset != 0 or count < 1 or last_delta != count - 1:
+        raise _make_invalid_error(f"base offset {base_offset}, {count} records, last offset delta {last_delta}")
     if producer_id >= 0:
         if sequence < 0 or epoch < 0:
-            raise _invalid(f"producer id {producer_id} with epoch {epoch} and sequence {sequence}")
+            raise _make_invalid_error(f"producer id {producer_id} with epoch {epoch} and sequence {sequence}")
     elif producer_id != NO_PRODUCER:
-        raise _invalid(f"producer id {producer_id}")
+        raise _make_invalid_error(f"producer id {producer_id}")
     elif attributes & TRANSACTIONAL:
-        raise _invalid("a transactional batch without a producer id")
+        raise _make_invalid_error("a transactional batch without a producer id")
     if count * RECORD_BYTES_MIN > nbytes - HEADER_BYTES and not attributes & CODEC_BITS:
-        raise _invalid(f"{count} records in {nbytes - HEADER_BYTES} bytes")
+        raise _make_invalid_error(f"{count} records in {nbytes - HEADER_BYTES} bytes")
     return new_tuple(BatchHeader, fields)
 
 
-def _invalid(what: str) -> KafkaError:
+def _make_invalid_error(what: str) -> KafkaError:
     return KafkaError(ErrorCode.INVALID_RECORD, f"A record batch is inconsistent: {what}.")
 
 
-def _wrong_format(batch: Buffer) -> KafkaError:
-    """The batch is empty, too short, or in an old format. Magic 0 and 1 have the magic at the same position."""
+def _make_format_error(batch: Buffer) -> KafkaError:
+    """Return the error for a batch that is empty, too short, or does not have magic 2.
+
+    The old formats 0 and 1 have their magic at the same position.
+    """
     if len(batch) == 0:
-        return _invalid("it is empty")
-    if len(batch) > 16 and batch[16] in (0, 1):
+        return _make_invalid_error("it is empty")
+    if len(batch) > MAGIC_AT and batch[MAGIC_AT] in (0, 1):
         return KafkaError(
             ErrorCode.UNSUPPORTED_FOR_MESSAGE_FORMAT,
-            f"Record batches must have magic 2, not {batch[16]}.",
+            f"Record batches must have magic 2, not {batch[MAGIC_AT]}.",
         )
     if len(batch) < HEADER_BYTES:
-        return corrupt(f"{len(batch)} bytes, which is too short for a record batch")
-    return corrupt(f"a record batch of magic {batch[16]}")
+        return make_corrupt_error(f"{len(batch)} bytes, which is too short for a record batch")
+    return make_corrupt_error(f"a record batch of magic {batch[MAGIC_AT]}")
 
 
-def _wrong_length(stated: int, nbytes: int) -> KafkaError:
-    if HEADER_BYTES <= stated < nbytes:
-        return _invalid("there is more than one for a partition")
-    return corrupt(f"a record batch whose length field is {stated} instead of {nbytes}")
+def _make_length_error(stated_bytes: int, nbytes: int) -> KafkaError:
+    """Return the error for `nbytes` of data whose first batch states another size. If that is less, more follow."""
+    if HEADER_BYTES <= stated_bytes < nbytes:
+        return _make_invalid_error("there is more than one for a partition")
+    return make_corrupt_error(f"a record batch whose length field is {stated_bytes} instead of {nbytes}")
 
 
-def _wrong_attributes(attributes: int) -> KafkaError:
+def _make_attributes_error(attributes: int) -> KafkaError:
+    """Return the error for a produced batch that is a control batch, or has an unknown codec."""
     if attributes & CONTROL:
-        return _invalid("only brokers write control batches")
+        return _make_invalid_error("only brokers write control batches")
     return KafkaError(
         ErrorCode.UNSUPPORTED_COMPRESSION_TYPE, f"Compression codec {attributes & CODEC_BITS} does not exist."
     )
 
 
 def is_plausible(header: BatchHeader, now_ms: int) -> bool:
-    """Whether to accept the maxTimestamp and the count of a batch without reading its records."""
+    """Return whether the count and maxTimestamp of a batch can be accepted without reading its records."""
     payload_bytes = header.length + LENGTH_END - HEADER_BYTES
-    if header.codec and header.count > min(COUNT_READ, payload_bytes * RATIO_READ // RECORD_BYTES_MIN):
+    if header.codec and header.count > min(UNREAD_COUNT_MAX, payload_bytes * UNREAD_RATIO_MAX // RECORD_BYTES_MIN):
         return False
     first_ms = header.first_timestamp
-    stated_ms = header.max_timestamp
-    if stated_ms < max(0, first_ms):
+    max_ms = header.max_timestamp
+    if max_ms < max(0, first_ms):
         return False
     if header.count == 1:
-        return stated_ms == first_ms
-    return stated_ms > first_ms or stated_ms >= now_ms - FRESH_MS
+        return max_ms == first_ms
+    # Some clients send the first timestamp as the largest. If that is recent, it cannot be far off.
+    return max_ms > first_ms or max_ms >= now_ms - FRESH_MS
 
 
 def largest_timestamp(batch: Buffer, header: BatchHeader, now_ms: int) -> int:
-    """The correct maxTimestamp of a batch. Raises INVALID_RECORD if its records are read and are malformed."""
-    if (header.codec or not is_compiled()) and is_plausible(header, now_ms):
+    """Return the correct maxTimestamp of a batch. Raises INVALID_RECORD if its records are read and are malformed.
+
+    A plausible header is trusted if reading the records is slow: if they are compressed, or without the C module.
+    """
+    is_slow_to_read = header.codec or not is_compiled()
+    if is_slow_to_read and is_plausible(header, now_ms):
         return header.max_timestamp
-    return _newest_time(_payload(batch, header), header)
+    payload = _decompress_records(batch, header)
+    return _read_max_timestamp(payload, header)
 
 
 def recompress(
     batch: Buffer, header: BatchHeader, codec: int, level: int | None, bytes_max: int, topic: str = "TOPIC"
 ) -> bytes:
-    """The batch in another codec. Raises INVALID_RECORD if its records are malformed.
+    """Return the batch compressed with another codec. Raises INVALID_RECORD if its records are malformed.
 
     Raises MESSAGE_TOO_LARGE if it then exceeds `bytes_max` (`max.message.bytes` of the topic).
     """
-    payload = _payload(batch, header)
-    max_ms = header.max_timestamp if header.log_append_time else _newest_time(payload, header)
+    payload = _decompress_records(batch, header)
+    max_ms = header.max_timestamp if header.log_append_time else _read_max_timestamp(payload, header)
     recompressed = batch_of_payload(
         payload,
-        header.count,
-        header.last_offset_delta,
-        header.first_timestamp,
-        max_ms,
-        NAMES[codec],
+        count=header.count,
+        last_delta=header.last_offset_delta,
+        first_ms=header.first_timestamp,
+        max_ms=max_ms,
+        codec=NAMES[codec],
         level=level,
         producer_id=header.producer_id,
         producer_epoch=header.producer_epoch,
@@ -172,7 +185,8 @@ def recompress(
     return recompressed
 
 
-def _payload(batch: Buffer, header: BatchHeader) -> Buffer:
+def _decompress_records(batch: Buffer, header: BatchHeader) -> Buffer:
+    """Return the records of a batch without compression. Raises INVALID_RECORD if they cannot be decompressed."""
     payload = memoryview(batch)[HEADER_BYTES:]
     if not header.codec:
         return payload
@@ -182,7 +196,8 @@ def _payload(batch: Buffer, header: BatchHeader) -> Buffer:
         raise KafkaError(ErrorCode.INVALID_RECORD, error.message) from None
 
 
-def _newest_time(payload: Buffer, header: BatchHeader) -> int:
+def _read_max_timestamp(payload: Buffer, header: BatchHeader) -> int:
+    """Return the largest timestamp of the records, at least -1. Raises INVALID_RECORD if they are malformed."""
     try:
         return max(NO_TIMESTAMP, newest_time(payload, header.count, header.first_timestamp))
     except KafkaError as error:

@@ -1,7 +1,7 @@
 """Compares the weights of rendezvous hashing: with `_weights.c`, if it could be compiled.
 
-`hashed` is the hash of a key. `seeds` has a hash for each worker. All have 64 bits, in the byte order of this machine.
-The weights must never change: processes of all versions must find the same owners.
+`key_hash` is the hash of a key. `seeds` has a hash for each worker. All have 64 bits, in the byte order of this
+machine. The weights must never change: processes of all versions must find the same owners.
 """
 
 from __future__ import annotations
@@ -17,24 +17,30 @@ except ImportError:
 MASK = 2**64 - 1
 
 
-def heaviest_in_python(hashed: int, seeds: bytes) -> int:
-    """The place of the seed with the highest weight. There must be one."""
-    weights = [*_weights(hashed, memoryview(seeds).cast("Q"))]
+def heaviest_in_python(key_hash: int, seeds: bytes) -> int:
+    """Return the index of the seed that has the highest weight for a key. `seeds` has at least one 64-bit number."""
+    seed_values = memoryview(seeds).cast("Q")
+    weights = list(_compute_weights(key_hash, seed_values))
     return weights.index(max(weights))
 
 
-def is_heaviest_in_python(hashed: int, seeds: bytes, place: int) -> bool:
-    """Whether the seed at this place has the highest weight. Usually one of the first few has a higher one."""
-    numbers = memoryview(seeds).cast("Q")
-    (own,) = _weights(hashed, [numbers[place]])
-    return not any(map(own.__lt__, _weights(hashed, numbers)))
+def is_heaviest_in_python(key_hash: int, seeds: bytes, index: int) -> bool:
+    """Return whether no seed has a higher weight for a key than the one at `index`.
+
+    This stops at the first higher weight, which is usually among the first few.
+    """
+    seed_values = memoryview(seeds).cast("Q")
+    (candidate_weight,) = _compute_weights(key_hash, [seed_values[index]])
+    return not any(weight > candidate_weight for weight in _compute_weights(key_hash, seed_values))
 
 
-def _weights(hashed: int, seeds: Iterable[int]) -> Iterator[int]:
+def _compute_weights(key_hash: int, seeds: Iterable[int]) -> Iterator[int]:
+    """Yield the weight of each seed for a key: a 64-bit mix of both."""
     # After only one round of multiply and fold, the weights of two workers would be correlated.
     for seed in seeds:
-        once = (hashed ^ seed) * 0x9E3779B97F4A7C15 & MASK
-        yield (once ^ once >> 32) * 0xD6E8FEB86659FD93 & MASK
+        mixed = ((key_hash ^ seed) * 0x9E3779B97F4A7C15) & MASK
+        folded = mixed ^ (mixed >> 32)
+        yield (folded * 0xD6E8FEB86659FD93) & MASK
 
 
 heaviest = heaviest_in_python if compiled is None else compiled.heaviest

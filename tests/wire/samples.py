@@ -64,7 +64,7 @@ def number(dice: random.Random, bits: int, signed: bool) -> int:
 def value_of(dice: random.Random, line: Field, version: int, tame: bool = False) -> Any:
     """A random value of a field. `tame`: only values that other clients accept, too."""
     kind = line.type
-    if line.nullable(version) and not (tame and kind == "records") and dice.random() < 0.3:
+    if line.is_nullable(version) and not (tame and kind == "records") and dice.random() < 0.3:
         return None
     if line.array:
         return [value_of(dice, line.item, version, tame) for _ in range(dice.choice((0, 1, 1, 2, 3)))]

@@ -44,7 +44,7 @@ def as_kafka_python(struct: Struct, value: Any, cls: Any, version: int, flexible
     """Convert our object to one of kafka-python. Tagged fields with their defaults are left out."""
     fields = cls._struct.fields
     values = {}
-    for line in struct.plain(version, flexible) + struct.tagged(version, flexible):
+    for line in struct.list_untagged_fields(version, flexible) + struct.list_tagged_fields(version, flexible):
         mine = getattr(value, line.name)
         if line.tag is not None and flexible and is_default(line, mine):
             continue
@@ -57,7 +57,7 @@ def as_kafka_python(struct: Struct, value: Any, cls: Any, version: int, flexible
 
 
 def is_default(line: Field, value: Any) -> bool:
-    if line.struct is not None and not line.array and line.nulls is None:
+    if line.struct is not None and not line.array and line.nullable_versions is None:
         return bool(value == line.struct.cls())
     return bool(value == line.default)
 

@@ -31,14 +31,14 @@ def test_every_option_is_parsed() -> None:
     assert (acks.default, strict.default, rack.default) == (-1, True, None)
     assert 1 not in strict.versions and 2 in strict.versions
     assert rack.versions == Versions(1, 3)
-    assert not rack.nullable(1) and rack.nullable(2)
+    assert not rack.is_nullable(1) and rack.is_nullable(2)
     assert topics.array and topics.struct is not None
     assert [f.name for f in topics.struct.fields] == ["name", "partitions"]
     assert (cursor.tag, maybe.tag) == (None, 4)
 
 
 def test_a_range_can_be_a_single_version() -> None:
-    assert Versions.of("7") == Versions(7, 7)
+    assert Versions.parse("7") == Versions(7, 7)
 
 
 def test_every_field_has_a_default() -> None:
