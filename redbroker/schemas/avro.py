@@ -9,14 +9,15 @@ from pathlib import Path
 from typing import Any
 
 from redbroker.base.errors import KafkaError
-from redbroker.schemas.avro_limits import check_of
-from redbroker.schemas.avro_reading import Resolution, name_in
-from redbroker.schemas.avro_types import Type, bare, parse
-from redbroker.schemas.avro_writing import Writing
+from redbroker.schemas.avro_limits import build_limit_check
+from redbroker.schemas.avro_reading import Resolution, resolve_name
+from redbroker.schemas.avro_types import Type, parse, reduce_schema
+from redbroker.schemas.avro_writing import PreparerBuilder
 from redbroker.schemas.declared import Declared
+from redbroker.schemas.libraries import import_library
 from redbroker.schemas.named import named
-from redbroker.schemas.registry import Written, library
-from redbroker.schemas.schema import Reader, Schema, json_text
+from redbroker.schemas.registry import Written
+from redbroker.schemas.schema import Reader, Schema, load_json_text
 from redbroker.wire.record_set import read_varint
 
 __all__ = ["Avro"]
@@ -42,7 +43,7 @@ class Avro(Schema):
     - A dict that was read can be sent again without "-type", but not a copy of it, nor one from a class or from the
       state or internal topics of streams.
     - A tag selects the record, too: {"kind": "order_paid"} is sent as `OrderPaid`, and so with "type", "event_type" and
-      "tag". Such a field, a `Literal` field or msgspec's tag also selects the record that has its text as default.
+      "tag". Such a field, a `Literal` field or msgspec's tag also selects the record that has its value as default.
       Otherwise the first record that fits is used, so consumers must look at the tag.
     - Other producers may use a union of references, or a subject for each type. An app with a schema cannot decode a
       type that this lacks. With `Avro()` or `Protobuf()`, any class that fits is used.
@@ -58,83 +59,104 @@ class Avro(Schema):
         subject: str | None = None,
         register: bool = True,
     ) -> None:
-        text = json_text(schema, "Avro")
-        if text is not None and text[0] == '"':
+        text = load_json_text(schema, "Avro")
+        if text is not None and text[0] == '"':  # only the name of a type, such as "string"
             text = '{"type":' + text + "}"  # as confluent-kafka registers it
         super().__init__(text, subject, register)
-        self._avro = library("fastavro")
+        self._fastavro = import_library("fastavro")
         if text is not None:
             try:
-                self._avro.parse_schema(json.loads(text))  # the app's own schema must be flawless
+                self._fastavro.parse_schema(json.loads(text))  # the app's own schema must be flawless
                 self._type = parse(text)
-                self._bare = self._avro.parse_schema(bare(self._type))
-                writing = Writing()
-                self._prepare = writing.of(self._type)
-                self._has_choices = writing.has_choices
+                self._reduced_schema = self._fastavro.parse_schema(reduce_schema(self._type))
+                builder = PreparerBuilder()
+                self._prepare = builder.build(self._type)
+                self._has_choices = builder.has_choices
             except Exception as error:
-                why = f"{type(error).__name__}: {error}"
-                raise ValueError(f"The Avro schema is wrong: {why}. Fix: correct it.") from None
+                reason = f"{type(error).__name__}: {error}"
+                raise ValueError(f"The Avro schema is wrong: {reason}. Fix: correct it.") from None
 
     def _write(self, value: Any) -> bytes:
+        """Encode a plain value with the app's schema. Raises ValueError if it does not match."""
         prepared = self._prepare(value)
-        if _is_raw(self._type):
+        if _is_raw_bytes(self._type):
             return bytes(prepared)
         data = BytesIO()
-        self._avro.schemaless_writer(data, self._bare, {"value": prepared})
+        self._fastavro.schemaless_writer(data, self._reduced_schema, {"value": prepared})
         return data.getvalue()
 
     def _reader(self, written: Written, with_names: bool = False) -> Reader:
+        """Return the function that decodes values that were written with this schema, with all logical types."""
         return self._readers(written, with_names)[0]
 
     def _readers(self, written: Written, with_names: bool) -> list[Reader]:
-        theirs = parse(written.text, written.references.values())
-        ours = theirs if self._text is None else self._type
-        names = with_names and (self._has_choices or self._text is None)
-        converts = [(usual := Resolution(names)).of(theirs, ours, self._declared)]
-        converts += [
-            Resolution(names, without=each).of(theirs, ours, self._declared) for each in sorted(usual.one_sided)
-        ]
-        if _is_raw(theirs):
-            return converts
-        name = theirs.name if with_names and self._text is None and theirs.kind == "record" else None
-        return [self._with_bytes(theirs, each, name) for each in converts]
+        """Return functions that decode values of the `written` schema to the app's schema, if it has one.
+
+        The first applies all logical types. If only the app's or only the writer's schema has some, a further function
+        ignores those, for classes that need the plain value.
+        """
+        writer_type = parse(written.text, written.references.values())
+        has_schema = self._text is not None
+        reader_type = self._type if has_schema else writer_type
+        names_branches = with_names and (self._has_choices or not has_schema)
+        resolution = Resolution(names_branches)
+        converters = [resolution.build_converter(writer_type, reader_type, self._declared)]
+        for side in sorted(resolution.one_sided):
+            plainer_resolution = Resolution(names_branches, ignored_side=side)
+            converters.append(plainer_resolution.build_converter(writer_type, reader_type, self._declared))
+        if _is_raw_bytes(writer_type):  # there is nothing to decode
+            return converters
+        record_name = None
+        if with_names and not has_schema and writer_type.kind == "record":
+            record_name = writer_type.name
+        return [self._build_decoder(writer_type, convert, record_name) for convert in converters]
 
     def _peeker(self, written: Written) -> Reader:
-        theirs = parse(written.text, written.references.values())
-        names = [name_in(_branches(self._type) if self._text else [], each) for each in _branches(theirs)]
+        """Return a function that finds the name of a value's type from its bytes, without decoding the value.
+
+        If the app's schema has a matching type, that one's name is used.
+        """
+        writer_type = parse(written.text, written.references.values())
+        reader_branches = self._type.branches if self._text else []
+        names = [resolve_name(reader_branches, branch) for branch in writer_type.branches]
 
         def peek(data: bytes) -> str:
-            if not 0 <= (at := read_varint(data, 0)[0] if theirs.kind == "union" else 0) < len(names):
+            index = 0
+            if writer_type.kind == "union":
+                index, _ = read_varint(data, 0)
+            if not 0 <= index < len(names):
                 raise ValueError("its bytes do not match its Avro schema")
-            return names[at]
+            return names[index]
 
         return peek
 
     def _names(self) -> list[str] | None:
-        return [each.name for each in _branches(self._type)] if self._text else None
+        """Return the name of the app's type, or those of the branches of its union. None if it has no schema."""
+        return [branch.name for branch in self._type.branches] if self._text else None
 
-    def _with_bytes(self, theirs: Type, convert: Callable[[Any], Any], name: str | None) -> Reader:
-        read = self._avro.schemaless_reader
-        schema = self._avro.parse_schema(bare(theirs))
-        check = check_of(theirs)
+    def _build_decoder(self, writer_type: Type, convert: Callable[[Any], Any], record_name: str | None) -> Reader:
+        """Return a function that checks the limits of a value, decodes it with fastavro, and applies `convert`.
 
-        def reader(data: bytes) -> Any:
+        With a `record_name`, the result carries this name. Bytes that do not match raise ValueError.
+        """
+        read = self._fastavro.schemaless_reader
+        schema = self._fastavro.parse_schema(reduce_schema(writer_type))
+        check_limits = build_limit_check(writer_type)
+
+        def decode(data: bytes) -> Any:
             try:
-                check(data)
-                value = convert(read(BytesIO(data), schema)["value"])
+                check_limits(data)
+                wrapper = read(BytesIO(data), schema)
+                value = convert(wrapper["value"])
             except (EOFError, LookupError, KafkaError):
                 raise ValueError("its bytes do not match its Avro schema") from None
             except OverflowError:
                 raise ValueError("it has a date or a time outside of the years 1 to 9999") from None
-            return value if name is None else named(value, name)
+            return value if record_name is None else named(value, record_name)
 
-        return reader
-
-
-def _branches(one: Type) -> list[Type]:
-    return one.parts if one.kind == "union" else [one]
+        return decode
 
 
-def _is_raw(one: Type) -> bool:
-    """With this schema, Confluent's serializers write no length before the value."""
-    return one.kind == "bytes" and "logicalType" not in one.given
+def _is_raw_bytes(root: Type) -> bool:
+    """Return whether the whole schema is just `bytes`. Confluent's serializers then write no length before a value."""
+    return root.kind == "bytes" and "logicalType" not in root.definition

@@ -15,104 +15,132 @@ from redbroker.wire.record_set import read_varint
 
 EMPTY_ITEMS_MAX = 10_000
 """Items of arrays that need no bytes, in one key or value."""
-ITEMS_FREE = 50_000
+BASE_ITEMS = 50_000
 ITEMS_PER_BYTE = 32
+"""A value may have `BASE_ITEMS` fields and elements, and this many more for each of its bytes."""
 SIZES = {"null": 0, "boolean": 1, "float": 4, "double": 8}
 
 
-def check_of(root: Type) -> Callable[[bytes], None]:
-    """A function that raises ValueError if a value exceeds a limit. It reads only values that could."""
-    per_byte = 1 + _free_items(root, {})
+def build_limit_check(root: Type) -> Callable[[bytes], None]:
+    """Return a function that raises ValueError if an encoded value of this type has too many items or levels.
+
+    It scans the bytes only if type and size allow more items than the limit.
+    """
+    items_per_byte = 1 + _count_free_items(root, {})
 
     def check(data: bytes) -> None:
-        possible = per_byte * (len(data) + 1)
-        most = ITEMS_FREE + ITEMS_PER_BYTE * len(data)
-        if min(possible, most) > ITEMS_MAX:
-            most = min(most, items_max(data))
-        if possible > most:
-            _Scan(data, most).skip(root, 0)
+        possible_items = items_per_byte * (len(data) + 1)
+        limit = BASE_ITEMS + ITEMS_PER_BYTE * len(data)
+        if min(possible_items, limit) > ITEMS_MAX:  # only then, because `items_max` compresses the data
+            limit = min(limit, items_max(data))
+        if possible_items > limit:
+            _Scan(data, limit).skip(root, depth=0)
 
     return check
 
 
-def _free_items(one: Type, known: dict[Type, float]) -> float:
-    """How many items a value can have for each of its bytes, besides those that need a byte of their own."""
-    if one not in known:
-        known[one] = math.inf  # if it contains itself
-        inner = [_free_items(each, known) for each in one.parts]
-        if one.kind == "record":
-            known[one] = 1 + sum(inner)
-        elif one.kind == "union":
-            known[one] = max((count for count, each in zip(inner, one.parts, strict=True) if each.parts), default=0)
-        elif one.parts:
-            known[one] = math.inf if inner[0] > ITEMS_FREE or _is_empty(one.parts[0]) else inner[0]
-        else:
-            known[one] = _is_empty(one)
-    return known[one]
+def _count_free_items(avro_type: Type, cache: dict[Type, float]) -> float:
+    """Return how many free items a value of this type can have for each of its bytes, or infinity if there is no bound.
+
+    An item is free if it needs no byte of its own, as a record or a null.
+    """
+    if avro_type in cache:
+        return cache[avro_type]
+    cache[avro_type] = math.inf  # this is the result for a type that contains itself
+    children = avro_type.children
+    child_counts = [_count_free_items(child, cache) for child in children]
+    count: float
+    if avro_type.kind == "record":
+        count = 1 + sum(child_counts)
+    elif avro_type.kind == "union":  # a simple branch is not free: the number of the branch takes a byte
+        nested_counts = [cache[child] for child in children if child.children]
+        count = max(nested_counts, default=0)
+    elif children:  # an array or a map
+        is_unbounded = child_counts[0] > BASE_ITEMS or _needs_no_bytes(children[0])
+        count = math.inf if is_unbounded else child_counts[0]
+    else:
+        count = 1 if _needs_no_bytes(avro_type) else 0
+    cache[avro_type] = count
+    return count
 
 
-def _is_empty(one: Type) -> bool:
-    if one.kind == "record":
-        return all(map(_is_empty, one.parts))
-    return one.kind == "null" or (one.kind == "fixed" and one.given["size"] == 0)
+def _needs_no_bytes(avro_type: Type) -> bool:
+    """Return whether each value of this type is encoded as zero bytes."""
+    if avro_type.kind == "record":
+        return all(map(_needs_no_bytes, avro_type.children))
+    return avro_type.kind == "null" or (avro_type.kind == "fixed" and avro_type.definition["size"] == 0)
 
 
 class _Scan:
-    """Moves through the bytes of a value, and creates no objects. Raises IndexError if they do not match."""
+    """Moves through the bytes of a value and counts its items, without creating them.
 
-    def __init__(self, data: bytes, most: int) -> None:
+    Its methods raise ValueError if a limit is exceeded, and IndexError if the bytes do not match the type.
+    """
+
+    def __init__(self, data: bytes, item_limit: int) -> None:
         self._data = data
-        self._most = most
-        self._at = 0
-        self._items = 0
-        self._empty_items = 0
+        self._item_limit = item_limit
+        self._position = 0
+        self._item_count = 0
+        self._empty_item_count = 0
 
-    def skip(self, one: Type, depth: int) -> None:
-        if one.kind == "union":
-            one = one.parts[self._size()]
-        if one.kind == "record":
+    def skip(self, avro_type: Type, depth: int) -> None:
+        """Move past one value of this type, which is inside `depth` records, and count its fields and elements."""
+        if avro_type.kind == "union":
+            branch_index = self._read_non_negative()
+            avro_type = avro_type.children[branch_index]
+        if avro_type.kind == "record":
             if depth >= DEPTH_MAX:
                 raise ValueError(f"it has more than {DEPTH_MAX} levels")
-            self._count(len(one.parts))
-            for each in one.parts:
-                self.skip(each, depth + 1)
-        elif one.kind in ("array", "map"):
-            self._skip_blocks(one, depth)
-        elif one.kind in ("int", "long", "enum"):
-            self._long()
-        elif one.kind in ("string", "bytes"):
-            size = self._size()
-            self._at += size
+            self._add_items(len(avro_type.children))
+            for field_type in avro_type.children:
+                self.skip(field_type, depth + 1)
+        elif avro_type.kind in ("array", "map"):
+            self._skip_blocks(avro_type, depth)
+        elif avro_type.kind in ("int", "long", "enum"):
+            self._read_long()
+        elif avro_type.kind in ("string", "bytes"):
+            size = self._read_non_negative()
+            self._position += size
+        elif avro_type.kind == "fixed":
+            self._position += avro_type.definition["size"]
         else:
-            self._at += one.given["size"] if one.kind == "fixed" else SIZES[one.kind]
+            self._position += SIZES[avro_type.kind]
 
-    def _skip_blocks(self, one: Type, depth: int) -> None:
-        while count := self._long():
+    def _skip_blocks(self, collection: Type, depth: int) -> None:
+        """Move past an array or map. Avro writes it as blocks that each begin with their count, and then a 0."""
+        while count := self._read_long():
             if count < 0:  # the size of the block follows
-                self._long()
-            for number in range(abs(count)):
-                start = self._at
-                if one.kind == "map":
-                    self.skip(Type("string"), depth)
-                self.skip(one.parts[0], depth)
-                if number == 0:
-                    self._empty_items += abs(count) * (self._at == start)
-                    if self._empty_items > EMPTY_ITEMS_MAX:
+                self._read_long()
+                count = -count
+            for index in range(count):
+                start = self._position
+                if collection.kind == "map":
+                    self.skip(Type("string"), depth)  # the key
+                self.skip(collection.children[0], depth)
+                if index == 0:  # the first item shows whether items need bytes, so the whole block is counted now
+                    if self._position == start:
+                        self._empty_item_count += count
+                    if self._empty_item_count > EMPTY_ITEMS_MAX:
                         raise ValueError(f"its arrays have more than {EMPTY_ITEMS_MAX:,} nulls or empty records")
-                    self._count(abs(count))
+                    self._add_items(count)
 
-    def _count(self, items: int) -> None:
-        self._items += items
-        if self._items > self._most:
-            raise ValueError(
-                TOO_MANY if self._most >= ITEMS_MAX else f"it has too many items for {len(self._data)} bytes"
-            )
+    def _add_items(self, count: int) -> None:
+        """Count further items. Raises ValueError if the total exceeds the limit."""
+        self._item_count += count
+        if self._item_count <= self._item_limit:
+            return
+        if self._item_limit >= ITEMS_MAX:
+            raise ValueError(TOO_MANY)
+        raise ValueError(f"it has too many items for {len(self._data)} bytes")
 
-    def _size(self) -> int:
-        if (size := self._long()) < 0:
+    def _read_non_negative(self) -> int:
+        """Read a length or the index of a branch. Raises IndexError if it is negative."""
+        number = self._read_long()
+        if number < 0:
             raise IndexError
-        return size
+        return number
 
-    def _long(self) -> int:
-        number, self._at = read_varint(self._data, self._at)
+    def _read_long(self) -> int:
+        number, self._position = read_varint(self._data, self._position)
         return number

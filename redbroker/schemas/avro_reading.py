@@ -6,15 +6,16 @@ from collections.abc import Callable
 from datetime import timedelta
 from decimal import Decimal
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 from redbroker.schemas.avro_types import Type
-from redbroker.schemas.avro_units import time_reader, warn_of_no_unit
+from redbroker.schemas.avro_units import build_time_converter, warn_of_no_unit
 from redbroker.schemas.declared import Declared
-from redbroker.schemas.named import Branch, named, tags_of
-from redbroker.schemas.registry import library
+from redbroker.schemas.libraries import import_library
+from redbroker.schemas.named import Branch, list_tags, named
 
 Convert = Callable[[Any], Any]
+Side = Literal["reader", "writer"]
 DECIMAL_BYTES_MAX = 1_024
 """The time to convert a number grows with the square of its size."""
 PROMOTIONS: dict[tuple[str, str], Convert] = {
@@ -27,6 +28,7 @@ PROMOTIONS: dict[tuple[str, str], Convert] = {
     ("string", "bytes"): str.encode,
     ("bytes", "string"): bytes.decode,
 }
+"""How a value is converted if the writer's and the reader's type differ, for the pairs that Avro allows."""
 JSON_TYPES: dict[str, Any] = {
     "null": type(None),
     "boolean": bool,
@@ -38,188 +40,311 @@ JSON_TYPES: dict[str, Any] = {
     "map": dict,
     "record": dict,
 }
-"""Of defaults. All others are text."""
+"""The Python type of a default in a schema's JSON, by the kind of its field. The other kinds have strings."""
+
+# How well a writer's type matches a reader's. Higher is better.
+NO_MATCH = 0
+PROMOTED = 1
+SAME_SHORT_NAME = 2
+FULL_NAME_IS_ALIAS = 3
+SAME_FULL_NAME = 4
 
 
 class Resolution:
-    """`with_names`: records and enums keep their name where a union has several.
+    """Builds the functions that convert values from the writer's schema to the reader's, which is that of the app.
 
-    without    "theirs" or "ours": ignore a logical type that only this schema has, except where a time is declared
-    one_sided  which of the schemas have such a type
+    with_names      records and enums keep their name where a union has several
+    ignored_side    do not apply a logical type that only this side's schema has, except where a class declares a time
+    one_sided       the sides on which such a logical type was found so far
     """
 
-    def __init__(self, with_names: bool, without: str = "") -> None:
+    def __init__(self, with_names: bool, ignored_side: Side | None = None) -> None:
         self._with_names = with_names
-        self._without = without
-        self.one_sided: set[str] = set()
-        self._records: dict[tuple[Type, Type, frozenset[int]], Convert] = {}
+        self._ignored_side = ignored_side
+        self.one_sided: set[Side] = set()
+        self._record_converters: dict[tuple[Type, Type, frozenset[int]], Convert] = {}
 
-    def of(self, theirs: Type, ours: Type, declared: Declared, others: frozenset[str] = frozenset()) -> Convert:
-        """The conversion. If the types are incompatible, it raises when it is called: other branches may fit."""
-        if theirs.kind == "union":
-            names = _names(theirs)
-            branches = {str(at): self.of(each, ours, declared, names) for at, each in enumerate(theirs.parts)}
-            if not theirs.is_optional:
-                return lambda value: branches[(item := value.popitem())[0]](item[1])
-            of_null, other = (branches[at] for at in ("01" if theirs.parts[0].kind == "null" else "10"))
-            return _same if of_null is other is _same else lambda value: (of_null if value is None else other)(value)
-        found = max(ours.parts if ours.kind == "union" else [ours], key=partial(_fit, theirs), default=ours)
-        if not _fit(theirs, found):
-            return partial(_incompatible, f"{theirs.name} cannot be read as {ours.name}")
-        convert = self._of_values(theirs, found, declared)
-        others = (others | _names(ours)) - {theirs.name, found.name}
-        is_span = "timedelta" in declared.times
-        if (declared.times or _logical(found)) and (read := time_reader(theirs, is_span)):
-            convert = read
-        elif declared.times and not _logical(theirs) and (read := time_reader(found, is_span)):
-            convert = _after(convert, read)
-        elif read := _logical(theirs) or _logical(found):  # the writer's has the unit or the scale
-            side = "ours" if not _logical(theirs) else None if found.logical else "theirs"
-            self.one_sided.update([side] if side else ())
-            if side != self._without or declared.times:
-                convert = _after(convert, read) if side == "ours" else read
-        elif declared.times and found.kind in ("int", "long", "float", "double"):
-            warn_of_no_unit()
-        if self._with_names and others and found.full_name:
-            return _after(convert, partial(named, name=found.name, others=others))
-        if found.kind == "record" and ours.kind == "union" and any(_is_like(found, each) for each in ours.parts):
-            return _after(convert, partial(_branch, found.full_name))
+    def build_converter(
+        self, writer: Type, reader: Type, declared: Declared, branch_names: frozenset[str] = frozenset()
+    ) -> Convert:
+        """Return the function that converts a value of the writer's type to the reader's.
+
+        If the types are incompatible, only that function raises, because other branches of a union may fit.
+
+        declared      what the app's class expects at this position
+        branch_names  the named types of the writer's union, if `writer` is a branch of one
+        """
+        if writer.kind == "union":
+            return self._build_union_converter(writer, reader, declared)
+        target = max(reader.branches, key=partial(_rate_match, writer), default=reader)
+        if _rate_match(writer, target) == NO_MATCH:
+            return partial(_raise_incompatible, f"{writer.name} cannot be read as {reader.name}")
+        convert = self._build_value_converter(writer, target, declared)
+        convert = self._add_logical_type(convert, writer, target, declared)
+        other_names = (branch_names | _collect_branch_names(reader)) - {writer.name, target.name}
+        if self._with_names and other_names and target.full_name:
+            return _chain(convert, partial(named, name=target.name, others=other_names))
+        if target.kind == "record" and any(_is_confusable(target, branch) for branch in reader.branches):
+            return _chain(convert, partial(_remember_branch, target.full_name))
         return convert
 
-    def _of_values(self, theirs: Type, ours: Type, declared: Declared) -> Convert:
-        if theirs.kind == "record":
-            return self._records.get((theirs, ours, declared.key)) or self._of_record(theirs, ours, declared)
-        if theirs.kind == "enum":
-            known = set(ours.given["symbols"])
-            other = ours.given.get("default")
-            symbols = {at: each if each in known else other for at, each in enumerate(theirs.given["symbols"])}
-            return lambda at: symbols[at] or _incompatible(f"{ours.name} lacks {theirs.given['symbols'][at]}", at)
-        if not theirs.parts or (item := self.of(theirs.parts[0], ours.parts[0], declared.part())) is _same:
-            return PROMOTIONS.get((theirs.kind, ours.kind), _same)
-        if theirs.kind == "array":
-            return lambda items: list(map(item, items))
-        return lambda items: dict(zip(items, map(item, items.values()), strict=True))
+    def _build_union_converter(self, writer: Type, reader: Type, declared: Declared) -> Convert:
+        """Return a function that finds the branch in which a value was written, and applies that branch's converter."""
+        branch_names = _collect_branch_names(writer)
+        converters = [self.build_converter(branch, reader, declared, branch_names) for branch in writer.children]
+        if not writer.is_optional:
+            converter_by_index = {str(index): convert for index, convert in enumerate(converters)}
 
-    def _of_record(self, theirs: Type, ours: Type, declared: Declared) -> Convert:
+            def convert_wrapped(wrapper: dict[str, Any]) -> Any:
+                index, value = wrapper.popitem()  # `reduce_schema` makes it {"2": value}
+                return converter_by_index[index](value)
+
+            return convert_wrapped
+        if writer.children[0].kind == "null":
+            convert_null, convert_other = converters
+        else:
+            convert_other, convert_null = converters
+        if convert_null is _identity and convert_other is _identity:
+            return _identity
+        return lambda value: convert_null(value) if value is None else convert_other(value)
+
+    def _add_logical_type(self, convert: Convert, writer: Type, reader: Type, declared: Declared) -> Convert:
+        """Return a converter that also applies the time unit or logical type of either schema, or else `convert`.
+
+        The writer's comes first, because it has the unit or scale of the stored number. It replaces `convert`, while
+        the reader's is applied after it. A logical type that only one side has is noted in `one_sided`.
+        """
+        wants_timedelta = "timedelta" in declared.times
+        writer_logical = _build_logical_converter(writer)
+        reader_logical = _build_logical_converter(reader)
+        writer_time = build_time_converter(writer, wants_timedelta)
+        reader_time = build_time_converter(reader, wants_timedelta)
+        if writer_time and (declared.times or reader_logical):
+            return writer_time
+        if reader_time and declared.times and not writer_logical:
+            return _chain(convert, reader_time)
+        ignored_side = None if declared.times else self._ignored_side
+        if writer_logical and reader.logical:
+            return writer_logical
+        if writer_logical:
+            self.one_sided.add("writer")
+            return convert if ignored_side == "writer" else writer_logical
+        if reader_logical:
+            self.one_sided.add("reader")
+            return convert if ignored_side == "reader" else _chain(convert, reader_logical)
+        if declared.times and reader.kind in ("int", "long", "float", "double"):
+            warn_of_no_unit()
+        return convert
+
+    def _build_value_converter(self, writer: Type, reader: Type, declared: Declared) -> Convert:
+        """Return the converter between two matching types that are no unions, without their own logical types."""
+        if writer.kind == "record":
+            cached = self._record_converters.get((writer, reader, declared.key))
+            return cached or self._build_record_converter(writer, reader, declared)
+        if writer.kind == "enum":
+            return _build_enum_converter(writer, reader)
+        if not writer.children:
+            return PROMOTIONS.get((writer.kind, reader.kind), _identity)
+        convert_item = self.build_converter(writer.children[0], reader.children[0], declared.descend())
+        if convert_item is _identity:
+            return _identity
+        if writer.kind == "array":
+            return lambda items: list(map(convert_item, items))
+        return lambda items: dict(zip(items, map(convert_item, items.values()), strict=True))
+
+    def _build_record_converter(self, writer: Type, reader: Type, declared: Declared) -> Convert:
+        """Return and cache the function that converts a written record to a dict with the reader's fields.
+
+        Each field comes from the writer's field with its name or an alias, or else from its default.
+        """
+        # The reader's name of each field, the writer's name (None if it lacks the field), and the converter.
         steps: list[tuple[str, str | None, Convert]] = []
 
-        def convert(value: dict[str | None, Any]) -> dict[str, Any]:
-            found = {}
-            for name, source, step in steps:  # a comprehension would need one more frame for each level
-                found[name] = step(value.get(source))
-            return found
+        def convert_record(record: dict[str | None, Any]) -> dict[str, Any]:
+            converted = {}
+            for name, written_name, convert in steps:  # a comprehension would need one more frame for each level
+                converted[name] = convert(record.get(written_name))
+            return converted
 
-        self._records[key := (theirs, ours, declared.key)] = convert  # it may contain itself
-        written = {given["name"]: each for given, each in theirs.fields}
-        for given, each in ours.fields:
-            name = given["name"]
-            if source := next((one for one in (name, *given.get("aliases", ())) if one in written), None):
-                steps.append((name, source, self.of(written[source], each, declared.part(name))))
-            elif "default" in given:
-                default: Convert = partial(_default, each, given["default"])
-                times = declared.part(name).times
-                first = next((one for one in each.parts if one.kind != "null"), each)
-                read = times and type(given["default"]) is int and time_reader(first, "timedelta" in times)
-                steps.append((name, None, _after(default, read) if read and not _logical(first) else default))
+        key = (writer, reader, declared.key)
+        self._record_converters[key] = convert_record  # before its fields, because it may contain itself
+        written_types = {field["name"]: field_type for field, field_type in writer.fields}
+        for field, field_type in reader.fields:
+            name = field["name"]
+            accepted_names = (name, *field.get("aliases", ()))
+            written_name = next((alias for alias in accepted_names if alias in written_types), None)
+            if written_name:
+                convert = self.build_converter(written_types[written_name], field_type, declared.descend(name))
+                steps.append((name, written_name, convert))
+            elif "default" in field:
+                convert = _build_default_converter(field_type, field["default"], declared.descend(name))
+                steps.append((name, None, convert))
             else:
-                steps.append((name, None, partial(_incompatible, f"{ours.name}.{name} is missing, and has no default")))
-        if steps == [(name, name, _same) for name in written]:
-            self._records[key] = _same
-        return self._records[key]
+                convert = partial(_raise_incompatible, f"{reader.name}.{name} is missing, and has no default")
+                steps.append((name, None, convert))
+        changes_nothing = steps == [(name, name, _identity) for name in written_types]
+        if changes_nothing:
+            self._record_converters[key] = _identity
+        return self._record_converters[key]
 
 
-def default_of(one: Type, given: Any) -> Any:
-    """The value of a default, as if it had been written. Raises ValueError if it does not have the type."""
-    if one.kind == "union":
-        for each in one.parts:
+def _build_enum_converter(writer: Type, reader: Type) -> Convert:
+    """Return a function from the writer's index to the symbol, or to the reader's default if it lacks the symbol.
+
+    Without a default, that function then raises ValueError.
+    """
+    reader_symbols = set(reader.definition["symbols"])
+    default = reader.definition.get("default")
+    writer_symbols = writer.definition["symbols"]
+    symbol_by_index = {}  # in a list, a negative index would be valid
+    for index, symbol in enumerate(writer_symbols):
+        symbol_by_index[index] = symbol if symbol in reader_symbols else default
+
+    def convert_enum(index: int) -> Any:
+        if symbol := symbol_by_index[index]:
+            return symbol
+        return _raise_incompatible(f"{reader.name} lacks {writer_symbols[index]}", index)
+
+    return convert_enum
+
+
+def _build_default_converter(field_type: Type, default: Any, declared: Declared) -> Convert:
+    """Return the converter for a field that the writer lacks: it ignores its argument, and returns the default.
+
+    If the app's class declares a time, a number with a known unit becomes one.
+    """
+
+    def make_default(_: None) -> Any:
+        return decode_default(field_type, default)  # each value gets lists and dicts of its own
+
+    if not declared.times or type(default) is not int:
+        return make_default
+    number_type = next((branch for branch in field_type.children if branch.kind != "null"), field_type)
+    convert_time = build_time_converter(number_type, wants_timedelta="timedelta" in declared.times)
+    if convert_time and not _build_logical_converter(number_type):
+        return _chain(make_default, convert_time)
+    return make_default
+
+
+def decode_default(avro_type: Type, default: Any) -> Any:
+    """Convert a default in a schema's JSON to the value that reading it would give. Raises ValueError for a wrong type.
+
+    In a union, the first branch that fits is used.
+    """
+    if avro_type.kind == "union":
+        for branch in avro_type.children:
             try:
-                return default_of(each, given)
+                return decode_default(branch, default)
             except ValueError:
                 continue
-    if one.kind in ("float", "double") and isinstance(given, int | float | str):
-        return float(given)
-    if one.kind == "union" or not isinstance(given, JSON_TYPES.get(one.kind, str)):
-        raise ValueError(f"the default {given!r} is no {one.name}")
-    if one.kind == "record":
-        return {
-            field["name"]: default_of(each, given.get(field["name"], field.get("default")))
-            for field, each in one.fields
-        }
-    if one.kind == "array":
-        return [default_of(one.parts[0], each) for each in given]
-    if one.kind == "map":
-        return {key: default_of(one.parts[0], each) for key, each in given.items()}
-    return (_logical(one) or _same)(given.encode("latin-1") if one.kind in ("bytes", "fixed") else given)
+    if avro_type.kind in ("float", "double") and isinstance(default, int | float | str):
+        return float(default)
+    if avro_type.kind == "union" or not isinstance(default, JSON_TYPES.get(avro_type.kind, str)):
+        raise ValueError(f"the default {default!r} is no {avro_type.name}")
+    if avro_type.kind == "record":
+        record = {}
+        for field, field_type in avro_type.fields:
+            field_default = default.get(field["name"], field.get("default"))
+            record[field["name"]] = decode_default(field_type, field_default)
+        return record
+    if avro_type.kind == "array":
+        return [decode_default(avro_type.children[0], item) for item in default]
+    if avro_type.kind == "map":
+        return {key: decode_default(avro_type.children[0], item) for key, item in default.items()}
+    if avro_type.kind in ("bytes", "fixed"):
+        default = default.encode("latin-1")  # the JSON has one character for each byte
+    convert = _build_logical_converter(avro_type)
+    return convert(default) if convert else default
 
 
-def name_in(ours: list[Type], theirs: Type) -> str:
-    """The name of the type that another one is read as, which may have an alias for it; or else its own."""
-    return max(filter(fit := partial(_fit, theirs), ours), key=fit, default=theirs).name
+def resolve_name(reader_types: list[Type], writer: Type) -> str:
+    """Return the name of the reader's type that matches `writer` best, perhaps by an alias, or else the writer's."""
+    matching = [reader for reader in reader_types if _rate_match(writer, reader) != NO_MATCH]
+    best = max(matching, key=partial(_rate_match, writer), default=writer)
+    return best.name
 
 
-def _fit(theirs: Type, ours: Type) -> int:
-    """How well a type is read as another one; 0 if it is not. In a union, the first of the best branches is used."""
-    if theirs.kind != ours.kind:
-        return (theirs.kind, ours.kind) in PROMOTIONS
-    if theirs.kind == "fixed" and theirs.given["size"] != ours.given["size"]:
-        return 0
-    if theirs.full_name == ours.full_name:
-        return 4
-    aliases = ours.given.get("aliases", ())
-    return 3 if theirs.full_name in aliases else 2 * (theirs.name in (ours.name, *aliases))
+def _rate_match(writer: Type, reader: Type) -> int:
+    """Rate how well the writer's type is read as the reader's. In a union, the first of the best branches is used."""
+    if writer.kind != reader.kind:
+        return PROMOTED if (writer.kind, reader.kind) in PROMOTIONS else NO_MATCH
+    if writer.kind == "fixed" and writer.definition["size"] != reader.definition["size"]:
+        return NO_MATCH
+    if writer.full_name == reader.full_name:  # also for types without a name
+        return SAME_FULL_NAME
+    aliases = reader.definition.get("aliases", ())
+    if writer.full_name in aliases:
+        return FULL_NAME_IS_ALIAS
+    if writer.name in (reader.name, *aliases):
+        return SAME_SHORT_NAME
+    return NO_MATCH
 
 
-def _is_like(record: Type, other: Type) -> bool:
-    """Whether a dict with the fields of the record could be sent in the other branch."""
-    if other.kind != "record" or other is record or len(other.parts) != len(record.parts):
-        return other.kind == "map"
-    return {given["name"] for given, _ in record.fields} == {given["name"] for given, _ in other.fields}
+def _is_confusable(record: Type, branch: Type) -> bool:
+    """Return whether a dict with the fields of `record` could also be sent as `branch`, if that is another type."""
+    if branch.kind == "map":
+        return True
+    if branch.kind != "record" or branch is record or len(branch.children) != len(record.children):
+        return False
+    return {field["name"] for field, _ in record.fields} == {field["name"] for field, _ in branch.fields}
 
 
-def _branch(name: str, fields: dict[str, Any]) -> Branch:
-    found = Branch(fields)
-    found.origin = name, tags_of(fields)
-    return found
+def _remember_branch(full_name: str, fields: dict[str, Any]) -> Branch:
+    """Copy a decoded record to a dict that remembers its branch of the union, so that it is sent in the same one."""
+    record = Branch(fields)
+    record.origin = full_name, list_tags(fields)
+    return record
 
 
-def _names(one: Type) -> frozenset[str]:
-    return frozenset(each.name for each in one.parts if each.full_name and one.kind == "union")
+def _collect_branch_names(avro_type: Type) -> frozenset[str]:
+    """Return the names of the records, enums and fixed types in a union. Other types have none."""
+    if avro_type.kind != "union":
+        return frozenset()
+    return frozenset(branch.name for branch in avro_type.children if branch.full_name)
 
 
-def _logical(one: Type) -> Convert | None:
-    """What reads the logical type; None if there is none."""
-    if one.logical in ("bytes-decimal", "fixed-decimal"):
-        return partial(_decimal, one.given.get("scale", 0))
-    if one.logical == "fixed-duration":
-        return _duration if one.given["size"] == 12 else None
-    read = one.logical and library("fastavro.read").LOGICAL_READERS.get(one.logical)
-    return (lambda value: read(value, one.given, None)) if read else None
+def _build_logical_converter(avro_type: Type) -> Convert | None:
+    """Return the function that converts a raw value to its logical type, such as a date. None if there is none."""
+    logical = avro_type.logical
+    if logical is None:
+        return None
+    if logical in ("bytes-decimal", "fixed-decimal"):
+        return partial(_decode_decimal, avro_type.definition.get("scale", 0))
+    if logical == "fixed-duration":
+        return _decode_duration if avro_type.definition["size"] == 12 else None
+    read = import_library("fastavro.read").LOGICAL_READERS.get(logical)
+    if read is None:
+        return None
+    return lambda value: read(value, avro_type.definition, None)  # None: no reader's schema
 
 
-def _decimal(scale: int, data: bytes) -> Decimal:
-    """fastavro would round a number with more digits than its precision."""
+def _decode_decimal(scale: int, data: bytes) -> Decimal:
+    """Decode an Avro decimal exactly. fastavro would round a number with more digits than its precision."""
     if len(data) > DECIMAL_BYTES_MAX:
         raise ValueError(f"it has a decimal of more than {DECIMAL_BYTES_MAX:,} bytes")
-    return Decimal(f"{int.from_bytes(data, signed=True)}E-{scale}")
+    unscaled = int.from_bytes(data, signed=True)
+    return Decimal(f"{unscaled}E-{scale}")
 
 
-def _duration(data: bytes) -> timedelta | bytes:
-    """A month has no fixed number of days, so a duration with months stays bytes."""
-    months, days, ms = (int.from_bytes(data[at : at + 4], "little") for at in (0, 4, 8))
+def _decode_duration(data: bytes) -> timedelta | bytes:
+    """Decode an Avro duration to a timedelta. One with months stays bytes: a month has no fixed number of days."""
+    months = int.from_bytes(data[0:4], "little")
+    days = int.from_bytes(data[4:8], "little")
+    ms = int.from_bytes(data[8:12], "little")
     return data if months else timedelta(days, milliseconds=ms)
 
 
-def _after(first: Convert, second: Convert) -> Convert:
-    return second if first is _same else lambda value: second(first(value))
+def _chain(first: Convert, second: Convert) -> Convert:
+    """Return a converter that applies `first`, and then `second`."""
+    if first is _identity:
+        return second
+    return lambda value: second(first(value))
 
 
-def _same(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
-def _default(one: Type, given: Any, _: None) -> Any:
-    return default_of(one, given)  # each value gets lists and dicts of its own
-
-
-def _incompatible(why: str, _: Any) -> Any:
-    raise ValueError(f"its schema is incompatible with that of the app: {why}")
+def _raise_incompatible(reason: str, _value: Any) -> Any:
+    """Raise ValueError. With its reason bound, this is the converter between types that do not match."""
+    raise ValueError(f"its schema is incompatible with that of the app: {reason}")

@@ -11,101 +11,144 @@ from dataclasses import dataclass, field
 from typing import Any
 
 PRIMITIVES = ("null", "boolean", "int", "long", "float", "double", "bytes", "string")
+ITEM_KEYS = {"array": "items", "map": "values"}
+"""The key in the JSON of an array or map that has the type of its items."""
 
 
 @dataclass(eq=False)
 class Type:
-    """`kind` is a primitive type, record, enum, fixed, array, map or union. `given` is its JSON.
+    """One type in an Avro schema.
 
-    parts   the types of the fields, the branches, or the type of the items
+    kind        a primitive type, record, enum, fixed, array, map or union
+    definition  its JSON in the schema
+    full_name   with the namespace. Only records, enums and fixed types have one
+    children    the types of a record's fields, the branches of a union, or the item type of an array or map
     """
 
     kind: str
-    given: dict[str, Any] = field(default_factory=dict)
+    definition: dict[str, Any] = field(default_factory=dict)
     full_name: str = ""
-    parts: list[Type] = field(default_factory=list)
+    children: list[Type] = field(default_factory=list)
 
     @property
     def name(self) -> str:
-        """Without the namespace. Types without a name have that of their kind."""
+        """The name without the namespace. A type without a name has that of its kind."""
         return self.full_name.rpartition(".")[2] or self.kind
 
     @property
     def fields(self) -> list[tuple[dict[str, Any], Type]]:
         """The JSON and the type of each field of a record."""
-        return list(zip(self.given.get("fields", ()), self.parts, strict=True))
+        return list(zip(self.definition.get("fields", ()), self.children, strict=True))
+
+    @property
+    def branches(self) -> list[Type]:
+        """The branches of a union, or else only this type."""
+        return self.children if self.kind == "union" else [self]
 
     @property
     def logical(self) -> str | None:
-        """Such as `int-date`. Avro ignores a logical type whose attributes are wrong."""
-        name = self.given.get("logicalType")
-        scale = self.given.get("scale", 0)
-        precision = self.given.get("precision")
-        if name == "decimal" and not (type(scale) is type(precision) is int and 0 <= scale <= precision):
+        """The kind with its logical type, such as `int-date`. None without one, or if its attributes are wrong."""
+        name = self.definition.get("logicalType")
+        if name is None:
             return None
-        return None if name is None else f"{self.kind}-{name}"
+        if name == "decimal":
+            scale = self.definition.get("scale", 0)
+            precision = self.definition.get("precision")
+            is_valid = type(scale) is int and type(precision) is int and 0 <= scale <= precision
+            if not is_valid:  # Avro then ignores the logical type
+                return None
+        return f"{self.kind}-{name}"
 
     @property
     def is_optional(self) -> bool:
         """Whether this is a union of null and one other type, so that a value shows its branch."""
-        return self.kind == "union" and [each.kind for each in self.parts].count("null") == len(self.parts) - 1 == 1
+        if self.kind != "union":
+            return False
+        kinds = [branch.kind for branch in self.children]
+        return len(kinds) == 2 and kinds.count("null") == 1
 
 
 def parse(text: str, references: Iterable[str] = ()) -> Type:
-    """Return the type of a schema. `references`: the schemas whose names it uses, each after those that it needs."""
-    named: dict[str, Type] = {}
+    """Parse the JSON of a schema. `references` are the schemas whose names it uses, each after those that it needs."""
+    named_types: dict[str, Type] = {}
 
-    def type_of(given: Any, space: str) -> Type:
-        if isinstance(given, list):
-            return Type("union", parts=[type_of(each, space) for each in given])
-        given = {"type": given} if isinstance(given, str) else given
-        kind = given["type"]
-        if not isinstance(kind, str):
-            return type_of(kind, space)
+    def parse_type(definition: Any, namespace: str) -> Type:
+        """Parse one type inside `namespace`. A named type is remembered, so that later ones can refer to it."""
+        if isinstance(definition, list):
+            return Type("union", children=[parse_type(branch, namespace) for branch in definition])
+        if isinstance(definition, str):
+            definition = {"type": definition}
+        kind = definition["type"]
+        if not isinstance(kind, str):  # such as {"type": {"type": "int"}}
+            return parse_type(kind, namespace)
         if kind in PRIMITIVES:
-            return Type(kind, given)
-        if kind in ("array", "map"):
-            return Type(kind, given, parts=[type_of(given["items" if kind == "array" else "values"], space)])
-        if kind not in ("record", "error", "enum", "fixed") or "name" not in given:
-            if (known := named.get(f"{space}.{kind}") or named.get(kind)) is None:
+            return Type(kind, definition)
+        if kind in ITEM_KEYS:
+            item_type = parse_type(definition[ITEM_KEYS[kind]], namespace)
+            return Type(kind, definition, children=[item_type])
+        is_reference = kind not in ("record", "error", "enum", "fixed") or "name" not in definition
+        if is_reference:
+            referenced = named_types.get(f"{namespace}.{kind}") or named_types.get(kind)
+            if referenced is None:
                 raise ValueError(f"it does not define the type {kind}")
-            return known
-        own_space, dot, name = given["name"].rpartition(".")
-        space = own_space if dot else space if given.get("namespace") is None else given["namespace"]
-        found = Type("record" if kind == "error" else kind, given, f"{space}.{name}".lstrip("."))
-        named[found.full_name] = found
-        if found.kind == "record":
-            found.parts = [type_of(each["type"], space) for each in given.get("fields", ())]
-        return found
+            return referenced
+        qualifier, dot, name = definition["name"].rpartition(".")
+        if dot:
+            namespace = qualifier
+        elif definition.get("namespace") is not None:
+            namespace = definition["namespace"]
+        full_name = f"{namespace}.{name}".lstrip(".")
+        named_type = Type("record" if kind == "error" else kind, definition, full_name)
+        named_types[full_name] = named_type  # before its fields, which may refer to it
+        if named_type.kind == "record":
+            named_type.children = [parse_type(member["type"], namespace) for member in definition.get("fields", ())]
+        return named_type
 
-    return [type_of(json.loads(each), "") for each in (*references, text)][-1]
+    for reference in references:
+        parse_type(json.loads(reference), namespace="")
+    return parse_type(json.loads(text), namespace="")
 
 
-def bare(root: Type) -> dict[str, Any]:
-    """A schema for the same bytes: a record whose field `value` has this type, without defaults and logical types.
+def format_branch_name(union: Type, index: int) -> str:
+    """Return the name of the record that wraps a branch of a union in the schema of `reduce_schema`."""
+    return f"b{id(union)}_{index}"
 
-    An enum is its number. In a union that is not optional, a value is `{"2": value}` for the branch 2; to write it,
-    add its name: `(f"b{id(union)}_2", {"2": value})`.
+
+def reduce_schema(root: Type) -> dict[str, Any]:
+    """Build a schema for fastavro that has the same bytes as `root`, but no defaults and no logical types.
+
+    It is a record whose field `value` has the type. An enum becomes its number. In a union that is not optional, each
+    branch is wrapped in a record, so that a value shows its branch: that of branch 2 is read as `{"2": value}`, and
+    written as `(format_branch_name(union, 2), {"2": value})`.
     """
-    defined: set[Type] = set()
+    defined_types: set[Type] = set()
 
-    def record(name: str, fields: Iterable[tuple[str, Type]]) -> dict[str, Any]:
-        return {"type": "record", "name": name, "fields": [{"name": key, "type": of(each)} for key, each in fields]}
+    def reduce_record(name: str, fields: Iterable[tuple[str, Type]]) -> dict[str, Any]:
+        reduced_fields = [{"name": field_name, "type": reduce_type(field_type)} for field_name, field_type in fields]
+        return {"type": "record", "name": name, "fields": reduced_fields}
 
-    def of(one: Type) -> Any:
-        if one.is_optional:
-            return list(map(of, one.parts))
-        if one.kind == "union":
-            return [record(f"b{id(one)}_{at}", [(str(at), each)]) for at, each in enumerate(one.parts)]
-        if one.kind in ("array", "map"):
-            return {"type": one.kind, "items" if one.kind == "array" else "values": of(one.parts[0])}
-        if one.kind not in ("record", "fixed"):
-            return "int" if one.kind == "enum" else one.kind
-        if one in defined:
-            return f"t{id(one)}"
-        defined.add(one)
-        if one.kind == "fixed":
-            return {"type": "fixed", "name": f"t{id(one)}", "size": one.given["size"]}
-        return record(f"t{id(one)}", [(given["name"], each) for given, each in one.fields])
+    def reduce_type(avro_type: Type) -> Any:
+        """Return the JSON of one reduced type. A record or fixed type is defined once, and then only named."""
+        if avro_type.is_optional:
+            return list(map(reduce_type, avro_type.children))
+        if avro_type.kind == "union":
+            wrappers = []
+            for index, branch in enumerate(avro_type.children):
+                wrappers.append(reduce_record(format_branch_name(avro_type, index), [(str(index), branch)]))
+            return wrappers
+        if avro_type.kind in ITEM_KEYS:
+            return {"type": avro_type.kind, ITEM_KEYS[avro_type.kind]: reduce_type(avro_type.children[0])}
+        if avro_type.kind == "enum":
+            return "int"
+        if avro_type.kind not in ("record", "fixed"):
+            return avro_type.kind
+        name = f"t{id(avro_type)}"
+        if avro_type in defined_types:
+            return name
+        defined_types.add(avro_type)
+        if avro_type.kind == "fixed":
+            return {"type": "fixed", "name": name, "size": avro_type.definition["size"]}
+        fields = [(member["name"], member_type) for member, member_type in avro_type.fields]
+        return reduce_record(name, fields)
 
-    return record("root", [("value", root)])
+    return reduce_record("root", [("value", root)])

@@ -13,51 +13,64 @@ from redbroker.schemas.avro_types import Type
 log = logging.getLogger(__name__)
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-DAY = 86_400 * 10**9
+DAY_NS = 86_400 * 10**9
+CONNECT_UNITS: dict[str, tuple[Any, int]] = {
+    "Date": (date(1970, 1, 1), DAY_NS),
+    "Time": (time(), 10**6),
+    "MicroTime": (time(), 1000),
+    "NanoTime": (time(), 1),
+    "Timestamp": (EPOCH, 10**6),
+    "MicroTimestamp": (EPOCH, 1000),
+    "NanoTimestamp": (EPOCH, 1),
+}
+"""The types of Debezium and Kafka Connect, without their package."""
 UNITS: dict[str, tuple[Any, int]] = {
     "long-timestamp-nanos": (EPOCH, 1),
     "long-local-timestamp-nanos": (EPOCH.replace(tzinfo=None), 1),
     "io.debezium.time.MicroDuration": (timedelta(), 1000),
     "io.debezium.time.NanoDuration": (timedelta(), 1),
-} | {
-    f"{package}.{name}": unit
-    for package in ("io.debezium.time", "org.apache.kafka.connect.data")
-    for name, unit in {
-        "Date": (date(1970, 1, 1), DAY),
-        "Time": (time(), 10**6),
-        "MicroTime": (time(), 1000),
-        "NanoTime": (time(), 1),
-        "Timestamp": (EPOCH, 10**6),
-        "MicroTimestamp": (EPOCH, 1000),
-        "NanoTimestamp": (EPOCH, 1),
-    }.items()
+    **{f"io.debezium.time.{name}": unit for name, unit in CONNECT_UNITS.items()},
+    **{f"org.apache.kafka.connect.data.{name}": unit for name, unit in CONNECT_UNITS.items()},
 }
-"""By logical type or `connect.name`: what 0 is, and the nanoseconds of 1."""
+"""By logical type or `connect.name`: the value that the number 0 stands for, and the nanoseconds per unit."""
 
 
-def time_reader(one: Type, is_span: bool) -> Callable[[Any], Any] | None:
-    """What converts a number of this type; None if its unit is unknown. `is_span`: the app wants a duration."""
-    unit = UNITS.get(one.logical or str(one.given.get("connect.name")))
-    return functools.partial(_time, *unit, is_span) if unit and one.kind in ("int", "long") else None
+def build_time_converter(avro_type: Type, wants_timedelta: bool) -> Callable[[Any], Any] | None:
+    """Return a function that converts a number of this type to a date, time or duration. None if its unit is unknown.
+
+    With `wants_timedelta`, a time of day is returned as the duration since midnight.
+    """
+    unit = UNITS.get(avro_type.logical or str(avro_type.definition.get("connect.name")))
+    if unit is None or avro_type.kind not in ("int", "long"):
+        return None
+    origin, unit_ns = unit
+    return functools.partial(_convert_time, origin, unit_ns, wants_timedelta)
 
 
-def _time(zero: Any, nanos: int, is_span: bool, count: int) -> Any:
-    if count * nanos % 1000:
-        _warn_once()
-    span = timedelta(microseconds=count * nanos // 1000)
-    if isinstance(zero, time):  # MySQL's TIME can be negative, or longer than a day
-        return span if span.days or is_span else (datetime.min + span).time()
-    return zero + span
+def _convert_time(origin: Any, unit_ns: int, wants_timedelta: bool, count: int) -> Any:
+    """Return the date, time or duration that is `count` units after `origin`. Nanoseconds are cut, with a warning."""
+    total_ns = count * unit_ns
+    if total_ns % 1000:
+        _warn_of_lost_nanoseconds()
+    elapsed = timedelta(microseconds=total_ns // 1000)
+    if not isinstance(origin, time):
+        return origin + elapsed
+    if elapsed.days or wants_timedelta:  # MySQL's TIME can be negative, or longer than a day
+        return elapsed
+    return (datetime.min + elapsed).time()
 
 
 @functools.cache
-def _warn_once() -> None:
+def _warn_of_lost_nanoseconds() -> None:
     log.warning("A time in Avro has nanoseconds, and is cut to microseconds. To keep them, declare a long and an int.")
 
 
 @functools.cache
 def warn_of_no_unit() -> None:
-    """Log it once. An error would stop the apps whose numbers have pydantic's unit."""
+    """Warn once that a class declares a time for a number without a unit.
+
+    An error would stop the apps whose numbers happen to have the unit that pydantic assumes.
+    """
     log.warning(
         "A class declares a time for a number whose Avro schema has no unit. Pydantic takes it for seconds, or a large"
         " one for milliseconds. Fix: add a logicalType to the app's schema, or declare an int."

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from numbers import Integral, Real
 from typing import Any
 
-from redbroker.schemas.avro_reading import default_of
-from redbroker.schemas.avro_types import Type
-from redbroker.schemas.named import Branch, Named, NamedFields, tags_of
-from redbroker.schemas.registry import library
+from redbroker.schemas.avro_reading import decode_default
+from redbroker.schemas.avro_types import Type, format_branch_name
+from redbroker.schemas.libraries import import_library
+from redbroker.schemas.named import Branch, Named, NamedFields, list_tags
 
 Prepare = Callable[[Any], Any]
+"""Checks a value, and returns it in the form that fastavro writes with the schema of `reduce_schema`."""
 ACCEPTS: dict[str, Callable[[Any], bool]] = {
     "null": lambda value: value is None,
     "boolean": lambda value: isinstance(value, bool),
@@ -32,138 +33,216 @@ class MismatchError(ValueError):
     """The value does not have this type. In a union, it may have another one."""
 
 
-class Writing:
-    """Creates the functions for the types of one schema. `has_choices`: it has a union of several types."""
+class PreparerBuilder:
+    """Builds the `Prepare` functions for one schema. `has_choices`: it has found a union that is not just optional."""
 
     def __init__(self) -> None:
-        self._records: dict[Type, Prepare] = {}
+        self._record_preparers: dict[Type, Prepare] = {}
         self.has_choices = False
 
-    def of(self, one: Type, place: str = "it") -> Prepare:
-        """`place`: the name of the field, for errors."""
-        if one.kind == "union":
-            self.has_choices |= not one.is_optional
-            return partial(_branch, one, [self.of(each, place) for each in one.parts], place)
-        accepts, convert = self._rules(one, place)
-        write = one.logical and library("fastavro.write").LOGICAL_WRITERS.get(one.logical)
+    def build(self, avro_type: Type, label: str = "it") -> Prepare:
+        """Return a function that converts a value of this type for fastavro, or raises `MismatchError`.
+
+        `label` names the value in errors, for example `Order.total`.
+        """
+        if avro_type.kind == "union":
+            if not avro_type.is_optional:
+                self.has_choices = True
+            branch_preparers = [self.build(branch, label) for branch in avro_type.children]
+            return partial(_prepare_union, avro_type, branch_preparers, label)
+        accepts, convert = self._build_check_and_converter(avro_type, label)
+        encode_logical = None
+        if avro_type.logical:
+            encode_logical = import_library("fastavro.write").LOGICAL_WRITERS.get(avro_type.logical)
 
         def prepare(value: Any) -> Any:
-            plain = value
-            if write:
+            raw = value
+            if encode_logical:
                 try:
-                    plain = write(value, one.given)
-                except (ValueError, ArithmeticError, struct.error):  # its text may contain the value
-                    raise _mismatch(place, f"{one.given['logicalType']} within its limits", value) from None
-            if not accepts(plain):
-                raise _mismatch(place, one.name, value)
-            return plain if convert is None else convert(plain)
+                    raw = encode_logical(value, avro_type.definition)
+                except (ValueError, ArithmeticError, struct.error):  # its message may contain the value
+                    expected = f"{avro_type.definition['logicalType']} within its limits"
+                    raise _make_mismatch_error(label, expected, value) from None
+            if not accepts(raw):
+                raise _make_mismatch_error(label, avro_type.name, value)
+            return raw if convert is None else convert(raw)
 
         return prepare
 
-    def _rules(self, one: Type, place: str) -> tuple[Callable[[Any], bool], Prepare | None]:
-        """Which values a type accepts, and how they are changed."""
-        if one.kind == "record":
-            return lambda value: isinstance(value, (dict, Mapping)), self._records.get(one) or self._of_record(one)
-        if one.kind == "enum":
-            numbers = {each: at for at, each in enumerate(one.given["symbols"])}
-            return lambda value: isinstance(value, str) and value in numbers, numbers.get
-        if one.kind == "fixed":
-            return lambda value: ACCEPTS["bytes"](value) and len(value) == one.given["size"], bytes
-        if not one.parts:
-            return ACCEPTS[one.kind], None
-        item = self.of(one.parts[0], place)
-        if one.kind == "array":
-            return (
-                lambda value: isinstance(value, Sequence) and not isinstance(value, str | bytes),
-                lambda items: list(map(item, items)),
-            )
-        return (
-            lambda value: isinstance(value, Mapping) and all(isinstance(key, str) for key in value),
-            lambda items: dict(zip(items, map(item, items.values()), strict=True)),
-        )
+    def _build_check_and_converter(self, avro_type: Type, label: str) -> tuple[Callable[[Any], bool], Prepare | None]:
+        """Return two functions for a type that is no union: one checks a value's Python type, and one converts it.
 
-    def _of_record(self, one: Type) -> Prepare:
-        steps: list[tuple[str, dict[str, Any], Type, Prepare]] = []
-        names = {given["name"] for given, _ in one.fields} | {"-type"}
+        The second is None if values stay as they are.
+        """
+        if avro_type.kind == "record":
+            prepare_record = self._record_preparers.get(avro_type) or self._build_record_preparer(avro_type)
+            return _is_mapping, prepare_record
+        if avro_type.kind == "enum":
+            index_by_symbol = {symbol: index for index, symbol in enumerate(avro_type.definition["symbols"])}
 
-        def prepare(value: Mapping[str, Any]) -> dict[str, Any]:
-            if not names.issuperset(value):
-                others = ", ".join(sorted(map(str, value.keys() - names)))
-                raise MismatchError(f"{one.name} has more fields than the schema specifies: {others}")
-            if "-type" in value and value["-type"] not in (one.name, one.full_name):
-                raise MismatchError(f"its -type is not {one.name}")
-            found = {}
-            for name, given, kind, step in steps:
-                if name not in value and "default" not in given:
-                    raise MismatchError(f"{one.name}.{name} does not match the Avro schema: it is missing")
-                found[name] = step(value[name] if name in value else default_of(kind, given["default"]))
-            return found
+            def is_symbol(value: Any) -> bool:
+                return isinstance(value, str) and value in index_by_symbol
 
-        self._records[one] = prepare  # it may contain itself
-        steps += [
-            (given["name"], given, each, self.of(each, f"{one.name}.{given['name']}")) for given, each in one.fields
-        ]
-        return prepare
+            return is_symbol, index_by_symbol.get
+        if avro_type.kind == "fixed":
+
+            def has_fixed_size(value: Any) -> bool:
+                return ACCEPTS["bytes"](value) and len(value) == avro_type.definition["size"]
+
+            return has_fixed_size, bytes
+        if not avro_type.children:
+            return ACCEPTS[avro_type.kind], None
+        prepare_item = self.build(avro_type.children[0], label)
+        if avro_type.kind == "array":
+            return _is_array, lambda items: list(map(prepare_item, items))
+        return _is_map, lambda items: dict(zip(items, map(prepare_item, items.values()), strict=True))
+
+    def _build_record_preparer(self, record: Type) -> Prepare:
+        """Return and cache the function that prepares each field of a record, and fills in defaults.
+
+        That function raises `MismatchError` if a field is unknown or missing, or if "-type" names another record.
+        """
+        steps: list[tuple[str, dict[str, Any], Type, Prepare]] = []  # name, JSON, type and function of each field
+        allowed_keys = {field["name"] for field, _ in record.fields} | {"-type"}
+
+        def prepare_record(value: Mapping[str, Any]) -> dict[str, Any]:
+            if not allowed_keys.issuperset(value):
+                unknown_keys = ", ".join(sorted(map(str, value.keys() - allowed_keys)))
+                raise MismatchError(f"{record.name} has more fields than the schema specifies: {unknown_keys}")
+            if "-type" in value and value["-type"] not in (record.name, record.full_name):
+                raise MismatchError(f"its -type is not {record.name}")
+            prepared = {}
+            for name, field, field_type, prepare_field in steps:
+                if name in value:
+                    field_value = value[name]
+                elif "default" in field:
+                    field_value = decode_default(field_type, field["default"])
+                else:
+                    raise MismatchError(f"{record.name}.{name} does not match the Avro schema: it is missing")
+                prepared[name] = prepare_field(field_value)
+            return prepared
+
+        self._record_preparers[record] = prepare_record  # before its fields, because it may contain itself
+        for field, field_type in record.fields:
+            name = field["name"]
+            prepare_field = self.build(field_type, label=f"{record.name}.{name}")
+            steps.append((name, field, field_type, prepare_field))
+        return prepare_record
 
 
-def _branch(union: Type, branches: list[Prepare], place: str, value: Any) -> Any:
-    """The value in the branch with the name of its class, or else in the first of those that fit best."""
+def _prepare_union(union: Type, branch_preparers: list[Prepare], label: str, value: Any) -> Any:
+    """Prepare a value for a branch of a union, and return it with this branch, as fastavro needs it.
+
+    If a branch has the name of the value's class, only that one is tried. Otherwise all are, and the best one is used.
+    Raises `MismatchError` if none fits, and ValueError if several records fit equally well.
+    """
     if union.is_optional:
-        return None if value is None else branches[union.parts[0].kind == "null"](value)
-    places = [at for at, each in enumerate(union.parts) if isinstance(value, Named) and each.name == value.name]
-    fitting = {}
-    why = None
-    for at in places or range(len(branches)):
+        if value is None:
+            return None
+        non_null_index = 1 if union.children[0].kind == "null" else 0
+        return branch_preparers[non_null_index](value)
+    named_indexes = []
+    if isinstance(value, Named):
+        named_indexes = [index for index, branch in enumerate(union.children) if branch.name == value.name]
+    prepared_by_index = {}
+    named_branch_error = None
+    for index in named_indexes or range(len(branch_preparers)):
         try:
-            fitting[at] = branches[at](value)
+            prepared_by_index[index] = branch_preparers[index](value)
         except MismatchError as error:
-            why = why or (error if places else None)
-    if not fitting:
-        raise why or _mismatch(place, " or ".join(each.name for each in union.parts), value)
+            if named_indexes and named_branch_error is None:
+                named_branch_error = error
+    if not prepared_by_index:
+        expected = " or ".join(branch.name for branch in union.children)
+        raise named_branch_error or _make_mismatch_error(label, expected, value)
+    chosen = _choose_branch(union, prepared_by_index, label, value)
+    return format_branch_name(union, chosen), {str(chosen): prepared_by_index[chosen]}
+
+
+def _choose_branch(union: Type, indexes: Iterable[int], label: str, value: Any) -> int:
+    """Return the index of the best branch among `indexes`, which all accept the value.
+
+    A record that was read keeps its branch, unless its tags have changed. Otherwise the first branch that changes the
+    value least is used. Between equally good records, the value's tags decide. Without tags, this raises ValueError.
+    """
+    branches = union.children
     if isinstance(value, Branch):
-        own = {at: each for at, each in fitting.items() if value.origin == (union.parts[at].full_name, tags_of(value))}
-        fitting = own or fitting
-    losses = {at: _loss(union.parts[at], value) for at in fitting}
-    first, *others = (at for at in fitting if losses[at] == min(losses.values()))
-    is_open = others and union.parts[first].kind == "record"
-    if is_open and (tags_of(value) or (isinstance(value, NamedFields) and value.is_tagged)):
-        first = max(first, *others, key=lambda at: _fit_of_tags(union.parts[at], value))
-    elif is_open:
-        names = " or ".join(union.parts[at].full_name for at in (first, *others))
-        raise ValueError(
-            f"{place} can be {names}. Fix: use a class with the name of the record, or add this name to a dict as"
-            ' "-type"'
-        )
-    return f"b{id(union)}_{first}", {str(first): fitting[first]}
+        tags = list_tags(value)
+        original_indexes = [index for index in indexes if value.origin == (branches[index].full_name, tags)]
+        indexes = original_indexes or indexes
+    losses = {index: _rate_loss(branches[index], value) for index in indexes}
+    lowest_loss = min(losses.values())
+    best_indexes = [index for index, loss in losses.items() if loss == lowest_loss]
+    first_index = best_indexes[0]
+    if len(best_indexes) == 1 or branches[first_index].kind != "record":
+        return first_index
+    if list_tags(value) or (isinstance(value, NamedFields) and value.is_tagged):
+        return max(best_indexes, key=lambda index: _rate_tags(branches[index], value))
+    names = " or ".join(branches[index].full_name for index in best_indexes)
+    raise ValueError(
+        f'{label} can be {names}. Fix: use a class with the name of the record, or add this name to a dict as "-type"'
+    )
 
 
-def _fit_of_tags(record: Type, value: Mapping[str, Any]) -> tuple[bool, int]:
-    """Whether a tag is the name of a record, and how many texts are the defaults of its fields."""
-    names = {re.sub(r"[\W_]", "", each).lower() for each in tags_of(value)}
-    texts = [(given.get("default"), value.get(given["name"])) for given, _ in record.fields]
-    return record.name.replace("_", "").lower() in names, sum(isinstance(one, str) and one == it for one, it in texts)
+def _rate_tags(record: Type, value: Mapping[str, Any]) -> tuple[bool, int]:
+    """Rate how well a value's tags, such as {"kind": "order_paid"}, point to this record. Higher is better.
+
+    Returns whether a tag is the record's name, ignoring case and punctuation, and how many strings in the value equal
+    the default of their field.
+    """
+    tags = {re.sub(r"[\W_]", "", tag).lower() for tag in list_tags(value)}
+    is_named_by_tag = record.name.replace("_", "").lower() in tags
+    default_count = 0
+    for field, _ in record.fields:
+        default = field.get("default")
+        if isinstance(default, str) and default == value.get(field["name"]):
+            default_count += 1
+    return is_named_by_tag, default_count
 
 
-def _loss(branch: Type, value: Any) -> float:
-    """0 if a consumer would read the value as it is, in Java as well."""
-    logical = branch.given.get("logicalType", "") if branch.logical else ""
+def _rate_loss(branch: Type, value: Any) -> float:
+    """Rate how much a branch that accepts a value would change it. Lower is better.
+
+    0 means that a consumer reads the value as it is, in Java as well.
+    """
+    logical = branch.definition.get("logicalType", "") if branch.logical else ""
     if branch.kind == "record":
-        return 1 + len(branch.parts) - len(value)
+        return 1 + len(branch.children) - len(value)  # each field that needs its default adds 1
     if branch.kind == "map":
-        return float("inf") if isinstance(value, Named) or "-type" in value else 0
+        is_meant_as_record = isinstance(value, Named) or "-type" in value
+        return float("inf") if is_meant_as_record else 0
     if isinstance(value, datetime):
-        return not logical.startswith("timestamp" if value.tzinfo else "local-timestamp")
+        exact_type = "timestamp" if value.tzinfo else "local-timestamp"
+        return 0 if logical.startswith(exact_type) else 1
     if isinstance(value, str | bytes | int | float):
-        return 4 * bool(logical) + {"float": 1 + isinstance(value, int), "double": isinstance(value, int)}.get(
-            branch.kind, 0
-        )
-    return logical == "time-millis"
+        loss = 4 if logical else 0  # it would be read as another type, such as a date
+        if branch.kind == "float":  # it has only 32 bits
+            loss += 1
+        if branch.kind in ("float", "double") and isinstance(value, int):
+            loss += 1
+        return loss
+    return 1 if logical == "time-millis" else 0  # it drops microseconds
 
 
-def _is_number(value: Any, kind: type) -> bool:
-    return type(value) is int or (isinstance(value, kind) and type(value) is not bool)
+def _is_number(value: Any, number_class: type) -> bool:
+    """Return whether a value is an int or another instance of `number_class`, but not a bool."""
+    return type(value) is int or (isinstance(value, number_class) and type(value) is not bool)
 
 
-def _mismatch(place: str, expected: str, value: Any) -> MismatchError:
-    found = value.name if isinstance(value, Named) else type(value).__name__
-    return MismatchError(f"{place} does not match the Avro schema: {expected} is expected, and this {found} is none")
+def _is_mapping(value: Any) -> bool:
+    return isinstance(value, (dict, Mapping))  # the check for dict is faster
+
+
+def _is_array(value: Any) -> bool:
+    return isinstance(value, Sequence) and not isinstance(value, str | bytes)
+
+
+def _is_map(value: Any) -> bool:
+    """Return whether a value can be an Avro map, whose keys are strings."""
+    return isinstance(value, Mapping) and all(isinstance(key, str) for key in value)
+
+
+def _make_mismatch_error(label: str, expected: str, value: Any) -> MismatchError:
+    """Return the error for a value of the wrong type. It names the type, but not the value, which may be secret."""
+    actual = value.name if isinstance(value, Named) else type(value).__name__
+    return MismatchError(f"{label} does not match the Avro schema: {expected} is expected, and this {actual} is none")

@@ -6,38 +6,67 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 TIMES = frozenset(("datetime", "date", "time", "timedelta"))
-OWN_CODE = ("function-before", "function-wrap", "function-plain")
-"""Validators that get the value as it is read."""
+CUSTOM_VALIDATORS = ("function-before", "function-wrap", "function-plain")
+"""Validators of users that get the value as it is read. The type behind them says nothing about what they expect."""
 
 
 class Declared:
-    """The parts of a schema of pydantic that get one part of a value. `key` is equal for the same parts."""
+    """What the app's class expects at one position of a value, as core schemas of pydantic. A union gives several.
+
+    key     equal for positions that have the same schemas
+    times   which of `TIMES` are expected. Empty if a number is accepted, too
+    """
 
     def __init__(self, schemas: Iterable[Any] = (), by_ref: dict[str, Any] | None = None) -> None:
         self._by_ref = by_ref or {}
-        self._schemas = {id(each): each for schema in schemas for each in self._within(schema)}
-        self.key = frozenset(self._schemas)
-        kinds = {each["type"] for each in self._schemas.values()}
-        self.times = frozenset() if kinds & {"int", "float"} else TIMES & kinds
+        self._schemas_by_id: dict[int, Any] = {}
+        for schema in schemas:
+            for inner in self._unwrap(schema):
+                self._schemas_by_id[id(inner)] = inner
+        self.key = frozenset(self._schemas_by_id)
+        type_names = {schema["type"] for schema in self._schemas_by_id.values()}
+        accepts_number = "int" in type_names or "float" in type_names
+        self.times = frozenset() if accepts_number else TIMES & type_names
 
-    def part(self, name: str | None = None) -> Declared:
-        """The same for a field, or without a name for the items."""
-        found = []
-        for schema in self._schemas.values():
+    def descend(self, field_name: str | None = None) -> Declared:
+        """Return what is expected one level deeper: in the items of a list or dict, and in the field with this name."""
+        child_schemas = []
+        for schema in self._schemas_by_id.values():
             items = schema.get("items_schema") or schema.get("values_schema") or []
-            fields = schema.get("fields", {})
-            found += items if isinstance(items, list) else [items]
-            for key, each in fields.items() if isinstance(fields, dict) else ((one["name"], one) for one in fields):
-                found += [each] if name and name in (key, each.get("validation_alias")) else []
-        return Declared(found, self._by_ref)
+            if isinstance(items, list):  # a tuple has a schema for each position
+                child_schemas.extend(items)
+            else:
+                child_schemas.append(items)
+            for name, field in _list_fields(schema):
+                if field_name and field_name in (name, field.get("validation_alias")):
+                    child_schemas.append(field)
+        return Declared(child_schemas, self._by_ref)
 
-    def _within(self, schema: Any) -> Iterator[Any]:
-        schema = schema[0] if isinstance(schema, tuple) else schema  # a choice with its label
-        inner = self._by_ref.get(schema.get("schema_ref")) or schema.get("lax_schema") or schema.get("python_schema")
-        if choices := schema.get("choices") or schema.get("steps", [])[:1]:
-            for each in choices.values() if isinstance(choices, dict) else choices:
-                yield from self._within(each)
-        elif (inner := inner or schema.get("schema")) and schema["type"] not in OWN_CODE:
-            yield from self._within(inner)
+    def _unwrap(self, schema: Any) -> Iterator[Any]:
+        """Yield the schemas that really receive a value: look through references, wrappers, unions and chains."""
+        if isinstance(schema, tuple):  # a choice with its label
+            schema = schema[0]
+        choices = schema.get("choices") or schema.get("steps", [])[:1]  # only a chain's first step gets the value
+        if isinstance(choices, dict):  # a tagged union
+            choices = choices.values()
+        inner = (
+            self._by_ref.get(schema.get("schema_ref"))
+            or schema.get("lax_schema")
+            or schema.get("python_schema")
+            or schema.get("schema")
+        )
+        if choices:
+            for choice in choices:
+                yield from self._unwrap(choice)
+        elif inner and schema["type"] not in CUSTOM_VALIDATORS:
+            yield from self._unwrap(inner)
         else:
             yield schema
+
+
+def _list_fields(schema: Any) -> list[tuple[str, Any]]:
+    """Return the name and schema of each field. Models have their fields in a dict, and dataclasses in a list."""
+    fields = schema.get("fields", {})
+    if isinstance(fields, dict):
+        return list(fields.items())
+    return [(field["name"], field) for field in fields]

@@ -12,8 +12,9 @@ from typing import Any
 
 from pydantic_core import SchemaError, SchemaValidator, core_schema, from_json
 
-from redbroker.schemas.registry import Written, library
-from redbroker.schemas.schema import Reader, Schema, json_text
+from redbroker.schemas.libraries import import_library
+from redbroker.schemas.registry import Written
+from redbroker.schemas.schema import Reader, Schema, load_json_text
 
 __all__ = ["JsonSchema"]
 
@@ -31,68 +32,90 @@ class JsonSchema(Schema):
     def __init__(
         self, schema: str | dict[str, Any] | Path | None = None, *, subject: str | None = None, register: bool = True
     ) -> None:
-        super().__init__(json_text(schema, "JsonSchema"), subject, register)
-        validators = library("jsonschema.validators")
-        referencing = library("referencing")
-        given = json.loads(self._text or "{}")
+        super().__init__(load_json_text(schema, "JsonSchema"), subject, register)
+        validators = import_library("jsonschema.validators")
+        referencing = import_library("referencing")
+        definition = json.loads(self._text or "{}")
         try:
-            kind = validators.validator_for(given)
-            formats = library("jsonschema").FormatChecker(())
-            formats.checks("regex", re.error)(lambda text: not isinstance(text, str) or _search(text))
-            kind.check_schema(given, format_checker=formats)
+            validator_class = validators.validator_for(definition)
+            format_checker = import_library("jsonschema").FormatChecker(())
+            register_regex_check = format_checker.checks("regex", raises=re.error)
+            register_regex_check(lambda pattern: not isinstance(pattern, str) or _compile_pattern(pattern))
+            validator_class.check_schema(definition, format_checker=format_checker)
         except Exception as error:
-            why = getattr(error, "message", error)
-            raise ValueError(f"The JSON Schema is wrong: {why}. Fix: correct it.") from None
-        if isinstance(given, dict):
-            given.pop("$schema", None)  # at a `$ref` to it, the library would forget the keywords
-        kind = validators.extend(kind, _keywords(kind.VALIDATORS))
-        self._validator = kind(given, registry=referencing.Registry())  # the default one would download each `$ref`
+            reason = getattr(error, "message", error)
+            raise ValueError(f"The JSON Schema is wrong: {reason}. Fix: correct it.") from None
+        if isinstance(definition, dict):
+            definition.pop("$schema", None)  # at a `$ref` to it, the library would forget the keywords
+        validator_class = validators.extend(validator_class, _build_keyword_checks(validator_class.VALIDATORS))
+        empty_registry = referencing.Registry()  # the default one would download each `$ref`
+        self._validator = validator_class(definition, registry=empty_registry)
 
     def _write(self, value: bytes) -> bytes:
-        """Here the value is JSON already, and so is the result of the reader."""
+        """Check a value that is JSON already, and return it unchanged. Raises ValueError for its first mismatch."""
         for error in self._validator.iter_errors(from_json(value, allow_inf_nan=False)):
             rule = f"{error.validator}: {json.dumps(error.validator_value)[:200]}"
             raise ValueError(f"{error.json_path} does not match the JSON Schema, which says {rule}")
         return value
 
     def _reader(self, written: Written, with_names: bool = False) -> Reader:
+        """Return a decoder that leaves the JSON as it is, because the app's class parses and checks it."""
         return bytes
 
 
-def _keywords(usual: dict[str, Any]) -> dict[str, Any]:
-    """Checks that agree with pydantic and Java. The library divides floats, and does not know `\\p{L}`."""
-    error = library("jsonschema").ValidationError
+def _build_keyword_checks(default_checks: dict[str, Any]) -> dict[str, Any]:
+    """Return replacements for some of jsonschema's checks, by keyword, which agree with pydantic and Java.
 
-    def multiple(validator: Any, step: Any, value: Any, _: Any) -> Iterator[Any]:
-        if validator.is_type(value, "number") and Fraction(repr(value)) % Fraction(repr(step)):
-            yield error("")
+    The library divides floats, and does not know `\\p{L}`. Each check yields the errors that it finds.
+    """
+    error_class = import_library("jsonschema").ValidationError
 
-    def pattern(validator: Any, text: str, value: Any, _: Any) -> Iterator[Any]:
-        if isinstance(value, str) and not _search(text)(value):
-            yield error("")
+    def check_multiple_of(validator: Any, divisor: Any, value: Any, _schema: Any) -> Iterator[Any]:
+        """Divide exactly, by the decimal digits, so that 0.3 is a multiple of 0.1."""
+        if validator.is_type(value, "number") and Fraction(repr(value)) % Fraction(repr(divisor)):
+            yield error_class("")
 
-    def by_pattern(validator: Any, schemas: dict[str, Any], value: Any, _: Any) -> Iterator[Any]:
-        for text, schema in schemas.items() if isinstance(value, dict) else ():
-            for key in filter(_search(text), value):
-                yield from validator.descend(value[key], schema, path=key, schema_path=text)
+    def check_pattern(validator: Any, pattern: str, value: Any, _schema: Any) -> Iterator[Any]:
+        if not isinstance(value, str):
+            return
+        matches = _compile_pattern(pattern)
+        if not matches(value):
+            yield error_class("")
 
-    def additional(validator: Any, rule: Any, value: Any, schema: dict[str, Any]) -> Any:
+    def check_pattern_properties(validator: Any, schemas: dict[str, Any], value: Any, _schema: Any) -> Iterator[Any]:
+        """Check each property against the schema of each pattern that its key matches."""
+        if not isinstance(value, dict):
+            return
+        for pattern, schema in schemas.items():
+            for key in filter(_compile_pattern(pattern), value):
+                yield from validator.descend(value[key], schema, path=key, schema_path=pattern)
+
+    def check_additional_properties(validator: Any, rule: Any, value: Any, schema: dict[str, Any]) -> Any:
+        """Run the library's check on the properties that match no pattern, so that it evaluates no patterns itself."""
         if isinstance(value, dict):
-            patterns = list(map(_search, schema.get("patternProperties", ())))
-            value = {key: each for key, each in value.items() if not any(search(key) for search in patterns)}
-        return usual["additionalProperties"](validator, rule, value, {"properties": schema.get("properties", {})})
+            matchers = [_compile_pattern(pattern) for pattern in schema.get("patternProperties", ())]
+
+            def matches_any_pattern(key: str) -> bool:
+                return any(matches(key) for matches in matchers)
+
+            value = {key: item for key, item in value.items() if not matches_any_pattern(key)}
+        schema_without_patterns = {"properties": schema.get("properties", {})}
+        return default_checks["additionalProperties"](validator, rule, value, schema_without_patterns)
 
     return {
-        "multipleOf": multiple,
-        "pattern": pattern,
-        "patternProperties": by_pattern,
-        "additionalProperties": additional,
+        "multipleOf": check_multiple_of,
+        "pattern": check_pattern,
+        "patternProperties": check_pattern_properties,
+        "additionalProperties": check_additional_properties,
     }
 
 
 @functools.lru_cache(1_024)
-def _search(pattern: str) -> Callable[[str], object]:
-    """Pydantic's engine takes linear time. Only Python's has lookarounds."""
+def _compile_pattern(pattern: str) -> Callable[[str], object]:
+    """Return a function whose result is true if a string contains a match of the pattern.
+
+    It uses pydantic's engine, which takes linear time, and Python's if that fails: only Python's has lookarounds.
+    """
     try:
         return SchemaValidator(core_schema.str_schema(pattern=pattern)).isinstance_python
     except SchemaError:

@@ -8,20 +8,23 @@ TAGS = ("kind", "type", "event_type", "tag")
 
 
 class Named:
-    """`others`: the names of the other types that the schema allows in its place."""
+    """A value that carries the `name` of its type. `others` names the other types that the schema allows there."""
 
     name: str
     others: frozenset[str]
 
 
 class NamedFields(Named, dict[str, Any]):
-    """A record. `is_tagged`: a field shows its class."""
+    """The fields of a record, with the name of its type. `is_tagged`: one of the fields identifies its class."""
 
     is_tagged = False
 
 
 class Branch(dict[str, Any]):
-    """A record that was read, and whose fields do not show its branch. `origin`: its full name, and its tags then."""
+    """A decoded record whose fields do not show its branch of a union.
+
+    `origin` is the full name of the branch, and the tags that the record had when it was read.
+    """
 
     origin: tuple[str, list[str]]
 
@@ -31,23 +34,23 @@ class NamedSymbol(Named, str):
 
 
 def named(value: Any, name: str, others: frozenset[str] = frozenset()) -> Any:
-    """A dict or a str with a name. Other values are returned as they are."""
+    """Return a copy of a dict or string that carries the name of its type. Other values are returned unchanged."""
     if not isinstance(value, dict | str):
         return value
-    found = NamedFields(value) if isinstance(value, dict) else NamedSymbol(value)
-    found.name = name
-    found.others = others
-    return found
+    named_value = NamedFields(value) if isinstance(value, dict) else NamedSymbol(value)
+    named_value.name = name
+    named_value.others = others
+    return named_value
 
 
 def like(source: Any, value: Any) -> Any:
-    """A copy of a dict keeps its branch."""
+    """Return `value`, a dict made from `source`, so that it remembers the same branch of a union, if `source` does."""
     if type(source) is Branch and type(value) is dict:
         value = Branch(value)
         value.origin = source.origin
     return value
 
 
-def tags_of(value: Any) -> list[str]:
-    """The texts in the fields that usually name the type of a record."""
+def list_tags(value: Any) -> list[str]:
+    """Return the strings in those fields of a dict that usually name the type of a record, such as "kind"."""
     return [value[key] for key in TAGS if isinstance(value.get(key), str)]

@@ -12,19 +12,41 @@ from redbroker.wire.record_set import read_varint
 UNSET_IN_CLASS = 1 / 16
 """What a field that is not set counts in a message. In a dict, it counts as any other."""
 
+# Protobuf's wire types
+VARINT = 0
+FIXED_64 = 1
+LENGTH_DELIMITED = 2
+GROUP_START = 3
+GROUP_END = 4
+FIXED_32 = 5
 
-def check_of(descriptor: Any, unset: float = 1) -> Callable[[bytes], bytes]:
-    """A function that returns the bytes of a message, or raises ValueError. It reads only large values."""
-    kinds = [descriptor]
-    for each in kinds:
-        kinds += {field.message_type for field in each.fields} - {None, *kinds}
-    widest = max(len(each.fields) for each in kinds)
+FIXED_SIZES = {FIXED_64: 8, FIXED_32: 4}
+PACKED_WIDTHS = {1: 8, 6: 8, 16: 8, 2: 4, 7: 4, 15: 4}
+"""The bytes of a number, by the type of its field: double, fixed64, sfixed64, float, fixed32 and sfixed32."""
+CONTINUATION_BYTES = bytes(range(128, 256))
+"""The bytes of a varint after which another one follows."""
+
+
+def build_limit_check(descriptor: Any, unset_weight: float = 1) -> Callable[[bytes], bytes]:
+    """Return a function that raises ValueError if an encoded message has too many items, and else returns its bytes.
+
+    It scans only values that are large enough for that. `unset_weight` is how much a field counts that is not set.
+    """
+    message_types = [descriptor]
+    for message_type in message_types:  # the list grows, until it has all types that the message can contain
+        field_types = {field.message_type for field in message_type.fields}
+        message_types.extend(field_types - {None, *message_types})
+    most_fields = max(len(message_type.fields) for message_type in message_types)
 
     def check(data: bytes) -> bytes:
-        possible = len(data) * (widest * unset + 2) / 2
-        if possible > ITEMS_MAX and possible > (most := items_max(data)):
+        # The worst case is an empty message of the widest type in every two bytes.
+        possible_items = len(data) * (most_fields * unset_weight + 2) / 2
+        if possible_items <= ITEMS_MAX:
+            return data
+        limit = items_max(data)
+        if possible_items > limit:
             try:
-                _count(descriptor, data, unset, most)
+                _check_item_count(descriptor, data, unset_weight, limit)
             except (IndexError, KafkaError):
                 raise ValueError("its bytes do not match its Protobuf schema") from None
         return data
@@ -32,36 +54,60 @@ def check_of(descriptor: Any, unset: float = 1) -> Callable[[bytes], bytes]:
     return check
 
 
-def _count(descriptor: Any, data: bytes, unset: float, most: int) -> None:
-    items = 0.0
-    waiting = [(descriptor, 0, len(data))]
-    while waiting:
-        kind, at, end = waiting.pop()
-        if at >= end:
+def _check_item_count(descriptor: Any, data: bytes, unset_weight: float, limit: int) -> None:
+    """Scan an encoded message, and raise ValueError as soon as it has more than `limit` fields and elements.
+
+    A nested message also counts `unset_weight` for each field of its type. Malformed bytes raise IndexError or
+    KafkaError.
+    """
+    item_count = 0.0
+    # The unread parts of the open messages, the innermost last: (type, position, end). Each turn reads one field.
+    stack = [(descriptor, 0, len(data))]
+    while stack:
+        message_type, position, end = stack.pop()
+        if position >= end:
             continue
-        tag, at = _unsigned(data, at)
-        field = kind and kind.fields_by_number.get(tag >> 3)
+        tag, position = _read_unsigned(data, position)
+        field = message_type.fields_by_number.get(tag >> 3)
         wire_type = tag & 7
-        inner = None
-        size, at = _unsigned(data, at) if wire_type in (0, 2) else (0, at)
-        size = {1: 8, 2: size, 5: 4}.get(wire_type, 0)
-        items += 1
-        if field and field.message_type:
-            items += unset * len(field.message_type.fields)
-            inner = (field.message_type, at, at + size if wire_type == 2 else end)
-        elif field and wire_type == 2 and field.type not in (field.TYPE_STRING, field.TYPE_BYTES):  # packed numbers
-            width = {1: 8, 6: 8, 16: 8, 2: 4, 7: 4, 15: 4}.get(field.type)  # double, float and the fixed types
-            items += size // width if width else len(data[at : at + size].translate(None, bytes(range(128, 256))))
-        if items > most:
+        size = FIXED_SIZES.get(wire_type, 0)
+        if wire_type == VARINT:
+            _, position = _read_unsigned(data, position)
+        elif wire_type == LENGTH_DELIMITED:
+            size, position = _read_unsigned(data, position)
+
+        item_count += 1
+        nested_type = field.message_type if field else None
+        if nested_type:
+            item_count += unset_weight * len(nested_type.fields)
+        elif field and wire_type == LENGTH_DELIMITED and field.type not in (field.TYPE_STRING, field.TYPE_BYTES):
+            item_count += _count_packed_numbers(field, data, position, size)
+        if item_count > limit:
             raise ValueError(TOO_MANY)
-        if inner and wire_type == 3:  # a group has no size, and ends with a tag
-            waiting += [(kind, end, end), inner]
-        elif wire_type == 4 and waiting and waiting[-1][1] == end:
-            waiting[-1] = waiting[-1][0], at, end
+
+        if nested_type and wire_type == GROUP_START:
+            # A group has no size. So its parent gets `end` as a placeholder, until the group's end tag is found.
+            stack.append((message_type, end, end))
+            stack.append((nested_type, position, end))
+        elif wire_type == GROUP_END and stack and stack[-1][1] == end:
+            parent_type = stack[-1][0]
+            stack[-1] = (parent_type, position, end)
         else:
-            waiting += [(kind, at + size, end), inner] if inner and size else [(kind, at + size, end)]
+            stack.append((message_type, position + size, end))
+            if nested_type and size:
+                nested_end = position + size if wire_type == LENGTH_DELIMITED else end
+                stack.append((nested_type, position, nested_end))
 
 
-def _unsigned(data: bytes, at: int) -> tuple[int, int]:
-    number, at = read_varint(data, at)
-    return (number << 1) ^ (number >> 63), at
+def _count_packed_numbers(field: Any, data: bytes, start: int, size: int) -> int:
+    """Return how many numbers a packed repeated field has in the `size` bytes at `start`."""
+    if width := PACKED_WIDTHS.get(field.type):
+        return size // width
+    last_bytes = data[start : start + size].translate(None, delete=CONTINUATION_BYTES)  # each varint has one
+    return len(last_bytes)
+
+
+def _read_unsigned(data: bytes, position: int) -> tuple[int, int]:
+    """Read an unsigned varint of up to 64 bits, and return it with the position after it."""
+    signed, position = read_varint(data, position)
+    return (signed << 1) ^ (signed >> 63), position  # `read_varint` has decoded it as zig-zag, so this reverts that

@@ -8,105 +8,140 @@ from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from redbroker.schemas.registry import library
+from redbroker.schemas.libraries import import_library
 
 log = logging.getLogger(__name__)
 
-TIME = "google.protobuf.Timestamp"
-SPAN = "google.protobuf.Duration"
+TIMESTAMP = "google.protobuf.Timestamp"
+DURATION = "google.protobuf.Duration"
 STRUCT = "google.protobuf.Struct"
 LIST = "google.protobuf.ListValue"
 VALUE = "google.protobuf.Value"
+VALUE_FIELDS = {bool: "bool_value", str: "string_value", dict: "struct_value", list: "list_value"}
+"""The field of a `Value` that holds each Python type, apart from None and numbers."""
 
 
-def plain_of(message: Any, structs: bool = False) -> Any:
-    """A message as a dict. Optional fields that are not set are None, enums are names, and timestamps datetimes.
+def plain_of(message: Any, plain_structs: bool = False) -> Any:
+    """Convert a message to a dict. Unset optional fields become None, enums names, and timestamps datetimes.
 
-    structs   `Struct`, `ListValue` and `Value` are values of JSON, instead of dicts of their fields. None is
-              then the null of a `Value`, so one that is not set is left out
+    plain_structs   `Struct`, `ListValue` and `Value` become values of JSON, instead of dicts of their fields. None is
+                    then the null of a `Value`, so one that is not set is left out
     """
-    name = message.DESCRIPTOR.full_name
-    convert = _PLAIN[structs]
-    if name in (TIME, SPAN):
+    type_name = message.DESCRIPTOR.full_name
+    convert = _ITEM_TO_PLAIN[plain_structs]
+    if type_name in (TIMESTAMP, DURATION):
         if message.nanos % 1000:
-            _warn_once(name)
-        return message.ToDatetime(UTC) if name == TIME else message.ToTimedelta()
-    if structs and name == VALUE:
-        if (kind := message.WhichOneof("kind")) in (None, "null_value"):
+            _warn_of_lost_nanoseconds(type_name)
+        return message.ToDatetime(UTC) if type_name == TIMESTAMP else message.ToTimedelta()
+    if plain_structs and type_name == VALUE:
+        set_field = message.WhichOneof("kind")
+        if set_field in (None, "null_value"):
             return None
-        return convert(message.DESCRIPTOR.fields_by_name[kind], getattr(message, kind))
+        return convert(message.DESCRIPTOR.fields_by_name[set_field], getattr(message, set_field))
     plain: dict[str, Any] = {}
     for field in message.DESCRIPTOR.fields:
         value = getattr(message, field.name)
-        if not field.has_presence:
-            plain[field.name] = _each(field, value, convert)
+        if not field.has_presence:  # a list, a map, or a scalar that always has a value
+            plain[field.name] = _convert_items(field, value, convert)
         elif message.HasField(field.name):
             plain[field.name] = convert(field, value)
-        elif not (structs and _is_value(field)):
+        elif not (plain_structs and _is_value_field(field)):
             plain[field.name] = None
-    return plain.popitem()[1] if structs and name in (STRUCT, LIST) else plain
+    if plain_structs and type_name in (STRUCT, LIST):
+        _, content = plain.popitem()  # their only field
+        return content
+    return plain
 
 
-def message_of(descriptor: Any, plain: Any, structs: bool = False) -> Any:
-    """The opposite of `plain_of`."""
-    name = descriptor.full_name
-    kind = library("google.protobuf.message_factory").GetMessageClass(descriptor)
-    if isinstance(plain, kind):
+def build_message(descriptor: Any, plain: Any, plain_structs: bool = False) -> Any:
+    """Convert a plain value, such as a dict, to a message of this type. Such a message is returned unchanged.
+
+    With `plain_structs`, values of JSON are accepted for `Struct`, `ListValue` and `Value`. Raises TypeError if the
+    value does not have the form of the message.
+    """
+    type_name = descriptor.full_name
+    message_class = import_library("google.protobuf.message_factory").GetMessageClass(descriptor)
+    if isinstance(plain, message_class):
         return plain
-    if (name == TIME and isinstance(plain, datetime)) or (name == SPAN and isinstance(plain, timedelta)):
-        message = kind()
-        (message.FromDatetime if name == TIME else message.FromTimedelta)(plain)
+    if type_name == TIMESTAMP and isinstance(plain, datetime):
+        message = message_class()
+        message.FromDatetime(plain)
         return message
-    if structs and name == VALUE:
-        kinds = {type(None): "null", bool: "bool", str: "string", dict: "struct", list: "list", object: "number"}
-        word = next(word for each, word in kinds.items() if isinstance(plain, each))
-        plain = {f"{word}_value": 0 if plain is None else plain}
-    elif structs and name in (STRUCT, LIST):
-        plain = {descriptor.fields[0].name: plain}
-    elif name in (STRUCT, LIST, VALUE) and not (
-        isinstance(plain, Mapping) and plain.keys() <= set(descriptor.fields_by_name)
-    ):
-        raise TypeError(f"a {descriptor.name} is read as a dict of its fields. Fix: Protobuf(…, plain_structs=True)")
+    if type_name == DURATION and isinstance(plain, timedelta):
+        message = message_class()
+        message.FromTimedelta(plain)
+        return message
+    if type_name in (STRUCT, LIST, VALUE):
+        plain = _to_struct_fields(descriptor, plain, plain_structs)
     elif not isinstance(plain, Mapping):
         raise TypeError(f"{descriptor.name} is expected, not {type(plain).__name__}")
     arguments = dict(plain)
+    convert = functools.partial(_item_to_message, plain_structs)
     fields = descriptor.fields_by_name
-    convert = functools.partial(_message, structs)
-    for key, value in plain.items():
-        has_null = structs and key in fields and _is_value(fields[key])
-        if (value is not None or has_null) and key in fields and fields[key].message_type is not None:
-            arguments[key] = (
-                convert(fields[key], value) if fields[key].has_presence else _each(fields[key], value, convert)
-            )
-    return kind(**arguments)
+    for name, value in plain.items():
+        if name not in fields or fields[name].message_type is None:
+            continue  # the constructor accepts or rejects it as it is
+        field = fields[name]
+        none_is_json_null = plain_structs and _is_value_field(field)
+        if value is None and not none_is_json_null:
+            continue
+        if field.has_presence:
+            arguments[name] = convert(field, value)
+        else:
+            arguments[name] = _convert_items(field, value, convert)
+    return message_class(**arguments)
 
 
-def _is_value(field: Any) -> bool:
+def _to_struct_fields(descriptor: Any, plain: Any, plain_structs: bool) -> Mapping[str, Any]:
+    """Return the fields of a `Struct`, `ListValue` or `Value` for a plain value.
+
+    With `plain_structs`, that is a value of JSON. Otherwise it must be these fields already, or this raises TypeError.
+    """
+    if not plain_structs:
+        if isinstance(plain, Mapping) and plain.keys() <= set(descriptor.fields_by_name):
+            return plain
+        raise TypeError(f"a {descriptor.name} is read as a dict of its fields. Fix: Protobuf(…, plain_structs=True)")
+    if descriptor.full_name != VALUE:
+        return {descriptor.fields[0].name: plain}  # its only field
+    if plain is None:
+        return {"null_value": 0}  # the only member of the enum NullValue
+    for python_type, field_name in VALUE_FIELDS.items():
+        if isinstance(plain, python_type):
+            return {field_name: plain}
+    return {"number_value": plain}
+
+
+def _is_value_field(field: Any) -> bool:
+    """Return whether a field holds a single `google.protobuf.Value`."""
     return bool(field.has_presence and field.message_type and field.message_type.full_name == VALUE)
 
 
-def _each(field: Any, value: Any, convert: Callable[[Any, Any], Any]) -> Any:
-    """Convert the items of a map or a list, or a single value."""
+def _convert_items(field: Any, value: Any, convert: Callable[[Any, Any], Any]) -> Any:
+    """Apply `convert(field, item)` to each item of a repeated field, to each value of a map, or to a single scalar."""
     if isinstance(value, str | bytes | int | float):
         return convert(field, value)
     if field.message_type is not None and field.message_type.GetOptions().map_entry:
-        return {key: convert(field.message_type.fields_by_name["value"], value[key]) for key in value}
-    return [convert(field, each) for each in value]
+        value_field = field.message_type.fields_by_name["value"]
+        return {key: convert(value_field, value[key]) for key in value}
+    return [convert(field, item) for item in value]
 
 
-def _plain(structs: bool, field: Any, value: Any) -> Any:
-    if field.enum_type is not None and value in field.enum_type.values_by_number:
-        return field.enum_type.values_by_number[value].name
-    return value if field.message_type is None else plain_of(value, structs)
+def _item_to_plain(plain_structs: bool, field: Any, item: Any) -> Any:
+    """Convert one value of a field: a known enum number to its name, and a message to a plain value. Others stay."""
+    if field.enum_type is not None and item in field.enum_type.values_by_number:
+        return field.enum_type.values_by_number[item].name
+    return item if field.message_type is None else plain_of(item, plain_structs)
 
 
-_PLAIN = {each: functools.partial(_plain, each) for each in (False, True)}
+_ITEM_TO_PLAIN = {plain_structs: functools.partial(_item_to_plain, plain_structs) for plain_structs in (False, True)}
+"""Built once, because each nested message needs one of them."""
 
 
-def _message(structs: bool, field: Any, value: Any) -> Any:
-    return value if field.message_type is None else message_of(field.message_type, value, structs)
+def _item_to_message(plain_structs: bool, field: Any, item: Any) -> Any:
+    """Convert one plain value to a message if the field has a message type. Other values stay."""
+    return item if field.message_type is None else build_message(field.message_type, item, plain_structs)
 
 
 @functools.cache
-def _warn_once(name: str) -> None:
+def _warn_of_lost_nanoseconds(name: str) -> None:
     log.warning("A %s has nanoseconds, and is cut to microseconds. To keep them, use the Protobuf class as type.", name)

@@ -6,114 +6,155 @@ import contextlib
 import time
 from collections.abc import Callable
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 from redbroker.schemas.registry import Registry, RejectedError, UnreadableError, Written
 from redbroker.schemas.schema import Reader
-from redbroker.wire.schema_ids import head_of
+from redbroker.wire.schema_ids import ID_MAGIC, head_of
 
-UNKNOWN_S = 5.0
+UNKNOWN_RETRY_S = 5.0
 """After this time, an id that the registry did not know is requested again."""
 UNKNOWN_MAX = 10_000
-WRONG_IDS = 3
-WRONG_S = 600.0
-"""After so many unknown ids in this time, no further one is waited for. Other data can begin with a zero, too."""
+RECENT_IDS = 3
+RECENT_S = 600.0
+"""After `RECENT_IDS` unknown ids in this time, no further one is waited for. Other data can begin with a zero, too."""
+
+
+class _Failure(NamedTuple):
+    """Why a schema could not be loaded, and when."""
+
+    reason: str
+    failed_s: float
 
 
 class Readers:
-    """`load` waits for the registry, and `read` never does. `reader_of` is called in a thread, once per schema.
+    """Caches a decoder for each schema id. `load` waits for the registry, and `read` never does.
 
-    subject   that of the records. Each context of a registry counts its own ids
-    lag_s     for this time, an unknown id counts as a failure of the registry: a server may not have it yet
+    A prefix is the magic byte and the id with which a key or value begins.
+
+    build_reader   is called in a thread, once per schema
+    subject        that of the records. Each context of a registry counts its own ids
+    lag_s          for this time, an unknown id counts as a failure of the registry: a server may not have it yet
     """
 
     def __init__(
         self,
         registry: Registry,
-        reader_of: Callable[[Written], Reader],
+        build_reader: Callable[[Written], Reader],
         now_s: Callable[[], float] = time.monotonic,
         subject: str | None = None,
         lag_s: float = 0,
     ) -> None:
         self._registry = registry
-        self._reader_of = reader_of
+        self._build_reader = build_reader
         self._now_s = now_s
         self._subject = subject
-        self._known: dict[bytes, Callable[..., Any]] = {}  # by magic byte and id
-        self._unknown: dict[bytes, tuple[str, float]] = {}  # why, and since when
         self._lag_s = lag_s
-        self._awaited: dict[bytes, float] = {}  # unknown ids, and until when they are waited for
+        # All three are by prefix.
+        self._readers: dict[bytes, Callable[..., Any]] = {}
+        self._failures: dict[bytes, _Failure] = {}  # the newest last
+        self._wait_until_s: dict[bytes, float] = {}  # for unknown ids that the registry may still get
 
     def is_missing(self, data: Any) -> bool:
-        """Whether a key or value needs `load` before `read`."""
-        if not isinstance(data, bytes) or not (head := head_of(data)) or head in self._known:
+        """Return whether a key or value needs `load` before `read`: its schema is not loaded, nor failed recently."""
+        if not isinstance(data, bytes):
             return False
-        return head not in self._unknown or self._now_s() - self._unknown[head][1] > UNKNOWN_S
+        prefix = head_of(data)
+        if not prefix or prefix in self._readers:
+            return False
+        failure = self._failures.get(prefix)
+        return failure is None or self._now_s() - failure.failed_s > UNKNOWN_RETRY_S
 
     async def load(self, data: bytes) -> bool:
-        """Request the schema of a key or value, and return whether it exists. Raises `UnavailableError`."""
-        head = head_of(data)
+        """Request the schema of a key or value, and cache its decoder. Return False if the registry does not have it.
+
+        Raises `UnavailableError` if the registry fails, may not have the id yet, or has lost schemas that it had.
+        """
+        prefix = head_of(data)
+        schema_id = _parse_id(prefix)
         try:
-            self._known[head] = await self._registry.call(lambda: self._reader(_id_of(head)))
+            self._readers[prefix] = await self._registry.call(lambda: self._fetch_reader(schema_id))
         except RejectedError as error:
-            if self._may_lag(head):
-                raise self._registry.unavailable(f"it does not know the id {_id_of(head)} yet") from None
-            if self._lag_s and (known := list(self._known)[-WRONG_IDS:]):
-                await self._registry.call(lambda: self._expect_one_of(known))
+            if self._should_wait_for(prefix):
+                raise self._registry.unavailable(f"it does not know the id {schema_id} yet") from None
+            if self._lag_s and self._readers:
+                newest_prefixes = list(self._readers)[-RECENT_IDS:]
+                await self._registry.call(lambda: self._check_registry_has_any(newest_prefixes))
             self.give_up(data, f"is not in the registry {self._registry.name}: {error}")
             return False
-        self._unknown.pop(head, None)
-        self._awaited.pop(head, None)
+        self._failures.pop(prefix, None)
+        self._wait_until_s.pop(prefix, None)
         return True
 
-    def give_up(self, data: bytes, why: str) -> None:
-        """For some time, `read` raises for the schema of this key or value."""
-        self._unknown.pop(head := head_of(data), None)
-        self._awaited.pop(head, None)
-        if len(self._unknown) >= UNKNOWN_MAX:
-            del self._unknown[next(iter(self._unknown))]
-        self._unknown[head] = why, self._now_s()
+    def give_up(self, data: bytes, reason: str) -> None:
+        """Note that the schema of a key or value cannot be loaded, so that `read` raises with this reason.
+
+        The schema is requested again after `UNKNOWN_RETRY_S`.
+        """
+        prefix = head_of(data)
+        self._failures.pop(prefix, None)  # so that it becomes the newest
+        self._wait_until_s.pop(prefix, None)
+        if len(self._failures) >= UNKNOWN_MAX:
+            oldest_prefix = next(iter(self._failures))
+            del self._failures[oldest_prefix]
+        self._failures[prefix] = _Failure(reason, self._now_s())
 
     def read(self, data: bytes, **options: bool) -> Any:
-        """Decode a key or value. Raises if its schema is unknown, or if it does not match that."""
-        if (reader := self._known.get(head := head_of(data))) is not None:
-            return reader(data[len(head) :], **options)
-        if not head:
+        """Decode a key or value. Raises if its schema is not loaded, or if it does not match that."""
+        prefix = head_of(data)
+        reader = self._readers.get(prefix)
+        if reader is not None:
+            return reader(data[len(prefix) :], **options)
+        if not prefix:
             raise ValueError("it does not begin with the magic byte 0 and a schema id")
-        why = self._unknown[head][0] if head in self._unknown else "is not loaded"
-        raise ValueError(f"its schema {_id_of(head)} {why}")
+        failure = self._failures.get(prefix)
+        reason = "is not loaded" if failure is None else failure.reason
+        raise ValueError(f"its schema {_parse_id(prefix)} {reason}")
 
-    def _expect_one_of(self, known: list[bytes]) -> None:
-        """A registry that lacks the ids that it has had says nothing about others."""
-        for head in known:
+    def _check_registry_has_any(self, loaded_prefixes: list[bytes]) -> None:
+        """Raise `UnavailableError` if the registry has none of these schemas, which it had before. It blocks.
+
+        Such a registry has lost its data, so it does not prove that another id is wrong.
+        """
+        for prefix in loaded_prefixes:
             with contextlib.suppress(RejectedError):
-                self._registry.written(_id_of(head), self._subject)
+                self._registry.written(_parse_id(prefix), self._subject)
                 return
         raise self._registry.unavailable("it has lost schemas that it had. Fix: restore them")
 
-    def _may_lag(self, head: bytes) -> bool:
-        now_s = self._now_s()
-        if head not in self._awaited:
-            newest = islice(reversed(self._unknown.values()), WRONG_IDS)
-            if head in self._unknown or sum(now_s - since_s < WRONG_S for _, since_s in newest) == WRONG_IDS:
-                return False
-        return now_s < self._awaited.setdefault(head, now_s + self._lag_s)
+    def _should_wait_for(self, prefix: bytes) -> bool:
+        """Return whether an id that the registry does not know may still arrive there. The first call starts `lag_s`.
 
-    def _reader(self, id: int | str) -> Reader:
+        No wait starts for an id that has failed before, or if several others have failed recently.
+        """
+        now_s = self._now_s()
+        if prefix not in self._wait_until_s:
+            newest_failures = islice(reversed(self._failures.values()), RECENT_IDS)
+            recent_failures = [failure for failure in newest_failures if now_s - failure.failed_s < RECENT_S]
+            if prefix in self._failures or len(recent_failures) == RECENT_IDS:
+                return False
+            self._wait_until_s[prefix] = now_s + self._lag_s
+        return now_s < self._wait_until_s[prefix]
+
+    def _fetch_reader(self, schema_id: int | str) -> Reader:
+        """Request a schema, and build its decoder. Raises `UnreadableError` if it cannot be used. It blocks."""
         try:
-            written = self._registry.written(id, self._subject)
+            written = self._registry.written(schema_id, self._subject)
         except UnreadableError as error:
-            why = str(error)
+            reason = str(error)
         else:
             try:
-                return self._reader_of(written)
+                return self._build_reader(written)
             except ImportError:
                 raise
             except Exception as error:
-                why = str(error) if isinstance(error, ValueError) else f"{type(error).__name__}: {error}"
-        raise UnreadableError(f"The schema {id} of the registry {self._registry.name} cannot be used ({why})")
+                reason = str(error) if isinstance(error, ValueError) else f"{type(error).__name__}: {error}"
+        raise UnreadableError(f"The schema {schema_id} of the registry {self._registry.name} cannot be used ({reason})")
 
 
-def _id_of(head: bytes) -> int | str:
-    return str(UUID(bytes=head[1:])) if head[0] else int.from_bytes(head)
+def _parse_id(prefix: bytes) -> int | str:
+    """Return the schema id after the magic byte: a number if this byte is 0, and else a GUID."""
+    if prefix[0] == ID_MAGIC:
+        return int.from_bytes(prefix[1:])
+    return str(UUID(bytes=prefix[1:]))

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
 import re
 import threading
 from collections.abc import Callable, Iterator
@@ -17,8 +16,8 @@ from functools import cache, partial
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote
 
-from redbroker.base.errors import install_fix
 from redbroker.base.timeouts import timeout
+from redbroker.schemas.libraries import import_library
 
 T = TypeVar("T")
 LOGIN = re.compile(r"\A([^/]*://)(.*)@")
@@ -26,8 +25,8 @@ NEXT_URL = re.compile(r",\s*(?=https?://)", re.IGNORECASE)
 CONTEXT = re.compile(r"(:\.[^:]*:)?")
 THREADS_MAX = 32
 """A thread stays for as long as a registry sends its response byte by byte."""
-REQUESTS = 4
-"""A call may take as long as so many requests. It needs several for a schema with references."""
+REQUESTS_PER_CALL = 4
+"""A call may take as long as this many requests. It needs several for a schema with references."""
 REFERENCES_MAX = 1_000
 CAUSE_CHARS = 500
 MOCKS: dict[str, Any] = {}
@@ -35,7 +34,7 @@ MOCKS: dict[str, Any] = {}
 
 
 class UnavailableError(Exception):
-    """The registry has not responded as one. That says nothing about a record or a schema."""
+    """The registry has given no valid response. That says nothing about a record or a schema."""
 
 
 class UnreadableError(UnavailableError):
@@ -46,46 +45,62 @@ class RejectedError(ValueError):
     """The registry has responded that it does not have a schema, or does not accept it."""
 
 
-class RefusedError(RejectedError):
-    """It does not accept a schema. Its other servers would not either."""
+class SchemaRefusedError(RejectedError):
+    """The registry does not accept a schema. Its other servers would not either."""
 
 
 class Written(NamedTuple):
-    """The schema that a record was written with. `references`: those that it needs, by name, each after its own."""
+    """The schema that a record was written with.
+
+    `references` has the schemas that it needs, by name. Each one comes after those that it needs itself.
+    """
 
     format: str
     text: str
     references: dict[str, str]
 
 
-def library(name: str) -> Any:
-    """Import a module of the extra `schemas`. Raises ImportError with the command that installs it."""
-    try:
-        return importlib.import_module(name)
-    except ImportError as error:
-        raise ImportError(f"Schemas need further packages ({error}). Fix: {install_fix('schemas')}") from error
-
-
 @cache
-def client_library() -> Any:
-    """The package of Confluent's client, with the modules that a first request would import during its timeout."""
-    package = library("confluent_kafka.schema_registry")
+def import_client_library() -> Any:
+    """Import and return the package of Confluent's client.
+
+    This creates one client, so that the first request need not import further modules during its timeout.
+    """
+    package = import_library("confluent_kafka.schema_registry")
     with package.SchemaRegistryClient({"url": "http://127.0.0.1", "ssl.ca.location": False}):  # it does not connect
         return package
 
 
 def mock_client(url: str | None = None) -> Any:
-    """Return the registry in memory that has this URL; without one, a new registry."""
-    if url not in MOCKS:
-        config = {"url": "mock://", "ssl.ca.location": False}  # otherwise each one loads all CA certificates
-        client = library("confluent_kafka.schema_registry").SchemaRegistryClient.new_client(config)
-        return client if url is None else MOCKS.setdefault(url, client)
-    return MOCKS[url]
+    """Return the client of the registry in memory that has this URL, and create it if needed. No URL: a new one."""
+    if url in MOCKS:
+        return MOCKS[url]
+    config = {"url": "mock://", "ssl.ca.location": False}  # otherwise each one loads all CA certificates
+    client = import_library("confluent_kafka.schema_registry").SchemaRegistryClient.new_client(config)
+    if url is None:
+        return client
+    return MOCKS.setdefault(url, client)  # another thread may have been faster
 
 
 def context_of(subject: str) -> str:
-    """`:.shop:` for `:.shop:orders-value`; empty for the default context."""
+    """Return the context with which a subject begins: `:.shop:` for `:.shop:orders-value`. Empty if it has none."""
     return CONTEXT.findall(subject)[0] or ""
+
+
+def _build_client_configs(urls: str, timeout_s: float) -> list[dict[str, Any]]:
+    """Return a client's config for each of the comma-separated URLs. A URL without a login gets that of the first."""
+    configs: list[dict[str, Any]] = []
+    for url in NEXT_URL.split(urls):
+        config = dict(configs[0]) if configs else {}
+        config["url"] = LOGIN.sub(r"\1", url)  # without the login, because httpx logs the URL
+        if login := LOGIN.search(url):
+            user, _, password = login[2].partition(":")
+            config["basic.auth.user.info"] = f"{unquote(user)}:{unquote(password)}"
+        configs.append(config | {"timeout": timeout_s, "max.retries": 0})
+    for config in configs:
+        if config["url"].startswith("http://"):  # then each client need not read all certificates
+            config["ssl.ca.location"] = False
+    return configs
 
 
 class Registry:
@@ -97,22 +112,17 @@ class Registry:
     def __init__(self, url: str, timeout_s: float, mock: Any = None) -> None:
         self._timeout_s = timeout_s
         self.mock = mock
-        self._configs: list[dict[str, Any]] = []
-        for each in NEXT_URL.split(url):
-            config: dict[str, Any] = dict(*self._configs[:1], url=LOGIN.sub(r"\1", each))  # httpx logs the URL
-            if login := LOGIN.search(each):  # without one, it has that of the first URL
-                user, _, password = login[2].partition(":")
-                config["basic.auth.user.info"] = f"{unquote(user)}:{unquote(password)}"
-            self._configs.append(config | {"timeout": timeout_s, "max.retries": 0})
-        for config in self._configs:
-            if config["url"].startswith("http://"):  # then each client need not read all certificates
-                config["ssl.ca.location"] = False
-        self.name = ",".join(each["url"] for each in self._configs)
-        self._threads = threading.Semaphore(THREADS_MAX)
+        self._configs = _build_client_configs(url, timeout_s)
+        self.name = ",".join(config["url"] for config in self._configs)
+        self._thread_slots = threading.Semaphore(THREADS_MAX)
 
     async def call(self, work: Callable[[], T]) -> T:
-        """Return the result of a function that uses `ask`. It runs in a thread that does not delay an exit."""
-        if not self._threads.acquire(blocking=False):
+        """Run a function that sends blocking requests in a new thread, and return its result.
+
+        Raises `UnavailableError` if too many threads are running, or if it takes too long. The thread then continues,
+        but does not delay the exit of the process.
+        """
+        if not self._thread_slots.acquire(blocking=False):
             raise self.unavailable(f"{THREADS_MAX} requests wait for it")
         result: Future[T] = Future()
         result.set_running_or_notify_cancel()
@@ -123,45 +133,45 @@ class Registry:
             except Exception as error:
                 result.set_exception(error)
             finally:
-                self._threads.release()
+                self._thread_slots.release()
 
         try:
             threading.Thread(target=run, name="redbroker-schemas", daemon=True).start()
         except RuntimeError as error:
-            self._threads.release()
+            self._thread_slots.release()
             raise self.unavailable(str(error)) from None
         try:
-            async with timeout(REQUESTS * self._timeout_s * len(self._configs)):
+            async with timeout(REQUESTS_PER_CALL * self._timeout_s * len(self._configs)):
                 return await asyncio.wrap_future(result)
         except TimeoutError:
             raise self.unavailable("its response does not end") from None
 
     def ask(self, request: Callable[[Any], T]) -> T:
-        """Return `request(client)` for the first URL at which it succeeds. It blocks.
+        """Call `request(client)` for each URL until one succeeds, and return its result. It blocks.
 
-        A schema is missing only if all say so: one server may not have a new one yet.
+        This URL is tried first next time. A schema is missing (`RejectedError`) only if all say so, because one server
+        may not have a new one yet. If any has failed in another way, this raises `UnavailableError`.
         """
         errors: list[Exception] = []
         for config in self._configs:
             try:
-                with self._client(config) as client:
-                    found = request(client)
-            except RefusedError:
+                with self._open_client(config) as client:
+                    response = request(client)
+            except SchemaRefusedError:
                 raise
             except (RejectedError, UnavailableError) as error:
                 errors.append(error)
             else:
-                self._configs = [config, *(each for each in self._configs if each is not config)]
-                return found
-        raise max(errors, key=lambda error: isinstance(error, UnavailableError))
+                other_configs = [other for other in self._configs if other is not config]
+                self._configs = [config, *other_configs]
+                return response
+        outages = [error for error in errors if isinstance(error, UnavailableError)]
+        raise outages[0] if outages else errors[0]
 
     @contextlib.contextmanager
-    def _client(self, config: dict[str, Any]) -> Iterator[Any]:
-        """A `SchemaRegistryClient`. Each exception in the block becomes `RejectedError` or `UnavailableError`.
-
-        Only a registry's own error codes are rejections. A proxy's 404 is none, and neither is a wrong password.
-        """
-        package = library("confluent_kafka.schema_registry")
+    def _open_client(self, config: dict[str, Any]) -> Iterator[Any]:
+        """Yield a `SchemaRegistryClient`. Each exception in the block becomes `RejectedError` or `UnavailableError`."""
+        package = import_library("confluent_kafka.schema_registry")
         try:
             if self.mock is not None or self.name.startswith("mock://"):
                 yield self.mock or mock_client(self.name)
@@ -171,94 +181,133 @@ class Registry:
         except (RejectedError, UnavailableError):
             raise
         except package.SchemaRegistryError as error:
-            status = error.http_status_code
-            code = error.error_code
-            message = str(error.error_message)[:CAUSE_CHARS]
-            if isinstance(code, int) and (code // 100 == status == 404 or (status in (409, 422) and code > 0)):
-                raise (RefusedError if status != 404 else RejectedError)(message.rstrip(".")) from None
-            raise self.unavailable(f"HTTP {status}: {message}") from None
+            raise self._translate_error(error) from None
         except Exception as error:
             raise self.unavailable(f"{type(error).__name__}: {str(error)[:CAUSE_CHARS]}") from None
 
-    def written(self, id: int | str, subject: str | None = None) -> Written:
-        """Return the schema with an id or a GUID. `subject`: where the registry looks first. It blocks."""
+    def _translate_error(self, error: Any) -> Exception:
+        """Return the `RejectedError` or `UnavailableError` for an HTTP error of Confluent's client.
+
+        Only a registry's own error codes are rejections. A proxy's 404 is none, and neither is a wrong password.
+        """
+        status = error.http_status_code
+        code = error.error_code
+        message = str(error.error_message)[:CAUSE_CHARS]
+        if isinstance(code, int):
+            if status == 404 and code // 100 == 404:  # such as 40403, "schema not found"
+                return RejectedError(message.rstrip("."))
+            if status in (409, 422) and code > 0:  # it is incompatible, or invalid
+                return SchemaRefusedError(message.rstrip("."))
+        return self.unavailable(f"HTTP {status}: {message}")
+
+    def written(self, schema_id: int | str, subject: str | None = None) -> Written:
+        """Request the schema with an id or a GUID, and its references. It blocks.
+
+        The registry looks in `subject` first. Raises `RejectedError` if it does not know the id, `UnreadableError` if
+        the schema cannot be used, and `UnavailableError` for other failures.
+        """
         context = context_of(subject or "")
         try:
-            schema, subject = self.ask(partial(self._find, id, subject))
-        except RefusedError as error:  # only a 404 says that the id is wrong
+            schema, subject = self.ask(partial(self._find_schema, schema_id, subject))
+        except SchemaRefusedError as error:  # only a 404 says that the id is wrong
             raise UnreadableError(f"the registry does not return it: {error}") from None
         if _changes_values(schema):
             raise UnreadableError("it has rules that change values, such as encryption. These are not supported")
         if schema.schema_type == "PROTOBUF":
-            try:  # only protoc can read the text
-                return self.ask(
-                    lambda client: _whole(client, _by_id(id, subject, "serialized", client), context, "serialized")
-                )
+
+            def fetch_serialized(client: Any) -> Written:
+                """Request the compiled form of the schema and its references, because only protoc reads the source."""
+                serialized = _fetch_by_id(client, schema_id, subject, schema_format="serialized")
+                return _fetch_with_references(client, serialized, context, schema_format="serialized")
+
+            try:
+                return self.ask(fetch_serialized)
             except (UnavailableError, RejectedError):  # Karapace fails if the file imports another one
-                return Written("PROTOBUF", schema.schema_str, {})
+                return Written("PROTOBUF", schema.schema_str, references={})
         if not schema.references:
-            return Written(schema.schema_type or "AVRO", schema.schema_str, {})
+            return Written(schema.schema_type or "AVRO", schema.schema_str, references={})
         try:
-            return self.ask(lambda client: _whole(client, schema, context, None))
+            return self.ask(lambda client: _fetch_with_references(client, schema, context))
         except RejectedError as error:
             raise UnreadableError(f"a schema that it refers to is missing: {error}. Fix: restore it") from None
 
-    def _find(self, id: int | str, subject: str | None, client: Any) -> tuple[Any, str | None]:
-        """The schema, and with which subject it is found. With the record-name strategies, it has another one."""
-        for each in dict.fromkeys([subject, context_of(subject or "") or None]):
+    def _find_schema(self, schema_id: int | str, subject: str | None, client: Any) -> tuple[Any, str | None]:
+        """Request a schema in `subject`, and then in its whole context. Return it with the subject that worked.
+
+        With the record-name strategies, a schema has another subject than its topic. If it is not found, this raises
+        the client's 404, or `UnavailableError` if the registry has no schemas at all.
+        """
+        candidates = [subject]
+        context = context_of(subject or "") or None
+        if context != subject:
+            candidates.append(context)
+        for candidate in candidates:
             try:
-                return _by_id(id, each, None, client), each
-            except library("confluent_kafka.schema_registry").SchemaRegistryError as error:
+                return _fetch_by_id(client, schema_id, candidate), candidate
+            except import_library("confluent_kafka.schema_registry").SchemaRegistryError as error:
                 if error.http_status_code != 404:
                     raise
-                missing = error
+                not_found = error
         is_empty = False
-        with contextlib.suppress(Exception):  # a user may lack the right to list them
+        with contextlib.suppress(Exception):  # a user may lack the permission to list them
             is_empty = not self.name.startswith("mock://") and client.get_subjects() == []
-        raise (
-            self.unavailable("it has no schemas at all. Fix: restore them, or correct the URL") if is_empty else missing
-        )
+        if is_empty:
+            raise self.unavailable("it has no schemas at all. Fix: restore them, or correct the URL")
+        raise not_found
 
-    def unavailable(self, why: str) -> UnavailableError:
-        """The error that names this registry."""
-        return UnavailableError(f"The schema registry {self.name} is unavailable ({why})")
+    def unavailable(self, reason: str) -> UnavailableError:
+        """Return an `UnavailableError` that names this registry and the reason."""
+        return UnavailableError(f"The schema registry {self.name} is unavailable ({reason})")
 
 
-def _by_id(id: int | str, subject: str | None, form: str | None, client: Any) -> Any:
-    if isinstance(id, str) and not hasattr(client, "get_schema_by_guid"):
+def _fetch_by_id(client: Any, schema_id: int | str, subject: str | None, schema_format: str | None = None) -> Any:
+    """Request a schema by its number, or by its GUID if the id is a string. A GUID needs no subject."""
+    if isinstance(schema_id, int):
+        schema = client.get_schema(schema_id, subject, schema_format)
+    elif hasattr(client, "get_schema_by_guid"):
+        schema = client.get_schema_by_guid(schema_id, schema_format)
+    else:
         raise UnreadableError("this confluent-kafka cannot request a GUID. Fix: upgrade this package")
-    schema = client.get_schema(id, subject, form) if isinstance(id, int) else client.get_schema_by_guid(id, form)
     if not isinstance(schema.schema_str, str):
         raise TypeError("the response contains no schema")
     return schema
 
 
 def _changes_values(schema: Any) -> bool:
-    """Whether the writer has applied a rule that readers must undo."""
-    rules = {} if schema.rule_set is None else schema.rule_set.to_dict()
+    """Return whether a schema has a rule that the writer applies and readers must undo, such as encryption."""
+    rule_set = {} if schema.rule_set is None else schema.rule_set.to_dict()
+    domain_rules = rule_set.get("domainRules") or ()
+    encoding_rules = rule_set.get("encodingRules") or ()
     return any(
-        each.get("kind") == "TRANSFORM" and each.get("mode") == "WRITEREAD" and not each.get("disabled")
-        for each in (*(rules.get("domainRules") or ()), *(rules.get("encodingRules") or ()))
+        rule.get("kind") == "TRANSFORM" and rule.get("mode") == "WRITEREAD" and not rule.get("disabled")
+        for rule in (*domain_rules, *encoding_rules)
     )
 
 
-def _whole(client: Any, schema: Any, context: str, form: str | None) -> Written:
-    """A schema with its references. These are in its context, unless they name another one."""
-    found: dict[str, str] = {}
-    seen: set[str] = set()
+def _fetch_with_references(client: Any, root: Any, root_context: str, schema_format: str | None = None) -> Written:
+    """Request all schemas that `root` refers to, also indirectly, and return it with them.
 
-    def text_of(one: Any, context: str) -> str:
-        for each in one.references or ():
-            if each.name not in seen:
-                seen.add(each.name)
-                if len(seen) > REFERENCES_MAX:
-                    raise UnreadableError(f"it has more than {REFERENCES_MAX:,} references")
-                subject = each.subject if context_of(each.subject) else context + each.subject
-                found[each.name] = text_of(
-                    client.get_version(subject, each.version, True, form).schema, context_of(subject)
-                )
-        if not isinstance(one.schema_str, str):
+    A reference is in the context of the schema that has it, unless its subject names another one. Raises
+    `UnreadableError` if there are more than `REFERENCES_MAX`.
+    """
+    text_by_name: dict[str, str] = {}
+    seen_names: set[str] = set()
+
+    def fetch_references(schema: Any, context: str) -> None:
+        """Add the references of a schema to `text_by_name`, each after its own references."""
+        for reference in schema.references or ():
+            if reference.name in seen_names:
+                continue
+            seen_names.add(reference.name)
+            if len(seen_names) > REFERENCES_MAX:
+                raise UnreadableError(f"it has more than {REFERENCES_MAX:,} references")
+            subject = reference.subject if context_of(reference.subject) else context + reference.subject
+            include_deleted = True
+            referenced = client.get_version(subject, reference.version, include_deleted, schema_format).schema
+            fetch_references(referenced, context_of(subject))
+            text_by_name[reference.name] = referenced.schema_str
+        if not isinstance(schema.schema_str, str):
             raise TypeError("the response contains no schema")
-        return one.schema_str
 
-    return Written(schema.schema_type or "AVRO", text_of(schema, context), found)
+    fetch_references(root, root_context)
+    return Written(root.schema_type or "AVRO", root.schema_str, text_by_name)

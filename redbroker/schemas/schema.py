@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ClassVar
 
-from redbroker.schemas.registry import Written, client_library
+from redbroker.schemas.registry import Written, import_client_library
 
 Reader = Callable[[bytes], Any]
 """Decodes what follows the magic byte and the id."""
@@ -25,19 +25,22 @@ class Schema(ABC):
     def __init__(self, text: str | None, subject: str | None, register: bool) -> None:
         if subject is not None and not (isinstance(subject, str) and subject):
             raise ValueError(f"subject = {subject!r} is wrong. Fix: pass a name, such as 'orders-value'.")
-        self._package = client_library()
+        self._package = import_client_library()
         self._text = text
         self._subject = subject
         self._register = register
 
     def _head(self, client: Any, subject: str) -> bytes:
-        """Register the schema, or look it up. Returns the bytes before each encoded value."""
-        return self._id(client, subject, self._package.Schema(self._text, self._format))
+        """Register the schema, or look it up. Return the magic byte and id that come before each encoded value."""
+        return self._fetch_id_prefix(client, subject, self._package.Schema(self._text, self._format))
 
-    def _id(self, client: Any, subject: str, schema: Any) -> bytes:
+    def _fetch_id_prefix(self, client: Any, subject: str, schema: Any) -> bytes:
+        """Register a schema under a subject, or only look it up, and return the magic byte 0 with its id. It blocks."""
         if self._register:
-            return b"\0" + int(client.register_schema(subject, schema)).to_bytes(4)
-        return b"\0" + int(client.lookup_schema(subject, schema).schema_id).to_bytes(4)
+            schema_id = client.register_schema(subject, schema)
+        else:
+            schema_id = client.lookup_schema(subject, schema).schema_id
+        return b"\0" + int(schema_id).to_bytes(4)
 
     @abstractmethod
     def _write(self, value: Any) -> bytes:
@@ -51,7 +54,7 @@ class Schema(ABC):
         """
 
     def _readers(self, written: Written, with_names: bool) -> list[Reader]:
-        """`_reader`, and those for other forms of the same value, which a class may need."""
+        """Return the usual decoder for a schema, and then any that give other forms of the value for a class."""
         return [self._reader(written, with_names)]
 
     def _peeker(self, written: Written) -> Reader:
@@ -59,24 +62,32 @@ class Schema(ABC):
         return bytes
 
     def _names(self) -> list[str] | None:
-        """The names of the records or messages that it reads. None if it reads all."""
+        """Return the names of the records or messages that it reads. None if it reads all."""
         return None
 
     def _read_back(self, with_names: bool) -> Reader:
         """Return the function that decodes what `_write` returns."""
-        return self._reader(Written(self._format, self._text or "", {}), with_names)
+        own_schema = Written(self._format, self._text or "", references={})
+        return self._reader(own_schema, with_names)
 
 
-def json_text(schema: object, name: str) -> str | None:
-    """The text of a schema that is written in JSON, and is given as text, as a path or parsed."""
+def load_json_text(schema: object, class_name: str) -> str | None:
+    """Return the JSON of a schema that is given as a string, as the Path of a file, or parsed. None stays None.
+
+    Raises ValueError if it is not JSON. `class_name` is for this message.
+    """
     if schema is None:
         return None
     try:
-        text = schema.read_text("utf-8") if isinstance(schema, Path) else schema
-        text = text if isinstance(text, str) else json.dumps(text)
-        json.loads(text)
+        if isinstance(schema, Path):
+            text = schema.read_text("utf-8")
+        elif isinstance(schema, str):
+            text = schema
+        else:
+            text = json.dumps(schema)
+        json.loads(text)  # only to check it
     except (TypeError, ValueError, RecursionError) as error:
         raise ValueError(
-            f"The schema is not JSON: {error}. Fix: pass {name}(…) the text, a dict, or the Path of a file."
+            f"The schema is not JSON: {error}. Fix: pass {class_name}(…) the text, a dict, or the Path of a file."
         ) from None
     return text.strip()

@@ -65,7 +65,7 @@ def test_changed_bytes_are_a_value_or_undecodable() -> None:
             data = bytes.fromhex(case["theirs"])
             scan = _Scan(data, 1_000)
             scan.skip(parse(json.dumps(case["schema"])), 0)
-            assert scan._at == len(data)
+            assert scan._position == len(data)
             for _ in range(60):
                 at = random.randrange(len(data) + 1)
                 failed += 1

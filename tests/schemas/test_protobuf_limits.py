@@ -11,7 +11,7 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorP
 from redbroker import Protobuf, SerializationError
 from redbroker.base import value_limits
 from redbroker.schemas import protobuf_limits
-from redbroker.schemas.protobuf_limits import check_of
+from redbroker.schemas.protobuf_limits import build_limit_check
 from tests.support.schemas import orders_with
 
 
@@ -22,7 +22,7 @@ def small_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(value_limits, "ITEMS_PER_BYTE", 0)
 
 
-CHECK = check_of(FileDescriptorProto.DESCRIPTOR)
+CHECK = build_limit_check(FileDescriptorProto.DESCRIPTOR)
 FIELDS = 1_000 // len(FieldDescriptorProto.DESCRIPTOR.fields)
 
 
