@@ -118,9 +118,9 @@ def private_names_of_others(tree: ast.Module, ours: set[str]) -> set[str]:
                 ast.Name("getattr" | "hasattr" | "setattr" | "delattr"), [owner, ast.Constant(str(name)), *_]
             ) if name.startswith("_") and (name not in ours or ast.unparse(owner).partition(".")[0] in foreign):
                 found.add(name)
-            case ast.Call(ast.Name("library" | "import_module") | ast.Attribute(), [ast.Constant(str(name))]) if (
-                re.fullmatch(r"\w+(\.\w+)+", name)
-            ):
+            case ast.Call(
+                ast.Name("import_library" | "import_module") | ast.Attribute(), [ast.Constant(str(name))]
+            ) if re.fullmatch(r"\w+(\.\w+)+", name):
                 found.update(name.split("."))
     return {name for name in found - DOCUMENTED if PRIVATE.fullmatch(name)}
 
@@ -143,7 +143,7 @@ def test_the_rule_finds_each_way_to_use_a_private_name() -> None:
         "from fastavro._read_py import read",
         "from fastavro import _read_py",
         "import anyio._backends",
-        "library('fastavro._read_py')",
+        "import_library('fastavro._read_py')",
         "loop._ready",
         "getattr(loop, '_ready', None)",
     ]

@@ -15,7 +15,7 @@ from redbroker.base.text_files import as_utf8, env_value, password_in, without_q
 from redbroker.broker.http.login_files import parse_password_hashes, parse_token_digests
 from redbroker.cli.config import _load
 from redbroker.operations.config_files import read_file
-from redbroker.schemas.protobuf import BLOCKS
+from redbroker.schemas.protobuf_files import BLOCKS
 from redbroker.schemas.registry import LOGIN
 from redbroker.schemas.schema import json_text
 from redbroker.settings.config import Settings, SettingsError

@@ -38,7 +38,7 @@ def filled(struct: schema.Struct, version: int, values: dict[str, Any], number: 
     for field in struct.fields:
         if number is not None and field.type in ("i8", "i16", "i32", "i64"):
             result[field.name] = number
-        elif field.name in values and (values[field.name] is not None or field.nullable(version)):
+        elif field.name in values and (values[field.name] is not None or field.is_nullable(version)):
             result[field.name] = values[field.name]
         elif field.struct is not None:
             item = field.struct.cls(**filled(field.struct, version, values, number))
