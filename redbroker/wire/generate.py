@@ -139,9 +139,8 @@ class DecoderSource(Source):
             else:
                 self.emit_value(depth, group[0], variables[0])
         if self.flexible:
-            self.emit_tagged_section(
-                depth, definition.list_tagged_fields(self.version, self.flexible), variable_by_field
-            )
+            tagged_fields = definition.list_tagged_fields(self.version, self.flexible)
+            self.emit_tagged_section(depth, tagged_fields, variable_by_field)
         # Fields that this version lacks get their defaults.
         arguments = ", ".join(
             variable_by_field.get(field.name) or self.format_default(field) for field in definition.fields
@@ -184,9 +183,8 @@ class DecoderSource(Source):
         """Emit code that reads one value of any type into the variable `target`."""
         if field.type in STRUCT_CODES:
             packer = make_packer([field])
-            self.emit(
-                depth, f"{target}, = {self.format_constant(packer.unpack_from)}(buf, pos)", f"pos += {packer.size}"
-            )
+            unpack = self.format_constant(packer.unpack_from)
+            self.emit(depth, f"{target}, = {unpack}(buf, pos)", f"pos += {packer.size}")
         elif field.type == "uuid":
             self.emit(depth, "if pos + 16 > end: reject('a uuid is longer than the message')")
             self.emit(depth, f"{target} = to_uuid(bytes(buf[pos:pos + 16]))", "pos += 16")
@@ -211,8 +209,10 @@ class DecoderSource(Source):
             self.emit(depth, f"if {size} > 127: {size}, pos = uvarint(buf, pos - 1)")
             self.emit(depth, f"{size} -= 1")  # the varint is the length + 1, and 0 is null
         else:
-            read, width = ("i16", 2) if field.type == "str" else ("i32", 4)
-            self.emit(depth, f"{size}, = {read}(buf, pos)", f"pos += {width}")
+            is_string = field.type == "str"
+            unpack = "i16" if is_string else "i32"
+            width = 2 if is_string else 4
+            self.emit(depth, f"{size}, = {unpack}(buf, pos)", f"pos += {width}")
         self.emit(depth, f"if {size} < 0:")
         if field.is_nullable(self.version):
             if not self.flexible:
@@ -385,9 +385,8 @@ class EncoderSource(Source):
         segment = self.make_name("segment")
         nbytes = self.make_name("nbytes")
         self.emit(depth, f"if isinstance({value}, (list, tuple)):")
-        self.emit(
-            depth + 1, f"{nbytes} = sum(map(len, {value}))", f"{write}({self.format_length_prefix(field, nbytes)})"
-        )
+        self.emit(depth + 1, f"{nbytes} = sum(map(len, {value}))")
+        self.emit(depth + 1, f"{write}({self.format_length_prefix(field, nbytes)})")
         self.emit(depth + 1, f"for {segment} in {value}: {write}({segment})")
         self.emit(depth, "else:")
         length_prefix = self.format_length_prefix(field, f"len({value})")

@@ -17,7 +17,7 @@ from redbroker.cli.config import _load
 from redbroker.operations.config_files import read_file
 from redbroker.schemas.protobuf_files import BLOCKS
 from redbroker.schemas.registry import LOGIN
-from redbroker.schemas.schema import json_text
+from redbroker.schemas.schema import load_json_text
 from redbroker.settings.config import Settings, SettingsError
 
 
@@ -102,4 +102,4 @@ def test_each_kind_of_setting_and_each_other_reader(value: str) -> None:
         at_once(read, value)
     for read in (password_in, parse_password_hashes, parse_token_digests):
         at_once(read, value.encode())
-    at_once(json_text, value, "Avro")
+    at_once(load_json_text, value, "Avro")
