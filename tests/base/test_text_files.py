@@ -97,7 +97,7 @@ def test_many_names_and_long_sections(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: repr(value[:7]))
 def test_each_kind_of_setting_and_each_other_reader(value: str) -> None:
-    kinds = {(each.type, each.split, each.then, each.pattern): each for each in Settings.model_fields.values()}
+    kinds = {(each.type, each.split, each.finalize, each.pattern): each for each in Settings.model_fields.values()}
     for read in (*(each.parse for each in kinds.values()), env_value, LOGIN.search, BLOCKS.findall):
         at_once(read, value)
     for read in (password_in, parse_password_hashes, parse_token_digests):

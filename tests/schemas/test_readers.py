@@ -19,7 +19,7 @@ async def test_an_unknown_id_can_become_known(monkeypatch: pytest.MonkeyPatch) -
     assert not await found.load(data)
     avro_bytes(client, {"id": 1, "cents": 5})
     assert not found.is_missing(data)
-    now_s += readers.UNKNOWN_S + 1
+    now_s += readers.UNKNOWN_RETRY_S + 1
     assert found.is_missing(data)
     assert await found.load(data)
     assert found.read(data) == b"rest"
@@ -32,14 +32,14 @@ async def test_an_unknown_id_can_become_known(monkeypatch: pytest.MonkeyPatch) -
 async def test_an_unknown_id_is_waited_for_once_and_not_after_several_wrong_ones() -> None:
     now_s = 0.0
     found = Readers(Registry("mock://", 30, mock_client()), lambda written: bytes, lambda: now_s, lag_s=10)
-    for id in range(1, 1 + readers.WRONG_IDS):
+    for id in range(1, 1 + readers.RECENT_IDS):
         for _ in range(2):
             with pytest.raises(UnavailableError, match=f"does not know the id {id} yet"):
                 await found.load(id.to_bytes(5))
             now_s += 6
         assert [await found.load(id.to_bytes(5)) for _ in range(2)] == [False, False]
     assert not await found.load((8).to_bytes(5))
-    now_s += readers.WRONG_S
+    now_s += readers.RECENT_S
     with pytest.raises(UnavailableError):
         await found.load((9).to_bytes(5))
 

@@ -674,7 +674,7 @@ OWN_DYNAMIC: Mapping[str, Config] = {
             INT,
             default=1,
             setting="num_partitions",
-            documentation="Partitions of a new topic if no number is requested.",
+            documentation="Default number of partitions of a new topic.",
         ),
         _define_rule(
             "offset.metadata.max.bytes",
