@@ -40,10 +40,11 @@ FRESH_MS = 60_000
 """Records are not from the future, so a maxTimestamp of the last minute is wrong by less than a minute."""
 BYTES_MAX = (1 << 31) - 1
 """The largest value of max.message.bytes."""
-UNREAD_COUNT_MAX = 10_000
-UNREAD_RATIO_MAX = 50
+COUNT_READ = 10_000
+RATIO_READ = 50
 """A compressed batch is read if it states more records, or so many that its compression ratio would be higher. With a
-false count, it would take offsets that share groups must acquire, although there are no records."""
+false count, it would take offsets that share groups must acquire, although there are no records. `_repeated.c` has the
+same two limits."""
 MAGIC_AT = 16
 
 
@@ -133,7 +134,7 @@ def _make_attributes_error(attributes: int) -> KafkaError:
 def is_plausible(header: BatchHeader, now_ms: int) -> bool:
     """Return whether the count and maxTimestamp of a batch can be accepted without reading its records."""
     payload_bytes = header.length + LENGTH_END - HEADER_BYTES
-    if header.codec and header.count > min(UNREAD_COUNT_MAX, payload_bytes * UNREAD_RATIO_MAX // RECORD_BYTES_MIN):
+    if header.codec and header.count > min(COUNT_READ, payload_bytes * RATIO_READ // RECORD_BYTES_MIN):
         return False
     first_ms = header.first_timestamp
     max_ms = header.max_timestamp
