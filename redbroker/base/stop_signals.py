@@ -1,7 +1,7 @@
 """Stops an app when its process receives SIGTERM or SIGINT.
 
 Event loops receive signals through a socket. A forked child process shares it, so a signal to the child would stop its
-parent. Therefore this module uses `signal.signal`, and a child process gets those of a new process. Signals are blocked
+parent. Therefore this module uses `signal.signal`, and a child gets the handlers of a new process. Signals are blocked
 during the fork: the child would otherwise lose one that arrives before it has its handlers.
 """
 

@@ -111,7 +111,7 @@ async def show_queue(request: Request, refused: str = "") -> Response:
 
 
 async def change_queue(request: Request) -> Response:
-    """Pause or resume a queue, or cancel or start a job, as the fields `change_queue` and `job` of the form say.
+    """Pause or resume a queue, or cancel or start a job, as the fields `change` and `job` of the form say.
 
     The form is posted to the page that the user sees, and the response redirects to it again.
     """
