@@ -10,12 +10,12 @@ from typing import Any, get_args, get_type_hints
 from typer.main import get_command
 
 from docs.docstrings import fenced, markdown, page, prose, table
-from redbroker.cli.application import COMMANDS, application
+from redbroker.cli.application import COMMANDS, build_application
 
 
 def commands_page() -> str:
     """docs/reference/commands.md."""
-    root: Any = get_command(application([]))
+    root: Any = get_command(build_application([]))
     return page(
         "Commands",
         "their help",

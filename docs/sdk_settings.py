@@ -12,7 +12,7 @@ from redbroker.client.config import STORAGE_SETTINGS, ClientConfig
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
 from redbroker.settings.config import Settings
-from redbroker.settings.fields import time_unit_of
+from redbroker.settings.fields import find_time_unit
 
 STORAGE = [name for name in Settings.model_fields if name in STORAGE_SETTINGS]
 PRODUCER, CONSUMER, STREAMS = (
@@ -136,7 +136,7 @@ def typed(name: str, bases: str, sentence: str, model: Any, names: Iterable[str]
     lines = ["", f"class {name}({bases}, total=False):", f'    """{sentence}"""', ""]
     for ours in names:
         kind = types[ours].replace("'", '"').replace("Path", "Path | str")
-        kind = re.sub(r"^\w+", r"\g<0> | Span", kind) if time_unit_of(ours) else kind
+        kind = re.sub(r"^\w+", r"\g<0> | Span", kind) if find_time_unit(ours) else kind
         described = {ours: model.model_fields[ours].description}
         for each, words in (described | dict.fromkeys(other_names(ours), f"The same as `{ours}`.")).items():
             lines.append(f"    {each}: {kind}")

@@ -20,7 +20,7 @@ def main() -> NoReturn:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
     from redbroker.app import commands
-    from redbroker.base.errors import has_only_sdk, install_fix
+    from redbroker.base.errors import format_install_advice, has_only_sdk
 
     is_service_command = len(sys.argv) > 1 and sys.argv[1] in commands.NAMES
     wants_help = "-h" in sys.argv or "--help" in sys.argv
@@ -29,7 +29,7 @@ def main() -> NoReturn:
     if has_only_sdk():
         sys.exit(
             f"redbroker: redbroker-sdk has only the commands of a service: {', '.join(commands.NAMES)}. fix: for the"
-            f" others, in another virtual environment, {install_fix()}"
+            f" others, in another virtual environment, {format_install_advice()}"
         )
     from redbroker.cli import main as run
 

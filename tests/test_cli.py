@@ -9,7 +9,7 @@ import sys
 import pytest
 from typer.main import get_command
 
-from redbroker.cli.application import COMMANDS, application
+from redbroker.cli.application import COMMANDS, build_application
 from tests.support.command import command
 from tests.support.servers import Server
 
@@ -21,7 +21,7 @@ def test_help_lists_every_command_with_its_own_sentence(monkeypatch: pytest.Monk
     listed = dict(line.split(maxsplit=1) for line in result.out.partition("Commands:\n")[2].splitlines())
     own = {
         name: " ".join(found.help.partition("\n\n")[0].split())
-        for name, found in get_command(application([])).commands.items()
+        for name, found in get_command(build_application([])).commands.items()
     }
     assert listed == own, "correct COMMANDS in redbroker/cli/application.py"
 

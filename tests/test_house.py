@@ -13,7 +13,7 @@ from types import ModuleType
 from docs.site_hooks import navigation
 from redbroker.base.errors import ErrorCode
 from redbroker.engine import keys
-from redbroker.engine.scripts import HEADER, LUA, contract, libraries
+from redbroker.engine.scripts import HEADER, LUA, list_libraries, read_contract
 from redbroker.settings.config import COMMANDS_ONLY, WORKERS_ONLY, Settings
 
 ROOT = Path(__file__).parents[1]
@@ -239,7 +239,7 @@ def test_the_rule_finds_each_way_to_install_from_an_index() -> None:
     [path for path in MODULES if ROOT / "redbroker" in path.parents and path != ROOT / "redbroker/base/errors.py"]
 )
 def test_messages_take_the_command_that_installs_from_one_place(path: Path) -> None:
-    assert not re.search(r"\bpip[\d.x]*\b", path.read_text()), "use errors.install_fix"
+    assert not re.search(r"\bpip[\d.x]*\b", path.read_text()), "use errors.format_install_advice"
 
 
 def test_no_folder_has_too_many_files() -> None:
@@ -314,12 +314,12 @@ def test_a_script_begins_with_its_contract(path: Path) -> None:
     assert labels == sorted(labels, key=["KEYS", "OPTIONAL", "ARGV", "REST", "RETURNS", "ERRORS", "USES"].index)
     assert {"KEYS", "RETURNS"} <= set(labels)
     assert comment.splitlines()[-len(labels) - 1] == "--", "an empty line comes before the labels, and nothing after"
-    assert all(re.fullmatch(r"[a-z_]+(\.\.\.)?", name) for name in contract(path)["RETURNS"])
+    assert all(re.fullmatch(r"[a-z_]+(\.\.\.)?", name) for name in read_contract(path)["RETURNS"])
 
 
 @for_each(SCRIPTS)
 def test_a_script_uses_every_key_and_argument(path: Path) -> None:
-    words = contract(path)
+    words = read_contract(path)
     text = body(path)
     names = (
         words["KEYS"] + words.get("OPTIONAL", []) + [argument.partition(":")[0] for argument in words.get("ARGV", [])]
@@ -329,8 +329,8 @@ def test_a_script_uses_every_key_and_argument(path: Path) -> None:
 
 @for_each(SCRIPTS)
 def test_a_script_declares_the_errors_that_it_returns(path: Path) -> None:
-    rejected = set(re.findall(r"reject\(\s*'(\w+)'", "".join(map(body, [path, *libraries(path)]))))
-    assert set(contract(path).get("ERRORS", [])) == rejected
+    rejected = set(re.findall(r"reject\(\s*'(\w+)'", "".join(map(body, [path, *list_libraries(path)]))))
+    assert set(read_contract(path).get("ERRORS", [])) == rejected
     assert rejected <= set(ErrorCode.__members__)
 
 
@@ -338,7 +338,7 @@ def test_a_script_declares_the_errors_that_it_returns(path: Path) -> None:
 def test_a_lua_file_declares_the_libraries_that_it_uses(path: Path) -> None:
     called = set(re.findall(r"\b(\w+)\(", body(path))) - functions(path)
     used = {library.stem for library in (LUA / "lib").glob("*.lua") if functions(library) & called}
-    assert set(contract(path).get("USES", [])) == used
+    assert set(read_contract(path).get("USES", [])) == used
 
 
 @for_each(LUA_FILES)
@@ -360,7 +360,7 @@ def test_keys_py_describes_every_field(path: Path) -> None:
 def test_lua_computes_no_key(path: Path) -> None:
     """The name of a key is no part of another text, unless the call has declared the result."""
     text = body(path)
-    keys = {*re.findall(r"call\('(?!TIME|INFO)[A-Z]+',\s*(\w+)[,)]", text), *contract(path).get("KEYS", ())}
+    keys = {*re.findall(r"call\('(?!TIME|INFO)[A-Z]+',\s*(\w+)[,)]", text), *read_contract(path).get("KEYS", ())}
     longer = {key for key in keys if re.search(rf"\b{key} \.\. (?!\"'\")|(format|gsub|match|sub)\({key}\b", text)}
     declared = "undeclared_shares(" in text or path.stem == "delayed"  # it computes a channel
     assert longer <= ({"shares"} if declared else set())

@@ -33,7 +33,7 @@ async def copied(storage: str, topic: str) -> None:
         partitions = [engine.log.partitions.get(found, number) for number in range(found.partitions)]
         deadline = time.monotonic() + COPY_SECONDS_MAX
         while time.monotonic() < deadline:
-            states = [await engine.log.partitions.state(partition) for partition in partitions]
+            states = [await engine.log.partitions.load_state(partition) for partition in partitions]
             if all(state.local_start_offset == state.log_end_offset for state in states):
                 return
             await asyncio.sleep(0.1)

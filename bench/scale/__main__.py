@@ -29,16 +29,16 @@ from bench.frames import compact, flexible_request
 from bench.scale.masters import Load, Master, cluster
 from bench.servers import resident_megabytes
 from redbroker.base.types import split_into_chunks
-from redbroker.broker.listeners import listeners_of
+from redbroker.broker.listeners import load_checked_listeners
 from redbroker.broker.quotas import EXCHANGE_S
 from redbroker.broker.server import serving
-from redbroker.broker.shared_settings import shared_settings
+from redbroker.broker.shared_settings import hash_shared_settings
 from redbroker.engine import Engine
 from redbroker.engine.groups.maintenance import REFRESH_S
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.demands import exchange_demands
-from redbroker.engine.metadata.features import ANNOUNCED
+from redbroker.engine.metadata.features import PUBLISHED_LEVELS
 from redbroker.engine.metadata.list_copy import SPREAD, whole_list_s
 from redbroker.engine.metadata.workers import NODES_MAX
 from redbroker.engine.scripts import script
@@ -98,7 +98,7 @@ class Simulation:
             async with self._step("round of retention", engine):
                 await engine.janitor.trim()
             async with self._step("scrape of metrics", engine):
-                await server.exporter.text()
+                await server.exporter.render()
             for name, topic in (("one topic", "topic-0"), ("all topics", None)):
                 for turn in ("first", "again"):
                     async with self._step(f"Metadata, {name}, {turn}", engine, replay=False):
@@ -133,7 +133,9 @@ class Simulation:
             ("groups", self._keys.groups, sizes.groups),
             ("ids", self._keys.transactional_ids, sizes.ids),
         ):
-            interval_s = max(REFRESH_S * engine.workers.stretch(), whole_list_s(size, sizes.workers) * fmean(SPREAD))
+            interval_s = max(
+                REFRESH_S * engine.workers.interval_multiplier(), whole_list_s(size, sizes.workers) * fmean(SPREAD)
+            )
             async with self._step(f"  list of all {name}, per second", engine, per=interval_s, least=2):
                 await engine.storage.call(key, "HGETALL", key)
 
@@ -144,7 +146,7 @@ class Simulation:
         stored = b"%d %b" % (1000 * (time.time() + 3600), orjson.dumps(demands))
         others = (each.node_id for each in engine.workers.live() if each.node_id != engine.workers.node_id)
         await engine.storage.call(key, "HSET", key, *(word for node_id in others for word in (node_id, stored)))
-        pause_s = EXCHANGE_S * engine.workers.stretch()
+        pause_s = EXCHANGE_S * engine.workers.interval_multiplier()
         count = self._sizes.workers // 2
         async with self._step("all share a quota, per second", engine, per=count * pause_s, pause_s=PAUSE_S):
             await engine.storage.call(key, "DEL", self._keys.demand_totals)  # they expire once in so many calls
@@ -199,9 +201,13 @@ class Simulation:
     def _register(self, engine: Engine, number: int) -> Awaitable[object]:
         keys = self._keys
         host = f"worker-{number}.invalid"
-        listeners = listeners_of(self._settings)
+        listeners = load_checked_listeners(self._settings)
         names = (keys.workers, keys.nodes, keys.beats, keys.versions, keys.changes, keys.missing, keys.absent)
-        described = ([(listeners[0].name, host, 9092)], shared_settings(self._settings, listeners), dict(ANNOUNCED))
+        described = (
+            [(listeners[0].name, host, 9092)],
+            hash_shared_settings(self._settings, listeners),
+            dict(PUBLISHED_LEVELS),
+        )
         arguments = (host, 9092, "", number, NODES_MAX, *map(orjson.dumps, described))
         return engine.storage.run(script("register_worker"), names, arguments)
 

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable
 
 from bench.scale.masters import exact_cpu_seconds
-from redbroker.base.background import Tasks
+from redbroker.base.background import TaskSet
 from redbroker.engine.quorum.changes import newest_status
 from redbroker.engine.redis.discovery import discover
 from redbroker.engine.redis.target import parse_target
@@ -75,7 +75,7 @@ async def ask(quorum: Quorum, workers: int) -> None:
     target = parse_target(quorum.settings)
     pause_s = quorum.settings.metadata_refresh_ms / 1000 / workers
     known = [master.address for master in (await discover(target)).masters]
-    asking = Tasks()
+    asking = TaskSet()
     began_s = time.monotonic()
     for number in itertools.takewhile(lambda number: number * pause_s < MEASURED_S, itertools.count()):
         await asyncio.sleep(began_s + number * pause_s - time.monotonic())

@@ -20,7 +20,7 @@ from bench.servers import Server, ask_api_versions, free_port
 from redbroker.engine import Engine
 from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 from redbroker.security.scram import Mechanism, derive
-from redbroker.security.users import field_of
+from redbroker.security.users import make_user_field
 from redbroker.settings.config import Settings
 
 TOPIC = "secure"
@@ -56,7 +56,7 @@ async def add_user(settings: Settings) -> None:
         ResourceType.TOPIC, PatternType.PREFIXED, TOPIC, principal, "*", Operation.ALL, PermissionType.ALLOW
     )
     async with Engine.open(settings) as engine:
-        users = {field_of(mechanism, USER): derive(mechanism, PASSWORD).pack()}
+        users = {make_user_field(mechanism, USER): derive(mechanism, PASSWORD).pack()}
         await engine.security.change(users=users, acls={acl.pack(): ""})
 
 

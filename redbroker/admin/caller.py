@@ -37,22 +37,22 @@ class Caller:
     def require_change(self, permission: Permission, name: str) -> None:
         """Raise unless the caller may make a change that needs this permission on the resource `name`."""
 
-    async def write_line(self, change: str, details: dict[str, str]) -> None:
+    async def write_audit_line(self, change: str, details: dict[str, str]) -> None:
         """Write a line about a change to the audit log."""
 
-    async def changed(self, change: str, *, failure: KafkaError | None = None, **details: str) -> None:
+    async def audit_change(self, change: str, *, failure: KafkaError | None = None, **details: str) -> None:
         """Write a change to the audit log, such as `"delete group", group="billing"`. Never pass a record or password.
 
         If the change may be stored in spite of a `failure`, for example because the connection to Redis was lost, the
         line has the error. After another failure, nothing has changed, and no line is written.
         """
         if failure is None:
-            await self.write_line(change, details)
+            await self.write_audit_line(change, details)
         elif failure.may_be_done:
-            await self.write_line(change, details | {"error": failure.message})
+            await self.write_audit_line(change, details | {"error": failure.message})
 
     @asynccontextmanager
-    async def changing(self, change: str, **subject: str) -> AsyncIterator[dict[str, str]]:
+    async def audit_block(self, change: str, **subject: str) -> AsyncIterator[dict[str, str]]:
         """Write the change that the block makes to the audit log, when the block ends.
 
         The block gets the fields of the line. It may add its results, or clear them if nothing has changed: then no
@@ -70,18 +70,18 @@ class Caller:
                 may_be_stored = not isinstance(error, UsageError)
                 reason = type(error).__name__
             if may_be_stored or fields != subject:
-                await self.write_line(change, fields | {"error": reason})
+                await self.write_audit_line(change, fields | {"error": reason})
             raise
         if fields:
-            await self.write_line(change, fields)
+            await self.write_audit_line(change, fields)
 
     @asynccontextmanager
-    async def trying(self, change: str, **subject: str) -> AsyncIterator[None]:
+    async def audit_failure(self, change: str, **subject: str) -> AsyncIterator[None]:
         """Write to the audit log only if the block fails, and its change may be stored in spite of that.
 
         After a success, the caller must log each part that has changed.
         """
-        async with self.changing(change, **subject) as fields:
+        async with self.audit_block(change, **subject) as fields:
             yield
             fields.clear()
 
@@ -94,5 +94,5 @@ class ThisProcess(Caller):
     def __init__(self, changes: Changes) -> None:
         self._changes = changes
 
-    async def write_line(self, change: str, details: dict[str, str]) -> None:
+    async def write_audit_line(self, change: str, details: dict[str, str]) -> None:
         await self._changes.record(change, **details)

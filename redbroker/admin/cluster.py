@@ -63,7 +63,7 @@ class Cluster(Protocol):
 
     # --- topics ---------------------------------------------------------------------------------------------------
 
-    def topics(self) -> Mapping[str, Topic]:
+    def get_topics(self) -> Mapping[str, Topic]:
         """Return the topics by name, as they were last read. Only those from `find_topic` surely have their configs."""
 
     async def reload_topics(self) -> None:
@@ -133,7 +133,7 @@ class Cluster(Protocol):
 
     # --- groups and transactions ----------------------------------------------------------------------------------
 
-    async def groups(self, types: Collection[str] = ()) -> list[ListedGroup]:
+    async def list_groups(self, types: Collection[str] = ()) -> list[ListedGroup]:
         """List all groups, or only those of these types."""
 
     async def list_applications(self) -> Collection[str]:

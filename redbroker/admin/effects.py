@@ -13,10 +13,10 @@ from redbroker.admin.groups import load_offsets
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.reports import catalog
-from redbroker.admin.reports.queues import topic_names
+from redbroker.admin.reports.queues import list_queue_topics
 from redbroker.admin.topics import load_deletion_warnings
 from redbroker.base.errors import KafkaError
-from redbroker.base.units import counted
+from redbroker.base.units import format_count
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -64,7 +64,7 @@ class _Impact(NamedTuple):
     """Schedules that are deleted with their topic, or stay although it is emptied."""
 
 
-async def effects(
+async def describe_effects(
     cluster: Cluster,
     change: Change,
     name: str,
@@ -136,10 +136,10 @@ async def _list_affected_topics(
         names = {partition.topic for partition in offsets}
     elif change == "delete group":
         names = {partition.topic for partition in await load_offsets(cluster, name)}
-        names.update(topic_names(cluster.topics(), name))  # a queue may have no offsets yet
+        names.update(list_queue_topics(cluster.get_topics(), name))  # a queue may have no offsets yet
     else:
         names = {name}
-    return sorted(names & cluster.topics().keys())
+    return sorted(names & cluster.get_topics().keys())
 
 
 async def _describe_lost_work(
@@ -285,7 +285,7 @@ async def _load_work_older_than(
 
 def _format_count(count: int, noun: str, topic: Topic, *, delayed: int = 0) -> str:
     """Return for example `5 unfinished jobs of mails, 2 of them delayed` for `count` 3 and `delayed` 2."""
-    description = f"{counted(count + delayed, noun)} of {topic.name}"
+    description = f"{format_count(count + delayed, noun)} of {topic.name}"
     if delayed:
         description += f", {delayed:,} of them delayed"
     return description

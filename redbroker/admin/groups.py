@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, TypedDict
 
 from redbroker.admin.cluster import MovedMeanwhileError, RefusedError
 from redbroker.admin.lookups import find_topic, quote_name
-from redbroker.admin.positions import Place, PlaceError, Position, exact_offsets, resolve_position
+from redbroker.admin.positions import Place, PlaceError, Position, resolve_exact_offsets, resolve_position
 from redbroker.admin.reports import catalog
-from redbroker.base.errors import ErrorCode, KafkaError, UsageError, did_you_mean
-from redbroker.base.retry_topics import retry_stems
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, suggest_similar_name
+from redbroker.base.retry_topics import list_retry_stems
 from redbroker.base.types import TopicPartition
 from redbroker.security.permissions import Permission
 
@@ -49,13 +49,13 @@ def _is_share_group(report: GroupOffsets | None) -> bool:
 
 async def build_not_found_error(cluster: Cluster, name: str) -> KafkaError:
     """Return GROUP_ID_NOT_FOUND for a group. Its message suggests a similar name that the caller sees."""
-    groups = await cluster.groups()
+    groups = await cluster.list_groups()
     visible_names = [group.name for group in groups if cluster.caller.sees_group(group.name)]
-    suggestion = did_you_mean(name, visible_names, "; `redbroker group list` shows all groups.")
+    suggestion = suggest_similar_name(name, visible_names, "; `redbroker group list` shows all groups.")
     return KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"there is no group {quote_name(name)}{suggestion}")
 
 
-async def snapshot(cluster: Cluster, name: str) -> GroupSnapshot:
+async def load_snapshot(cluster: Cluster, name: str) -> GroupSnapshot:
     """Load the current state of a group. Raises GROUP_ID_NOT_FOUND, with a similar name if there is one."""
     report = await cluster.load_report(catalog.GROUP_SNAPSHOT, name)
     if report is None:
@@ -83,7 +83,7 @@ def select_retry_topics(cluster: Cluster, name: str, topics: Collection[str]) ->
     If such a topic is read again, its records are handled again, in addition to those of the topic they came from.
     """
     # A retry topic is called STEM.retry-N, and its stem is made of the original topic and the group.
-    stems = {stem for topic in cluster.topics() for stem in retry_stems(topic, name)}
+    stems = {stem for topic in cluster.get_topics() for stem in list_retry_stems(topic, name)}
     retry_topics = set()
     for topic in topics:
         stem = re.sub(r"\.retry-[0-9]+$", "", topic)
@@ -97,7 +97,7 @@ async def load_internal_topics(cluster: Cluster, name: str) -> list[str]:
     report = await cluster.load_report(catalog.GROUP_OFFSETS, name)
     if report is None:
         return []
-    return [topic for topic in report.get("internal", ()) if cluster.topics().get(topic)]
+    return [topic for topic in report.get("internal", ()) if cluster.get_topics().get(topic)]
 
 
 async def select_partitions(
@@ -145,12 +145,12 @@ async def _find_partitions_of_group(cluster: Cluster, name: str) -> tuple[dict[s
     skipped_topics = retry_topics.union(await load_internal_topics(cluster, name))
     partitions: defaultdict[str, set[int]] = defaultdict(set)
     for topic, partition in offsets:
-        if cluster.topics().get(topic) and topic not in skipped_topics:
+        if cluster.get_topics().get(topic) and topic not in skipped_topics:
             partitions[topic].add(partition)
     report = await cluster.load_report(catalog.GROUP_OFFSETS, name)
-    is_queue = _is_share_group(report) and name in cluster.topics()
+    is_queue = _is_share_group(report) and name in cluster.get_topics()
     if is_queue:
-        group = await snapshot(cluster, name)
+        group = await load_snapshot(cluster, name)
         for row in group["partitions"]:
             partitions[row["topic"]].add(row["partition"])
     return partitions, retry_topics
@@ -168,7 +168,7 @@ async def plan_seek(
     committed = _index_by_partition(await cluster.load_report(catalog.GROUP_OFFSETS, name))
     moves: list[Move] = []
     for topic_name, topic_partitions in partitions.items():
-        topic = cluster.topics()[topic_name]
+        topic = cluster.get_topics()[topic_name]
         old_offsets = {key.partition: offset for key, offset in committed.items() if key.topic == topic_name}
         if position.kind == "shift":
             topic_partitions = [partition for partition in topic_partitions if partition in old_offsets]
@@ -200,7 +200,7 @@ async def apply_plan(cluster: Cluster, name: str, plan: Collection[Move], *, rem
     old_offsets = {TopicPartition(move["topic"], move["partition"]): move["from"] for move in plan}
     await _require_movable(cluster, name, new_offsets)
     try:
-        await exact_offsets(cluster, new_offsets)  # only checks that the logs still have them
+        await resolve_exact_offsets(cluster, new_offsets)  # only checks that the logs still have them
     except PlaceError as error:
         raise UsageError(f"{error.message} So nothing was moved; plan again.") from None
     report = await cluster.load_report(catalog.GROUP_OFFSETS, name)
@@ -221,7 +221,7 @@ async def seek(
     """
     await _require_movable(cluster, name, positions, force=force)
     await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)
-    offsets = await exact_offsets(cluster, positions)
+    offsets = await resolve_exact_offsets(cluster, positions)
     report = await cluster.load_report(catalog.GROUP_OFFSETS, name)
     await cluster.move_offsets(name, offsets, planned={}, share=_is_share_group(report))
     emptied = [partition for partition, position in positions.items() if position == "end"]

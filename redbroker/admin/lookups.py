@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from redbroker.base.errors import ErrorCode, KafkaError, did_you_mean
+from redbroker.base.errors import ErrorCode, KafkaError, suggest_similar_name
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -16,10 +16,10 @@ def get_topic(cluster: Cluster, name: str) -> Topic:
 
     Raises UNKNOWN_TOPIC_OR_PARTITION, whose message suggests a similar name that the caller sees.
     """
-    topics = cluster.topics()
+    topics = cluster.get_topics()
     if name not in topics:
         visible_names = filter(cluster.caller.sees_topic, topics)
-        suggestion = did_you_mean(name, visible_names, "; `redbroker topic list` shows all topics.")
+        suggestion = suggest_similar_name(name, visible_names, "; `redbroker topic list` shows all topics.")
         raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {quote_name(name)}{suggestion}")
     return topics[name]
 

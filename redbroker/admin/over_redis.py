@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, cast
 from redbroker.admin.caller import Caller, ThisProcess
 from redbroker.admin.cluster import Cluster, MovedMeanwhileError, QueueChange
 from redbroker.admin.lookups import get_topic
-from redbroker.admin.reports import Question, queues
+from redbroker.admin.reports import ReportRequest, queues
 from redbroker.admin.reports.applications import get_application_store
 from redbroker.admin.reports.index import REPORTS
 from redbroker.admin.reports.topics import count_records_in_ranges
 from redbroker.admin.reports.transactions import wait_until_finished
 from redbroker.admin.reports.work import find_queue_of_topic
 from redbroker.admin.security import StoredSecurity
-from redbroker.base.errors import KafkaError, raised
+from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.base.types import TopicPartition, split_into_chunks
-from redbroker.engine.audit.changes import assignments, places
+from redbroker.engine.audit.changes import format_assignments, format_offsets
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.metadata.configs import PAUSED, queue_of
 from redbroker.machines.share_group import ShareGroup
@@ -62,11 +62,11 @@ class OverRedis(Cluster):
         self, report: Report[Result], name: str = "", ranges: Sequence[PartitionRange] = (), **options: str
     ) -> Result:
         build = REPORTS[report.name]
-        return cast("Result", await build(self.engine, Question(name, ranges, options=options)))
+        return cast("Result", await build(self.engine, ReportRequest(name, ranges, options=options)))
 
     # --- topics ---------------------------------------------------------------------------------------------------
 
-    def topics(self) -> Mapping[str, Topic]:
+    def get_topics(self) -> Mapping[str, Topic]:
         return self.engine.topics.all()
 
     async def reload_topics(self) -> None:
@@ -97,7 +97,7 @@ class OverRedis(Cluster):
 
         If it was the last thing left of a queue, the configs of that queue are deleted, too.
         """
-        from redbroker.jobs.removed import end_results, unfinished_ids
+        from redbroker.jobs.removed import end_results, load_unfinished_ids
 
         queue = None
         job_ids: list[str] = []
@@ -105,7 +105,7 @@ class OverRedis(Cluster):
             if topic := self.engine.topics.get(name):
                 queue = await find_queue_of_topic(self.engine, name)
                 if queue:
-                    job_ids = await unfinished_ids(self.engine, topic, queue)
+                    job_ids = await load_unfinished_ids(self.engine, topic, queue)
         async with self._audit_topic_change("delete topic", name):
             await self.engine.topics.delete(name)
         with suppress(KafkaError):
@@ -120,7 +120,7 @@ class OverRedis(Cluster):
     async def alter_configs(
         self, name: str, put: Mapping[str, ConfigValue], unset: Collection[str], *, validate_only: bool = False
     ) -> Topic:
-        audit_fields = assignments(dict.fromkeys(unset) | dict(put))
+        audit_fields = format_assignments(dict.fromkeys(unset) | dict(put))
         async with self._audit_topic_change("change configs", name, validate_only, **audit_fields):
             return await self.engine.topics.configure(name, put, unset, validate_only=validate_only)
 
@@ -133,7 +133,7 @@ class OverRedis(Cluster):
         """
         if validate_only or self.caller.is_audited_by_scripts:
             return nullcontext()
-        return self.caller.changing(change, topic=name, **details)
+        return self.caller.audit_block(change, topic=name, **details)
 
     # --- records --------------------------------------------------------------------------------------------------
 
@@ -193,14 +193,16 @@ class OverRedis(Cluster):
                 perhaps_trimmed[topic.name].append(f"{topic.name}:{partition}")
                 first_errors.setdefault(topic.name, result)
         for name, offsets in new_starts.items():
-            details = {"before": places(offsets)}
+            details = {"before": format_offsets(offsets)}
             if old_starts is not None:
                 deleted = [start - old_starts.get(partition, start) for (_, partition), start in offsets.items()]
                 details["messages"] = str(sum(deleted))
-            await self.caller.changed("delete messages", failure=None, topic=name, **details)
+            await self.caller.audit_change("delete messages", failure=None, topic=name, **details)
         for name, partition_names in perhaps_trimmed.items():
             partitions = " ".join(partition_names)
-            await self.caller.changed("delete messages", failure=first_errors[name], topic=name, partitions=partitions)
+            await self.caller.audit_change(
+                "delete messages", failure=first_errors[name], topic=name, partitions=partitions
+            )
         return results
 
     async def remove_delayed(self, partitions: Iterable[TopicPartition], queue: str = "") -> int:
@@ -221,7 +223,7 @@ class OverRedis(Cluster):
 
         changes = QueueChanges(self.engine, queue)
         removed_count = 0
-        async with self.caller.changing("remove delayed jobs", topic=topic.name) as audit_fields:
+        async with self.caller.audit_block("remove delayed jobs", topic=topic.name) as audit_fields:
             for partition in partitions:
                 # Senders may keep adding jobs, so stop after as many as the partition has now.
                 target_count = removed_count + await self.engine.delayed.count(topic, partition)
@@ -237,7 +239,7 @@ class OverRedis(Cluster):
 
     # --- groups, transactions and workers -------------------------------------------------------------------------
 
-    async def groups(self, types: Collection[str] = ()) -> list[ListedGroup]:
+    async def list_groups(self, types: Collection[str] = ()) -> list[ListedGroup]:
         return await self.engine.groups.list(types=types)
 
     async def list_applications(self) -> Collection[str]:
@@ -246,7 +248,7 @@ class OverRedis(Cluster):
     async def delete_groups(self, names: Sequence[str]) -> list[KafkaError | None]:
         errors = await self.engine.groups.delete(names)
         for name, error in zip(names, errors, strict=True):
-            await self.caller.changed("delete group", group=name, failure=error)
+            await self.caller.audit_change("delete group", group=name, failure=error)
             if error is None:
                 await self._delete_configs_if_queue_is_gone(name)
         return errors
@@ -264,14 +266,14 @@ class OverRedis(Cluster):
                 (get_topic(self, topic), partition): offset for (topic, partition), offset in offsets.items()
             }
             for result in await self.move_share_offsets(name, share_offsets):
-                raised(result)
+                value_or_raise(result)
             return
         commits = [Commit(topic, partition, offset) for (topic, partition), offset in offsets.items()]
         expected_entries = await self._load_planned_entries(name, offsets, planned) if planned else None
-        async with self.caller.changing("move offsets", group=name, **_describe_move(offsets)):
+        async with self.caller.audit_block("move offsets", group=name, **_describe_move(offsets)):
             if expected_entries is None:
                 for result in await self.engine.offsets.commit(name, commits):
-                    raised(result)
+                    value_or_raise(result)
             elif changed_partition := await self.engine.offsets.move(name, commits, expected_entries):
                 raise MovedMeanwhileError(changed_partition)
 
@@ -284,7 +286,7 @@ class OverRedis(Cluster):
         is neither the old one, which is in `planned`, nor the new one.
         """
         stored = {}
-        for field, entry, commit in await self.engine.offsets.entries(name):
+        for field, entry, commit in await self.engine.offsets.load_entries(name):
             stored[field.decode()] = (entry, commit.offset)
         entries = []
         for partition, new_offset in offsets.items():
@@ -300,17 +302,17 @@ class OverRedis(Cluster):
 
         The group is created if necessary. The moved partitions share one line in the audit log.
         """
-        async with self.caller.trying("move offsets", group=name):
+        async with self.caller.audit_failure("move offsets", group=name):
             errors = await self.engine.share_offsets.move(name, offsets)
         moved: dict[TopicPartition, int] = {}
         for ((topic, partition), offset), error in zip(offsets.items(), errors, strict=True):
             move = {TopicPartition(topic.name, partition): offset}
             if error:
-                await self.caller.changed("move offsets", group=name, failure=error, **_describe_move(move))
+                await self.caller.audit_change("move offsets", group=name, failure=error, **_describe_move(move))
             else:
                 moved |= move
         if moved:
-            await self.caller.changed("move offsets", group=name, failure=None, **_describe_move(moved))
+            await self.caller.audit_change("move offsets", group=name, failure=None, **_describe_move(moved))
         return errors
 
     async def change_queue(self, queue: str, change: QueueChange, job: str = "") -> str:
@@ -319,9 +321,9 @@ class OverRedis(Cluster):
             return str(await self._empty_queue(queue)) if exists else "no queue"
         is_job_change = change in ("cancel", "run")
         if is_job_change:
-            audit = self.caller.changing(f"{change} job", queue=queue, job=job)
+            audit = self.caller.audit_block(f"{change} job", queue=queue, job=job)
         else:
-            audit = self.caller.changing(f"{change} queue", queue=queue)
+            audit = self.caller.audit_block(f"{change} queue", queue=queue)
         async with audit as audit_fields:
             if is_job_change:
                 outcome = await self._change_job(queue, change, job, queue_exists=exists)
@@ -363,13 +365,13 @@ class OverRedis(Cluster):
         from redbroker.jobs.emptying import skip_waiting
 
         names = []
-        for name in queues.topic_names(self.topics(), queue):
+        for name in queues.list_queue_topics(self.get_topics(), queue):
             owning_queue = await find_queue_of_topic(self.engine, name)  # `mails.high` can be a queue of its own
             if owning_queue == queue:
                 names.append(name)
-        topics = [self.topics()[name] for name in names if name in self.topics()]
+        topics = [self.get_topics()[name] for name in names if name in self.get_topics()]
         partitions = [(topic, partition) for topic in topics for partition in range(topic.partitions)]
-        async with self.caller.changing("empty queue", queue=queue) as audit_fields:
+        async with self.caller.audit_block("empty queue", queue=queue) as audit_fields:
             topic_partitions = [TopicPartition(topic.name, partition) for topic, partition in partitions]
             removed_count = await self.remove_delayed(topic_partitions)
             for topic, partition in partitions:
@@ -388,15 +390,17 @@ class OverRedis(Cluster):
             if not configs.is_queue(name) or isinstance(await engine.groups.get(name), ShareGroup):
                 return
             await engine.topics.reload()
-            if any(engine.topics.get(topic) for topic in queues.topic_names(self.topics(), name)):
+            if any(engine.topics.get(topic) for topic in queues.list_queue_topics(self.get_topics(), name)):
                 return
-            unset = [config for config in configs.of_group(name) if not config.startswith(("consumer.", "streams."))]
+            unset = [
+                config for config in configs.get_group_configs(name) if not config.startswith(("consumer.", "streams."))
+            ]
             await configs.change_group(name, {}, unset, noted=False)
         except KafkaError as error:
             log.warning("Configs of the queue %s may be left: %s See `redbroker config --group`.", name, error.message)
 
     async def abort_transaction(self, transactional_id: str, number: int) -> bool:
-        async with self.caller.changing("abort transaction", transactional_id=transactional_id) as audit_fields:
+        async with self.caller.audit_block("abort transaction", transactional_id=transactional_id) as audit_fields:
             aborted = await self.engine.transactions.abort(transactional_id, number)
             if not aborted:
                 audit_fields.clear()
@@ -405,7 +409,7 @@ class OverRedis(Cluster):
 
     async def forget_worker(self, address: str) -> bool:
         """Stop expecting that a missing worker returns. Return False if the worker with this address is not missing."""
-        async with self.caller.changing("forget worker", worker=address) as audit_fields:
+        async with self.caller.audit_block("forget worker", worker=address) as audit_fields:
             forgotten = await self.engine.workers.forget(address)
             if not forgotten:
                 audit_fields.clear()
@@ -414,4 +418,4 @@ class OverRedis(Cluster):
 
 def _describe_move(offsets: Mapping[TopicPartition, int]) -> dict[str, str]:
     """Return the fields of the audit line for moved offsets."""
-    return {"partitions": str(len(offsets)), "offsets": places(offsets)}
+    return {"partitions": str(len(offsets)), "offsets": format_offsets(offsets)}

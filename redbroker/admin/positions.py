@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Literal
 from redbroker.admin.counts import count_records_between
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.moments import format_time, is_future, parse_time_ms
-from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, value_or_raise
 from redbroker.base.types import TopicPartition
-from redbroker.base.units import time_ms
+from redbroker.base.units import parse_time_ms as parse_age_ms
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -74,7 +74,7 @@ class Position:
 
 def _parse_time_or_age(word: str) -> int:
     """Return milliseconds since 1970 for a time, or for an age such as `2h` (two hours ago). Raises `UsageError`."""
-    age_ms = time_ms(word)
+    age_ms = parse_age_ms(word)
     if age_ms is not None:
         now_ms = time.time_ns() // 1_000_000
         return max(0, now_ms - age_ms)
@@ -107,7 +107,7 @@ async def resolve_position(
         if not 0 <= partition < topic.partitions:
             raise UsageError(topic.partition_error(partition))
     results = await cluster.load_bounds(topic, partitions)
-    logs = {partition: raised(result) for partition, result in zip(partitions, results, strict=True)}
+    logs = {partition: value_or_raise(result) for partition, result in zip(partitions, results, strict=True)}
 
     if position.kind == "time":
         return await _resolve_time(cluster, topic, position.value, logs)
@@ -127,7 +127,9 @@ async def resolve_position(
     return {partition: _clamp(position.value, log) for partition, log in logs.items()}
 
 
-async def exact_offsets(cluster: Cluster, positions: Mapping[TopicPartition, Place]) -> dict[TopicPartition, int]:
+async def resolve_exact_offsets(
+    cluster: Cluster, positions: Mapping[TopicPartition, Place]
+) -> dict[TopicPartition, int]:
     """Return the offset of each position, which is "start", "end" or an offset, in the same order.
 
     Raises `PlaceError` if a partition does not exist, or if an offset is outside of its log.
@@ -142,7 +144,9 @@ async def exact_offsets(cluster: Cluster, positions: Mapping[TopicPartition, Pla
         results = await cluster.load_bounds(topic, partitions)
         for partition, result in zip(partitions, results, strict=True):
             topic_partition = TopicPartition(name, partition)
-            offsets[topic_partition] = _resolve_exact(topic_partition, positions[topic_partition], raised(result))
+            offsets[topic_partition] = _resolve_exact(
+                topic_partition, positions[topic_partition], value_or_raise(result)
+            )
     return offsets
 
 
@@ -171,7 +175,7 @@ async def _resolve_time(
     results = await cluster.find_time(topic, list(logs), timestamp_ms)
     offsets = {}
     for (partition, log), result in zip(logs.items(), results, strict=True):
-        offset_and_time = raised(result)
+        offset_and_time = value_or_raise(result)
         offsets[partition] = log.high_watermark if offset_and_time is None else offset_and_time[0]
     return offsets
 

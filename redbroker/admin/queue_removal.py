@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin import groups, topics
-from redbroker.admin.effects import effects, load_work
+from redbroker.admin.effects import describe_effects, load_work
 from redbroker.admin.queues import build_not_found_error, change_queue, queue_snapshot
 from redbroker.admin.reports import catalog
-from redbroker.admin.reports.queues import topic_names
-from redbroker.base.units import counted
-from redbroker.engine.metadata.configs import dlq_of
+from redbroker.admin.reports.queues import list_queue_topics
+from redbroker.base.units import format_count
+from redbroker.engine.metadata.configs import default_dlq_name
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -46,14 +46,14 @@ async def plan_deletion(cluster: Cluster, queue: str) -> Deletion:
         cluster.caller.require_change(Permission.DELETE_TOPIC, name)
     sentences = []
     for name in names:
-        sentences += await effects(cluster, "delete topic", name)
+        sentences += await describe_effects(cluster, "delete topic", name)
     return Deletion(names, has_group, sentences)
 
 
 async def _find_topics_of_queue(cluster: Cluster, queue: str) -> list[str]:
     """Return the topics with the dead letters and the jobs of a queue. A fitting name alone is not enough."""
-    all_topics = cluster.topics()
-    possible_names = [dlq_of(queue), *reversed(topic_names(all_topics, queue))]
+    all_topics = cluster.get_topics()
+    possible_names = [default_dlq_name(queue), *reversed(list_queue_topics(all_topics, queue))]
     existing_names = [name for name in possible_names if name in all_topics]
     names = []
     for name in existing_names:
@@ -81,9 +81,9 @@ async def plan_emptying(cluster: Cluster, queue: str) -> str:
     waiting = snapshot["waiting"] or 0
     delayed = snapshot["delayed"] or 0
     retrying = snapshot["retrying"] or 0
-    lost_jobs = counted(waiting + delayed + retrying, "unfinished job")
-    running_jobs = counted(snapshot["running"] or 0, "running job")
-    schedules = counted(len(snapshot["schedules"]), "schedule")
+    lost_jobs = format_count(waiting + delayed + retrying, "unfinished job")
+    running_jobs = format_count(snapshot["running"] or 0, "running job")
+    schedules = format_count(len(snapshot["schedules"]), "schedule")
     return (
         f"Queue {queue} loses {lost_jobs}: {waiting:,} waiting, {delayed:,} delayed, {retrying:,} retrying."
         f" It keeps {running_jobs}, {schedules} and its dead letters."

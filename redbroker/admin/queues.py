@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 
 from redbroker.admin.lookups import quote_name
 from redbroker.admin.reports import catalog
-from redbroker.admin.reports.queues import topic_names
-from redbroker.base.errors import ErrorCode, KafkaError, UsageError, did_you_mean
+from redbroker.admin.reports.queues import list_queue_topics
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, suggest_similar_name
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -32,27 +32,27 @@ They are those that Kafka needs to finish a record, to append one (`run`), and t
 """
 
 
-def permissions_for(change: str, queue: str, topics: Collection[str]) -> list[tuple[Permission, str]]:
+def list_required_permissions(change: str, queue: str, topics: Collection[str]) -> list[tuple[Permission, str]]:
     """Return each (permission, group or topic) that a change of a queue needs. `topics` are all that exist."""
     group_permission, *topic_permissions = PERMISSIONS[change]
     required = [(group_permission, queue)]
     for permission in topic_permissions:
-        required += [(permission, name) for name in topic_names(topics, queue)]
+        required += [(permission, name) for name in list_queue_topics(topics, queue)]
     return required
 
 
 async def list_queue_names(cluster: Cluster) -> list[str]:
     """Return the sorted names of the queues whose group and topic the caller sees."""
     await cluster.reload_topics()  # an app may have just created one
-    share_groups = await cluster.groups(types=("share",))
-    names = [group.name for group in share_groups if group.name in cluster.topics()]
+    share_groups = await cluster.list_groups(types=("share",))
+    names = [group.name for group in share_groups if group.name in cluster.get_topics()]
     return sorted(name for name in names if cluster.caller.sees_group(name) and cluster.caller.sees_topic(name))
 
 
 async def build_not_found_error(cluster: Cluster, queue: str) -> KafkaError:
     """Return GROUP_ID_NOT_FOUND for a queue. Its message suggests a similar name that the caller sees."""
     names = await list_queue_names(cluster)
-    suggestion = did_you_mean(queue, names, "; `redbroker queue list` shows all queues.")
+    suggestion = suggest_similar_name(queue, names, "; `redbroker queue list` shows all queues.")
     return KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"there is no queue {quote_name(queue)}{suggestion}")
 
 
@@ -110,7 +110,7 @@ async def change_queue(cluster: Cluster, queue: str, change: QueueChange, name: 
     then that is a `UsageError`, too.
     """
     await cluster.reload_topics()
-    for permission, resource in permissions_for(change, queue, cluster.topics()):
+    for permission, resource in list_required_permissions(change, queue, cluster.get_topics()):
         cluster.caller.require_change(permission, resource)
     outcome = await cluster.change_queue(queue, change, name)
     if outcome == "no queue":

@@ -9,9 +9,9 @@ from redbroker.admin.cluster import ClusterSecurity
 from redbroker.admin.users import build_password_fields, build_removal_fields
 from redbroker.base.errors import KafkaError
 from redbroker.security.acls import AclBinding, unpack_acls
-from redbroker.security.changes import described
+from redbroker.security.changes import describe_change
 from redbroker.security.quotas import QuotaEntity, Quotas, pack_quotas, unpack_quotas
-from redbroker.security.users import users_of
+from redbroker.security.users import unpack_users
 
 if TYPE_CHECKING:
     from redbroker.admin.caller import Caller
@@ -42,11 +42,11 @@ class StoredSecurity(ClusterSecurity):
         """Log each changed field. After a `failure`, only if the change may be stored in spite of it."""
         for table, fields in tables.items():
             for field, value in fields.items():
-                await self._caller.changed(**described(table, field, value), failure=failure)
+                await self._caller.audit_change(**describe_change(table, field, value), failure=failure)
 
     async def load_users(self) -> dict[str, list[Mechanism]]:
         await self._stored.load()
-        return {name: list(credentials) for name, credentials in users_of(self._stored.users).items()}
+        return {name: list(credentials) for name, credentials in unpack_users(self._stored.users).items()}
 
     async def set_password(self, name: str, password: str, mechanisms: Collection[Mechanism]) -> None:
         new_fields = build_password_fields(name, password, mechanisms)

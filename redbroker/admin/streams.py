@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.reports import catalog
 from redbroker.admin.reports.applications import described, get_application_store
-from redbroker.base.errors import raised
+from redbroker.base.errors import value_or_raise
 from redbroker.engine.streams.stored_state import delete_state
 from redbroker.streams.description import Application
 
@@ -27,7 +27,7 @@ async def reset_application(cluster: OverRedis, name: str, to: Position) -> dict
     for subtopology in application.parts:
         source_topics |= set(subtopology.topics) - set(subtopology.internal)
     for topic_name in sorted(source_topics):
-        if topic := cluster.topics().get(topic_name):
+        if topic := cluster.get_topics().get(topic_name):
             position = Position("start") if topic_name in application.tables else to
             offsets = await resolve_position(cluster, topic, position, range(topic.partitions))
             reset.starts[topic_name] = list(offsets.values())
@@ -53,9 +53,9 @@ async def _delete_state(cluster: OverRedis, application: Application, *, audited
     await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)
     await delete_state(engine.storage, engine.settings.key_prefix, name)
     internal_topics = {topic for subtopology in application.parts for topic in subtopology.internal}
-    for topic in internal_topics & cluster.topics().keys():
+    for topic in internal_topics & cluster.get_topics().keys():
         await cluster.delete_topic(topic)
     if await engine.groups.get(name) is not None:
         for result in await engine.groups.delete([name]):
-            raised(result)
-    await cluster.caller.changed(audited_as, application=name)
+            value_or_raise(result)
+    await cluster.caller.audit_change(audited_as, application=name)

@@ -12,15 +12,15 @@ from redbroker.admin.lookups import find_topic, get_topic
 from redbroker.admin.moments import format_time, is_future
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.reports import catalog
-from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, value_or_raise
 from redbroker.base.types import TopicPartition
 from redbroker.security.permissions import Permission
-from redbroker.settings.kafka_configs.types import ConfigSource, Described
+from redbroker.settings.kafka_configs.types import ConfigDescription, ConfigSource
 from redbroker.settings.kafka_configs.values import (
     ConfigValue,
+    build_static_configs,
     check_topic_config,
     describe_topic,
-    static_configs,
     without_units,
 )
 
@@ -35,10 +35,10 @@ DAMAGE_ERRORS = {ErrorCode.CORRUPT_MESSAGE, ErrorCode.UNKNOWN_SERVER_ERROR}
 """The errors of a partition of which Redis has lost something, or whose keys hold something else."""
 
 
-async def bounds_of(cluster: Cluster, topic: Topic) -> list[Bounds]:
+async def load_all_bounds(cluster: Cluster, topic: Topic) -> list[Bounds]:
     """Load the bounds of every partition of a topic. If some cannot be read, the first error is raised."""
     results = await cluster.load_bounds(topic, range(topic.partitions))
-    return [raised(result) for result in results]
+    return [value_or_raise(result) for result in results]
 
 
 async def load_bucket_bytes(cluster: Cluster, topic: Topic) -> list[int]:
@@ -67,7 +67,7 @@ async def count_all_records(cluster: Cluster, topic: Topic) -> int:
     for partition, result in enumerate(results):
         if isinstance(result, KafkaError) and result.code in DAMAGE_ERRORS:
             continue
-        log = raised(result)
+        log = value_or_raise(result)
         starts[partition] = log.log_start_offset
         ends[partition] = log.high_watermark
         unconfirmed_count += log.log_end_offset - log.high_watermark
@@ -75,7 +75,7 @@ async def count_all_records(cluster: Cluster, topic: Topic) -> int:
     return unconfirmed_count + sum(readable_counts.values())
 
 
-async def configs_of(cluster: Cluster, topic: Topic, *, readable: bool) -> list[Described]:
+async def load_configs(cluster: Cluster, topic: Topic, *, readable: bool) -> list[ConfigDescription]:
     """Load all configs of a topic, with the values in effect.
 
     With `readable`, they are for people: the default of min.insync.replicas says in words what acks=all waits for.
@@ -85,18 +85,18 @@ async def configs_of(cluster: Cluster, topic: Topic, *, readable: bool) -> list[
     return _replace_default_copies(configs, report["copies"]) if readable else configs
 
 
-def describe_configs_for_people(engine: Engine, topic: Topic) -> list[Described]:
+def describe_configs_for_people(engine: Engine, topic: Topic) -> list[ConfigDescription]:
     """Return all configs of a topic with the values in effect, and the default of min.insync.replicas in words.
 
     Kafka's default is 1, which would mislead: here, acks=all waits for all copies.
     """
     from redbroker.admin.reports.topics import describe_default_copies
 
-    configs = describe_topic(topic.configs, engine.topics.configs.broker, static_configs(engine.settings))
+    configs = describe_topic(topic.configs, engine.topics.configs.broker, build_static_configs(engine.settings))
     return _replace_default_copies(configs, describe_default_copies(engine))
 
 
-def _replace_default_copies(configs: Iterable[Described], copies_description: str) -> list[Described]:
+def _replace_default_copies(configs: Iterable[ConfigDescription], copies_description: str) -> list[ConfigDescription]:
     """Return the configs with this description as the value of min.insync.replicas, if that has its default."""
     replaced = []
     for config in configs:
@@ -220,7 +220,7 @@ async def plan_trim(
         raise UsageError(f"{format_time(before.value)} is in the future; fix: to delete all records, use end")
     require_deletable_records(topic)
     new_starts = await resolve_position(cluster, topic, before, partitions)
-    bounds = await bounds_of(cluster, topic)
+    bounds = await load_all_bounds(cluster, topic)
     starts = {partition: bounds[partition].log_start_offset for partition in new_starts}
     ends = {partition: min(offset, bounds[partition].high_watermark) for partition, offset in new_starts.items()}
     deleted_counts = await count_records_between(cluster, topic, starts, ends)
@@ -253,4 +253,4 @@ async def trim(
         topic_results = await cluster.delete_records(get_topic(cluster, name), offsets)
         for partition, result in zip(offsets, topic_results, strict=True):
             results[TopicPartition(name, partition)] = result
-    return {topic_partition: raised(results[topic_partition]) for topic_partition in before}
+    return {topic_partition: value_or_raise(results[topic_partition]) for topic_partition in before}

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable
 
 from redbroker.base.errors import UsageError
 from redbroker.security.scram import ITERATIONS_NEW, Mechanism, derive
-from redbroker.security.users import Users, field_of, fields_of
+from redbroker.security.users import Users, list_user_fields, make_user_field
 
 PASSWORD_BYTES_MAX = 4_096
 
@@ -26,11 +26,11 @@ def build_password_fields(name: str, password: str, mechanisms: Collection[Mecha
     """
     fields: dict[str, str | None] = {}
     for mechanism in Mechanism:
-        field = field_of(mechanism, name)
+        field = make_user_field(mechanism, name)
         fields[field] = derive(mechanism, password, ITERATIONS_NEW).pack() if mechanism in mechanisms else None
     return fields
 
 
 def build_removal_fields(users: Users, names: Iterable[str]) -> dict[str, str | None]:
     """Return each stored field with a password of these users, with the value None, which removes it."""
-    return {field: None for name in names for field in fields_of(users, name)}
+    return {field: None for name in names for field in list_user_fields(users, name)}

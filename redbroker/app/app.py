@@ -30,13 +30,13 @@ from redbroker.app.jobs.queue import Queue
 from redbroker.app.jobs.sent_job import SentJob
 from redbroker.app.retries import Retry
 from redbroker.app.sending.blocking_sends import BlockingApp
-from redbroker.app.sending.handler_call import sends
-from redbroker.app.topics.own_topics import FOR_WORK
+from redbroker.app.sending.handler_call import runs_in_app_loop
+from redbroker.app.topics.own_topics import WORK_TOPIC_CONFIGS
 from redbroker.app.values.encoding import Encoding
-from redbroker.base.durations import Duration, in_ms
+from redbroker.base.durations import Duration, to_ms
 from redbroker.client.connection import Connection, configure_client
 from redbroker.client.types import Sent
-from redbroker.jobs.records import level_names
+from redbroker.jobs.records import list_priority_topics
 from redbroker.settings.config import SettingsError
 from redbroker.streams.query import Query
 
@@ -235,13 +235,13 @@ class RedBroker(StreamSources):
         The app creates the topics at the start. Raises ValueError if the name is already declared as a topic or a
         queue, `KafkaError` if it or `dlq` is no valid topic name, and ValueError or TypeError for other arguments.
         """
-        lock_ms = in_ms("lock", lock, least_ms=LOCK_MS_MIN)
-        keep_ms = in_ms("keep", keep)
-        topic_names = level_names(name) if priorities else [name]
+        lock_ms = to_ms("lock", lock, least_ms=LOCK_MS_MIN)
+        keep_ms = to_ms("keep", keep)
+        topic_names = list_priority_topics(name) if priorities else [name]
         topics: dict[str, TypedTopic[bytes, Any]] = {}  # one for each priority
         for topic_name in topic_names:
             topic = TypedTopic(
-                self._declared, topic_name, key=bytes, value=value, partitions=partitions, configs=FOR_WORK
+                self._declared, topic_name, key=bytes, value=value, partitions=partitions, configs=WORK_TOPIC_CONFIGS
             )
             topic.new_partitions = partitions or 1
             topics[topic_name] = topic
@@ -363,7 +363,7 @@ class RedBroker(StreamSources):
 
     # --- sending -------------------------------------------------------------------------------------------------
 
-    @sends
+    @runs_in_app_loop
     async def send(
         self,
         topic: str,
@@ -391,7 +391,7 @@ class RedBroker(StreamSources):
             topic, value_bytes, key_bytes, headers, partition=partition, timestamp_ms=timestamp_ms
         )
 
-    @sends
+    @runs_in_app_loop
     async def send_bytes(
         self,
         topic: str,

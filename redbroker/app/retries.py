@@ -22,9 +22,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from redbroker.base.arguments import check_numbers, whole_number
-from redbroker.base.durations import Duration, in_seconds
-from redbroker.base.error_text import cause_of, traceback_of
+from redbroker.base.arguments import check_numbers, check_whole_number
+from redbroker.base.durations import Duration, to_seconds
+from redbroker.base.error_text import format_error, format_traceback
 from redbroker.client.types import ConsumerRecord
 
 __all__ = [
@@ -32,14 +32,14 @@ __all__ = [
     "NEVER",
     "History",
     "Retry",
-    "earlier_attempts",
-    "headers_after",
-    "history_of",
-    "origin_of",
+    "build_failure_headers",
+    "find_earlier_attempts",
+    "parse_history",
+    "parse_origin",
 ]
 
 Headers = Sequence[tuple[str, bytes | None]]
-PREFIX = "redbroker-"
+HEADER_PREFIX = "redbroker-"
 CAUSE_LENGTH_MAX = 1_000
 TRACEBACK_BYTES_MAX = 3_000
 FAILURE_BYTES_MAX = 8_192
@@ -88,8 +88,8 @@ class Retry:
         """Convert the durations to seconds, and raise ValueError or TypeError for an invalid argument."""
         check_numbers(factor=self.factor)
         for name in ("backoff_s", "backoff_max_s"):
-            object.__setattr__(self, name, in_seconds(name, getattr(self, name)))
-        object.__setattr__(self, "attempts", whole_number("attempts", self.attempts))
+            object.__setattr__(self, name, to_seconds(name, getattr(self, name)))
+        object.__setattr__(self, "attempts", check_whole_number("attempts", self.attempts))
         if not 1 <= self.attempts <= ATTEMPTS_MAX:
             raise ValueError(f"attempts = {self.attempts} is wrong: 1 to {ATTEMPTS_MAX}, including the first one.")
         if self.backoff not in ("exp", "fixed"):
@@ -137,25 +137,25 @@ class History(NamedTuple):
     group: str = ""
 
 
-def history_of(record: ConsumerRecord) -> History:
+def parse_history(record: ConsumerRecord) -> History:
     """Return the earlier attempts and the origin that the headers of a record name.
 
     If the headers are missing or invalid, the record has no attempts and is its own origin.
     """
-    headers = {name: value for name, value in record.headers if name.startswith(PREFIX) and value is not None}
-    if attempts := _parse_number(headers.get(PREFIX + "attempt")):
-        origin = headers.get(PREFIX + "origin", b"").decode(errors="replace")
+    headers = {name: value for name, value in record.headers if name.startswith(HEADER_PREFIX) and value is not None}
+    if attempts := _parse_number(headers.get(HEADER_PREFIX + "attempt")):
+        origin = headers.get(HEADER_PREFIX + "origin", b"").decode(errors="replace")
         topic, *numbers = origin.split("/")
         if len(numbers) == 3 and all(word.isascii() and word.isdigit() for word in numbers):
             partition, offset, timestamp_ms = (_parse_number(word.encode()) for word in numbers)
             return History(
                 attempts=attempts,
-                due_ms=_parse_number(headers.get(PREFIX + "due-ms")),
+                due_ms=_parse_number(headers.get(HEADER_PREFIX + "due-ms")),
                 topic=topic,
                 partition=partition,
                 offset=offset,
                 timestamp_ms=timestamp_ms,
-                group=headers.get(PREFIX + "group", b"").decode(errors="replace"),
+                group=headers.get(HEADER_PREFIX + "group", b"").decode(errors="replace"),
             )
     return History(
         attempts=0,
@@ -167,25 +167,25 @@ def history_of(record: ConsumerRecord) -> History:
     )
 
 
-def origin_of(record: ConsumerRecord) -> History:
+def parse_origin(record: ConsumerRecord) -> History:
     """Return where a record was first sent, with 0 attempts. It is for records that are not in a retry topic.
 
     Such a record can still have the headers of a failure. If it is a dead letter that was sent again, it keeps the
     origin that they name. If a handler has passed on the headers of a retry, they describe another record, and are
     ignored.
     """
-    history = history_of(record)
+    history = parse_history(record)
     if history.due_ms:  # only retries have a due time
-        return history_of(record._replace(headers=()))
+        return parse_history(record._replace(headers=()))
     return history._replace(attempts=0)
 
 
-def earlier_attempts(record: ConsumerRecord, topic: str) -> History:
+def find_earlier_attempts(record: ConsumerRecord, topic: str) -> History:
     """Return the attempts and the origin of a record that a subscription reads in `topic` or in a retry topic."""
-    return origin_of(record) if record.topic == topic else history_of(record)
+    return parse_origin(record) if record.topic == topic else parse_history(record)
 
 
-def headers_after(
+def build_failure_headers(
     record: ConsumerRecord, error: BaseException, group: str, due_ms: int | None = None, before: History | None = None
 ) -> list[tuple[str, bytes | None]]:
     """Return the headers for the copy of a failed record: its own ones, and new ones that describe this failure.
@@ -193,9 +193,9 @@ def headers_after(
     `due_ms` is the time of the retry. Without it, the headers are those of a dead letter. `before` overrides the
     earlier attempts that the record's headers contain.
     """
-    before = before or history_of(record)
+    before = before or parse_history(record)
     origin = f"{before.topic}/{before.partition}/{before.offset}/{before.timestamp_ms}"
-    cause = cause_of(error)[:CAUSE_LENGTH_MAX]
+    cause = format_error(error)[:CAUSE_LENGTH_MAX]
     failure_headers: dict[str, str] = {
         "attempt": str(before.attempts + 1),
         "group": group,
@@ -205,10 +205,10 @@ def headers_after(
     if due_ms is not None:
         failure_headers["due-ms"] = str(due_ms)
     elif error.__traceback__ is not None:
-        failure_headers["traceback"] = traceback_of(error, TRACEBACK_BYTES_MAX)
-    headers = [(name, value) for name, value in record.headers if not name.startswith(PREFIX)]
+        failure_headers["traceback"] = format_traceback(error, TRACEBACK_BYTES_MAX)
+    headers = [(name, value) for name, value in record.headers if not name.startswith(HEADER_PREFIX)]
     for name, value in failure_headers.items():
-        headers.append((PREFIX + name, value.encode(errors="replace")))
+        headers.append((HEADER_PREFIX + name, value.encode(errors="replace")))
     return headers
 
 

@@ -15,7 +15,7 @@ def check_numbers(**arguments: object) -> None:
             raise TypeError(f"{name} = {value!r} is wrong: it is a number, as in {name}=5.")
 
 
-def whole_number(name: str, value: Any) -> int:
+def check_whole_number(name: str, value: Any) -> int:
     """Return the value of the argument `name` as an int. Raises TypeError if it is not a whole number."""
     is_number = isinstance(value, Real)
     if not is_number or value % 1:
@@ -23,7 +23,7 @@ def whole_number(name: str, value: Any) -> int:
     return int(value)
 
 
-def zone(tz: str) -> tzinfo:
+def load_time_zone(tz: str) -> tzinfo:
     """Return the time zone named `tz`, such as `Europe/Berlin`. Raises ValueError if it does not exist."""
     if tz == "UTC":
         return UTC

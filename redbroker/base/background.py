@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-class Tasks(set[asyncio.Task[Any]]):
+class TaskSet(set[asyncio.Task[Any]]):
     """A set of running tasks, from which each task is removed when it ends.
 
     The event loop keeps only weak references, so the garbage collector could destroy a task that is in no such set.
@@ -40,10 +40,10 @@ class Tasks(set[asyncio.Task[Any]]):
 
     async def stop(self) -> None:
         """Cancel all tasks, and wait until they have ended."""
-        await stop(*self)
+        await cancel_and_wait(*self)
 
 
-def running_loop() -> asyncio.AbstractEventLoop | None:
+def get_running_loop_or_none() -> asyncio.AbstractEventLoop | None:
     """Return the event loop that is running in this thread, or None."""
     try:
         return asyncio.get_running_loop()
@@ -51,7 +51,7 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
         return None
 
 
-async def stop(*tasks: asyncio.Future[Any] | None) -> None:
+async def cancel_and_wait(*tasks: asyncio.Future[Any] | None) -> None:
     """Cancel the tasks in this order, and wait until they have ended. Their errors are not raised. None is skipped."""
     existing_tasks = [task for task in tasks if task is not None]
     for task in existing_tasks:
@@ -60,7 +60,7 @@ async def stop(*tasks: asyncio.Future[Any] | None) -> None:
         await asyncio.wait(existing_tasks)
 
 
-async def shielded(task: asyncio.Future[T]) -> T:
+async def await_shielded(task: asyncio.Future[T]) -> T:
     """Return the result of a task, or raise its error. A cancellation of the caller does not cancel the task.
 
     From Python 3.14 on, `asyncio.shield` then logs a later error of the task, even if others handle it.
@@ -70,7 +70,7 @@ async def shielded(task: asyncio.Future[T]) -> T:
     return task.result()
 
 
-async def all_of(*awaitables: Awaitable[Any]) -> list[Any]:
+async def run_all(*awaitables: Awaitable[Any]) -> list[Any]:
     """Run the awaitables concurrently, and return their results in the same order.
 
     They are awaited in this order, so the error of an earlier one is raised even if a later one failed sooner. The
@@ -89,7 +89,7 @@ async def all_of(*awaitables: Awaitable[Any]) -> list[Any]:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def first_of(*awaitables: Awaitable[Any]) -> None:
+async def run_until_first_ends(*awaitables: Awaitable[Any]) -> None:
     """Run the awaitables concurrently until one ends, and then cancel the others. Raises its error, if any."""
     tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
     try:
@@ -97,4 +97,4 @@ async def first_of(*awaitables: Awaitable[Any]) -> None:
         for task in done:
             task.result()
     finally:
-        await stop(*tasks)
+        await cancel_and_wait(*tasks)

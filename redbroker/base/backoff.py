@@ -32,16 +32,16 @@ class Backoff:
         self._jitter = jitter
         self.failures = 0
 
-    def next_s(self) -> float:
+    def next_delay_s(self) -> float:
         """Count a failure, and return how many seconds to wait before the next attempt."""
         doublings = min(self.failures, DOUBLINGS_MAX)
         delay_s = min(self._max_s, self._first_s * 2.0**doublings)
         self.failures += 1
         return delay_s * random.uniform(*self._jitter)
 
-    async def pause(self) -> None:
+    async def sleep(self) -> None:
         """Count a failure, and sleep until the next attempt is due."""
-        await asyncio.sleep(self.next_s())
+        await asyncio.sleep(self.next_delay_s())
 
     async def retry(
         self,
@@ -61,7 +61,7 @@ class Backoff:
             except KafkaError as error:
                 if not should_retry(error):
                     raise
-                delay_s = self.next_s()
+                delay_s = self.next_delay_s()
                 if time.monotonic() + delay_s > deadline_s:
                     raise
             await asyncio.sleep(delay_s)

@@ -21,7 +21,7 @@ INJECTION_MARKERS = {
 name of their class, and an attribute that confirms it."""
 
 
-def layers_of(function: Any, *, decorated: bool = True) -> list[Any]:
+def unwrap_layers(function: Any, *, decorated: bool = True) -> list[Any]:
     """Return a callable and all callables that it wraps, the outermost first.
 
     A partial wraps its function, and a callable object its `__call__`. If `decorated` is true, a decorator also wraps
@@ -38,17 +38,17 @@ def layers_of(function: Any, *, decorated: bool = True) -> list[Any]:
     return layers
 
 
-def is_wrapped(function: Any) -> bool:
+def is_decorated(function: Any) -> bool:
     """Return whether the function has a decorator, which may convert or add arguments (`pydantic.validate_call`)."""
-    return any(hasattr(layer, "__wrapped__") for layer in layers_of(function))
+    return any(hasattr(layer, "__wrapped__") for layer in unwrap_layers(function))
 
 
-def yields(function: Any) -> bool:
+def is_generator_function(function: Any) -> bool:
     """Return whether this is a generator function, synchronous or async."""
     return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
 
 
-def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+def resolve_signature(function: Callable[..., Any]) -> inspect.Signature:
     """Return the signature of a function, with its annotations evaluated to types.
 
     An annotation that names something undefined (at least so far) is returned as a string. A function that hides its
@@ -67,7 +67,7 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
         if isinstance(function, functools.partial) and isinstance(error.__cause__, TypeError):
             raise TypeError(f"A partial is wrong: {error.__cause__}. Fix: correct its arguments.") from None
         return inspect.signature(lambda *args, **kwargs: None)
-    innermost = layers_of(function)[-1]
+    innermost = unwrap_layers(function)[-1]
     namespace = getattr(innermost, "__globals__", None) or getattr(inspect.getmodule(innermost), "__dict__", {})
     parameters = []
     for name, parameter in signature.parameters.items():
@@ -94,18 +94,18 @@ def check_callable(function: Any, name: str, optional_parameters: Iterable[inspe
     object was meant. `name` is how errors call it. `optional_parameters` are those that can keep their default.
     """
     for parameter in optional_parameters:
-        if _is_injection_marker(parameter.default) and not is_wrapped(function):
+        if _is_injection_marker(parameter.default) and not is_decorated(function):
             raise TypeError(
                 f"{name} would get a {type(parameter.default).__name__} object as {parameter.name}: RedBroker injects"
                 " nothing. Fix: create the value in the function or in a hook, or bind it with functools.partial."
             )
-    for layer in layers_of(function):
+    for layer in unwrap_layers(function):
         is_cache = type(layer).__module__ == "functools" and hasattr(layer, "cache_info")
-        if is_cache and (yields(layer.__wrapped__) or inspect.iscoroutinefunction(layer.__wrapped__)):
+        if is_cache and (is_generator_function(layer.__wrapped__) or inspect.iscoroutinefunction(layer.__wrapped__)):
             raise TypeError(f"{name} has a cache, but what it returns can run only once. Fix: remove the cache.")
     if inspect.isclass(function):
         has_callable_objects = any("__call__" in vars(base) for base in function.__mro__)
-        if has_callable_objects or not signature_of(function).parameters:
+        if has_callable_objects or not resolve_signature(function).parameters:
             raise TypeError(f"{name} is a class, so a call only creates an object. Fix: pass an object, or its method.")
 
 

@@ -12,7 +12,7 @@ STABLE_S = 60.0
 """A process that has run for this long restarts at once if it dies."""
 
 
-def python_module(name: str) -> list[str]:
+def build_module_command(name: str) -> list[str]:
     """Return the command that runs a module in a child process: `python -P -m name`.
 
     Without -P, a file such as `secrets.py` in the current folder would replace a module. The flag is left out only if
@@ -24,7 +24,7 @@ def python_module(name: str) -> list[str]:
     return [sys.executable, *flags, "-m", name]
 
 
-def end_of(code: int) -> str:
+def describe_exit(code: int) -> str:
     """Describe how a process with this exit code has ended: `exit code 1`, or `killed by SIGKILL` for -9."""
     if code >= 0:
         return f"exit code {code}"
@@ -34,12 +34,12 @@ def end_of(code: int) -> str:
         return f"killed by signal {-code}"
 
 
-class Deaths:
+class RestartBackoff:
     """Computes the delay before a process is restarted. `count` is how often it has died in quick succession."""
 
     count = 0
 
-    def delay_s(self, started_s: float) -> float:
+    def next_delay_s(self, started_s: float) -> float:
         """Count a death of the process that started at `started_s` (monotonic), and return the delay of its restart.
 
         There is none after the first death, or if the process ran for `STABLE_S`. Then it is 1 s, and doubles.

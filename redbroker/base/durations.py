@@ -13,16 +13,16 @@ from datetime import timedelta
 from numbers import Real
 from typing import Any
 
-from redbroker.base.units import MS, exact_ms, is_bare_number
+from redbroker.base.units import MS_BY_UNIT, is_bare_number, parse_exact_ms
 
 Span = str | timedelta
 """A duration that says its unit: `"30s"` or `timedelta(seconds=30)`."""
 Duration = Span | float
 
 ONE_MS = timedelta(milliseconds=1)
-MAX_MS = 100 * 365 * MS["day"]
+JOB_WAIT_MS_MAX = 100 * 365 * MS_BY_UNIT["day"]
 """The longest time that a job or its result waits."""
-LONGEST_MS = timedelta.max // ONE_MS
+TIMEDELTA_MS_MAX = timedelta.max // ONE_MS
 """The longest time that a `timedelta` can represent."""
 WITH_UNIT = 'a time with a unit, such as "30s", "15m" or "7d"'
 TOO_FINE = 'it would count as 0; expected 0, or at least "1ms"'
@@ -32,7 +32,7 @@ class DurationError(TypeError, ValueError):
     """A wrong duration. Programs catch it as either of the two."""
 
 
-def in_ms(name: str, duration: Duration, *, least_ms: int = 0, most_ms: int = MAX_MS) -> int:
+def to_ms(name: str, duration: Duration, *, least_ms: int = 0, most_ms: int = JOB_WAIT_MS_MAX) -> int:
     """Convert the argument `name` to whole milliseconds. A number is in seconds.
 
     Raises `DurationError` if it is no duration, or outside of the limits. Less than 1 ms can become 0, because programs
@@ -41,38 +41,38 @@ def in_ms(name: str, duration: Duration, *, least_ms: int = 0, most_ms: int = MA
     return round(_argument_to_ms(name, duration, number_unit="seconds", min_ms=least_ms, max_ms=most_ms))
 
 
-def span_ms(name: str, span: Span, *, least_ms: int = 0) -> int:
+def span_to_ms(name: str, span: Span, *, least_ms: int = 0) -> int:
     """Convert the argument `name`, which must state its unit, to milliseconds.
 
     This is for arguments in which a number could mean seconds or milliseconds. Raises `DurationError` for a number, and
     for a fraction of a millisecond: nothing is rounded.
     """
-    ms = _argument_to_ms(name, span, number_unit=None, min_ms=least_ms, max_ms=LONGEST_MS)
+    ms = _argument_to_ms(name, span, number_unit=None, min_ms=least_ms, max_ms=TIMEDELTA_MS_MAX)
     if ms % 1:
         raise _make_error(name, span, "expected a whole number of milliseconds")
     return int(ms)
 
 
-def in_seconds(name: str, duration: Duration, *, above_zero: bool = False) -> float:
+def to_seconds(name: str, duration: Duration, *, above_zero: bool = False) -> float:
     """Convert the argument `name` to seconds. A number is returned unchanged, and `math.inf` means no limit.
 
     Raises `DurationError` if it is no duration, if it is negative, or if it is 0 and `above_zero` is set.
     """
     if isinstance(duration, bool):  # as in `drain_s=waits and 10`
         duration = int(duration)
-    max_ms = LONGEST_MS if isinstance(duration, str) else math.inf
+    max_ms = TIMEDELTA_MS_MAX if isinstance(duration, str) else math.inf
     ms = _argument_to_ms(name, duration, number_unit="seconds", min_ms=0, max_ms=max_ms)
     if above_zero and not ms:
         raise _make_error(name, duration, "expected more than 0")
     return ms / 1000 if isinstance(duration, Span) else duration
 
 
-def time_limit_s(timeout_s: Duration | None) -> float | None:
+def parse_time_limit_s(timeout_s: Duration | None) -> float | None:
     """Convert the `timeout_s` of a handler or job to seconds, which must be more than 0. None means no limit."""
-    return None if timeout_s is None else in_seconds("timeout_s", timeout_s, above_zero=True)
+    return None if timeout_s is None else to_seconds("timeout_s", timeout_s, above_zero=True)
 
 
-def time_left_s(name: str, duration: Duration) -> float:
+def parse_wait_s(name: str, duration: Duration) -> float:
     """Convert the argument `name`, which says how long a call may wait, to seconds. Raises `DurationError`.
 
     A number is in milliseconds if the name ends with `_ms`, and else in seconds. A negative number or timedelta comes
@@ -82,7 +82,7 @@ def time_left_s(name: str, duration: Duration) -> float:
         duration = int(duration)
     unit = "milliseconds" if name.endswith("_ms") else "seconds"
     if isinstance(duration, str):
-        ms = _argument_to_ms(name, duration, number_unit=unit, min_ms=0, max_ms=LONGEST_MS)
+        ms = _argument_to_ms(name, duration, number_unit=unit, min_ms=0, max_ms=TIMEDELTA_MS_MAX)
     else:
         ms = _argument_to_ms(name, duration, number_unit=unit, min_ms=-math.inf, max_ms=math.inf)
     if isinstance(duration, Span) or unit == "milliseconds":
@@ -90,7 +90,7 @@ def time_left_s(name: str, duration: Duration) -> float:
     return max(0, duration)
 
 
-def in_unit(value: Any, unit: str, *, whole_ms: bool = True) -> Any:
+def convert_to_unit(value: Any, unit: str, *, whole_ms: bool = True) -> Any:
     """Convert a setting such as `"2h"` or a timedelta to a number of `unit`, which is an int if possible.
 
     Other values, also strings with only a number, are returned unchanged: the setting checks them. With `whole_ms`, the
@@ -103,7 +103,7 @@ def in_unit(value: Any, unit: str, *, whole_ms: bool = True) -> Any:
         ms = round(ms)
         if ms == 0:
             raise ValueError(TOO_FINE)
-    unit_ms = MS[unit]
+    unit_ms = MS_BY_UNIT[unit]
     return ms / unit_ms if ms % unit_ms else ms // unit_ms
 
 
@@ -124,17 +124,17 @@ def _to_ms(duration: Any, *, number_unit: str | None, min_ms: float, max_ms: flo
     if isinstance(duration, timedelta):
         ms = duration / ONE_MS if duration % ONE_MS else duration // ONE_MS
     elif isinstance(duration, str):
-        ms = exact_ms(duration.removeprefix("-"))
+        ms = parse_exact_ms(duration.removeprefix("-"))
         if ms and duration.startswith("-"):
             ms = -ms
     elif number_unit and isinstance(duration, int | float | Real) and not isinstance(duration, bool):
-        ms = duration * MS[number_unit]
+        ms = duration * MS_BY_UNIT[number_unit]
     if ms is None or ms != ms:  # only NaN differs from itself
         raise ValueError(_explain_rejection(duration, number_unit))
     if ms < min_ms:
         raise ValueError(f'the minimum is "{_format_ms(min_ms)}"')
     if ms > max_ms:
-        max_days = max_ms // MS["day"]
+        max_days = max_ms // MS_BY_UNIT["day"]
         raise ValueError(f'the maximum is "{max_days}d"')
     return ms  # type: ignore[no-any-return]
 

@@ -121,7 +121,7 @@ class EarlierPaths:
             vars(module).update(__path__=[__file__], __getattr__=import_module("redbroker").__getattr__)
 
 
-def logger_name(module: str) -> str:
+def get_earlier_logger_name(module: str) -> str:
     """Return the logger name for a module that has moved: its earlier path, by which users filter their logs."""
     return f"redbroker.{MOVED[module.removeprefix('redbroker.')]}"
 

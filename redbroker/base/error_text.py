@@ -18,12 +18,12 @@ class LoggedTracebacks:
     def __init__(self) -> None:
         self._logged_lines: set[str] = set()
 
-    def new(self, error: BaseException) -> BaseException | None:
+    def return_if_new(self, error: BaseException) -> BaseException | None:
         """Return the error if its type was not seen at this line of code before, and remember that. Else return None.
 
         Pass the result as `exc_info` of a log call. An error without a traceback also gives None.
         """
-        line = f"{type(error).__name__}{line_of(error)}"
+        line = f"{type(error).__name__}{format_error_location(error)}"
         if error.__traceback__ is None or line in self._logged_lines:
             return None
         if len(self._logged_lines) >= LINES_MAX:
@@ -32,7 +32,7 @@ class LoggedTracebacks:
         return error
 
 
-def cause_of(error: BaseException) -> str:
+def format_error(error: BaseException) -> str:
     """Format an error as `ValueError: no such customer`. Never raises, even if its `__str__` does."""
     try:
         return f"{type(error).__name__}: {error}".removesuffix(": ")
@@ -40,7 +40,7 @@ def cause_of(error: BaseException) -> str:
         return f"{type(error).__name__}: its text cannot be made ({type(str_error).__name__})"
 
 
-def line_of(error: BaseException) -> str:
+def format_error_location(error: BaseException) -> str:
     """Format where an error was raised, with a leading space: ` (app.py:14 in total_of)`.
 
     That is the last line outside of the SDK and asyncio. If there is none, the result is empty.
@@ -53,7 +53,7 @@ def line_of(error: BaseException) -> str:
     return f" ({Path(frame.f_code.co_filename).name}:{line} in {frame.f_code.co_name})"
 
 
-def traceback_of(error: BaseException, bytes_max: int) -> str:
+def format_traceback(error: BaseException, bytes_max: int) -> str:
     """Format the traceback without the SDK's frames above the user's code, and keep its last `bytes_max` bytes."""
     trace = _skip_internal_frames(error.__traceback__)
     lines = traceback.TracebackException(type(error), error, trace, compact=True).format()

@@ -263,19 +263,19 @@ def _get_default_message(code: ErrorCode) -> str:
     return MESSAGES.get(code) or code.name.replace("_", " ").capitalize() + "."
 
 
-def raised(value: T | Exception) -> T:
+def value_or_raise(value: T | Exception) -> T:
     """Return the value, or raise it if it is an error: for results that carry errors as values."""
     if isinstance(value, Exception):
         raise value
     return value
 
 
-def without_servers(message: str) -> str:
+def hide_redis_addresses(message: str) -> str:
     """Remove Redis addresses from a message, as clients must not see them: `Redis at 10.0.0.7:6379` becomes `Redis`."""
     return REDIS_WITH_ADDRESS.sub("Redis", message)
 
 
-def known_later(subject: str, code: ErrorCode = ErrorCode.UNSUPPORTED_VERSION) -> KafkaError:
+def make_later_version_error(subject: str, code: ErrorCode = ErrorCode.UNSUPPORTED_VERSION) -> KafkaError:
     """Return the error for stored data that only a later version of RedBroker can read.
 
     `subject` begins the message, for example "The group has the state Paused".
@@ -294,7 +294,7 @@ def has_only_sdk() -> bool:
     return "redbroker_sdk" in distributions and "redbroker" not in distributions
 
 
-def install_fix(extra: str = "") -> str:
+def format_install_advice(extra: str = "") -> str:
     """Return the advice for an error message on how to install RedBroker, or an extra of it.
 
     It names the user's clone, because in a package index the name can belong to another project.
@@ -305,7 +305,7 @@ def install_fix(extra: str = "") -> str:
     return f"run `pip install {target}` in your clone of RedBroker"
 
 
-def did_you_mean(name: str, known_names: Iterable[str], otherwise: str = ".", *, prefix: str = "") -> str:
+def suggest_similar_name(name: str, known_names: Iterable[str], otherwise: str = ".", *, prefix: str = "") -> str:
     """Return the end of the error message for an unknown name: `; did you mean …?` with the most similar known name.
 
     If none is similar, return `otherwise`. `prefix` is put before the suggested name.

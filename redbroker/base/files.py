@@ -12,7 +12,7 @@ class FileChanges:
         self._files = files
         self._versions = [_read_version(file) for file in files]
 
-    def found(self) -> bool:
+    def detect_change(self) -> bool:
         """Return True if a file was written, replaced or removed since the last call."""
         previous_versions = self._versions
         self._versions = [_read_version(file) for file in self._files]

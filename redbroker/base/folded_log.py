@@ -19,7 +19,7 @@ class _LastLine:
     omitted_count: int = 0
 
 
-class FoldedLog:
+class RateLimitedLog:
     """Logs the first event of a key at once, and then at most one every `INTERVAL_S`, with the number left out."""
 
     def __init__(self, log: logging.Logger) -> None:

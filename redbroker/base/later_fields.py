@@ -25,7 +25,7 @@ from collections.abc import Mapping, Set
 from typing import Any
 
 
-def later_fields(stored: Mapping[str, Any], known_names: Set[str]) -> Mapping[str, Any]:
+def extract_unknown_fields(stored: Mapping[str, Any], known_names: Set[str]) -> Mapping[str, Any]:
     """Return the fields of a stored object that this version does not know, so that they can be stored again."""
     if stored.keys() <= known_names:
         return {}

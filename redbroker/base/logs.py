@@ -19,7 +19,7 @@ from typing import Any, TextIO
 
 QUIET_LIBRARIES = ("asyncio", "redis", "uvicorn", "uvicorn.access")
 """Libraries whose log lines are shown from WARNING on."""
-FIELDS: dict[str, object] = {}
+PROCESS_LOG_FIELDS: dict[str, object] = {}
 """Fields of every log line of this process."""
 
 
@@ -33,7 +33,7 @@ class StderrHandler(logging.Handler):
 
     def format(self, record: logging.LogRecord) -> str:
         if record.name == "redbroker.audit":  # always JSON
-            return json_for(sys.stderr, record.getMessage())
+            return escape_json_for_terminal(sys.stderr, record.getMessage())
         return super().format(record)
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -43,16 +43,16 @@ class StderrHandler(logging.Handler):
             self.handleError(record)
 
 
-def printable(text: str) -> str:
+def escape_controls(text: str) -> str:
     """Escape the control characters in a string (as `\\x1b`), so that a name cannot control the terminal."""
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
 
 
-def printable_lines(text: str) -> str:
+def escape_controls_in_lines(text: str) -> str:
     """Escape the control characters in a string, but keep its line breaks."""
-    return "\n".join(map(printable, text.split("\n")))
+    return "\n".join(map(escape_controls, text.split("\n")))
 
 
 @functools.cache
@@ -87,25 +87,25 @@ def _escape_record(record: logging.LogRecord) -> None:
             record.exc_text = "".join(escaped_parts)[:-1]  # without the last line break
     message = record.getMessage()
     if not message.isprintable():
-        record.msg = printable(message)
+        record.msg = escape_controls(message)
         record.args = ()
 
 
 def _escape_traceback_part(part: str) -> str:
     """Escape one item of `format_exception`. Frames keep their line breaks, and messages only the one at their end."""
     if part[0] in " \n":  # frames are indented, and the messages of exceptions are not
-        return printable_lines(part)
-    return printable(part[:-1]) + "\n"
+        return escape_controls_in_lines(part)
+    return escape_controls(part[:-1]) + "\n"
 
 
-def json_for(stream: TextIO, text: str) -> str:
+def escape_json_for_terminal(stream: TextIO, text: str) -> str:
     """Return JSON that is safe to write to `stream`: escape U+007F to U+009F if it is a terminal, which obeys them."""
     if not stream.isatty():
         return text
     return re.sub("[\x7f-\x9f]", lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
-def text_or_base64(data: Any) -> str | dict[str, str] | None:
+def to_string_or_base64(data: Any) -> str | dict[str, str] | None:
     """Return bytes as a string if they are UTF-8, and else as `{"base64": …}`. `produce --json` accepts both."""
     if data is None:
         return None
@@ -117,7 +117,7 @@ def text_or_base64(data: Any) -> str | dict[str, str] | None:
         return {"base64": b64encode(data).decode()}
 
 
-def configure(log_format: str, level: str) -> None:
+def configure_logging(log_format: str, level: str) -> None:
     """Replace the root logger's handlers by one that writes to standard error, as text or JSON, from this level on."""
     root = logging.getLogger()
     root.handlers[:] = [StderrHandler(log_format)]
@@ -128,11 +128,11 @@ def configure(log_format: str, level: str) -> None:
 
 def _escape_event(_logger: object, _method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
     """Escape control characters: a name that a client chose must not start a new log line."""
-    event["event"] = printable(str(event["event"]))
+    event["event"] = escape_controls(str(event["event"]))
     return event
 
 
-def report(sentence: str) -> None:
+def report_error(sentence: str) -> None:
     """Write an error of this command to standard error: as a sentence, or as JSON where logs are JSON."""
     handler = next(iter(logging.getLogger().handlers), None)
     log_format = (
@@ -141,7 +141,7 @@ def report(sentence: str) -> None:
     if "json" in log_format.lower():  # it may have quotes
         print(json.dumps({"event": sentence, "level": "critical", "logger": "redbroker"}), file=sys.stderr)
     else:
-        print("redbroker:", printable_lines(sentence), file=sys.stderr)
+        print("redbroker:", escape_controls_in_lines(sentence), file=sys.stderr)
 
 
 def _build_formatter(log_format: str) -> logging.Formatter:
@@ -152,7 +152,7 @@ def _build_formatter(log_format: str) -> logging.Formatter:
         structlog.stdlib.add_log_level,
         structlog.stdlib.add_logger_name,
         structlog.stdlib.ExtraAdder(),
-        lambda _logger, _method, event: {**event, **FIELDS},
+        lambda _logger, _method, event: {**event, **PROCESS_LOG_FIELDS},
         structlog.processors.TimeStamper(fmt="iso", utc=log_format == "json"),
     ]
 
@@ -160,7 +160,7 @@ def _build_formatter(log_format: str) -> logging.Formatter:
         """Write an escaped traceback. structlog's default would show local variables, for example passwords."""
         buffer = io.StringIO()
         structlog.dev.plain_traceback(buffer, exc_info)
-        stream.write(printable_lines(buffer.getvalue()))
+        stream.write(escape_controls_in_lines(buffer.getvalue()))
 
     renderers: list[structlog.typing.Processor]
     if log_format == "json":

@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 
 
-def is_everywhere(host: str) -> bool:
+def is_ipv6_wildcard(host: str) -> bool:
     """Return whether the host is `::`, which stands for all addresses of IPv6 and of IPv4."""
     return ":" in host and set(host) <= {":", "0"}
 
@@ -15,7 +15,7 @@ def open_port(host: str, port: int, backlog: int | None = None, *, shared: bool 
 
     The host `::` also accepts IPv4, unless `shared` says that another socket has the same port.
     """
-    dual_stack = is_everywhere(host) and not shared
+    dual_stack = is_ipv6_wildcard(host) and not shared
     if dual_stack and not socket.has_dualstack_ipv6():  # a machine without IPv6
         host = ""
         dual_stack = False
@@ -23,7 +23,7 @@ def open_port(host: str, port: int, backlog: int | None = None, *, shared: bool 
     return socket.create_server((host, port), family=family, backlog=backlog, dualstack_ipv6=dual_stack)
 
 
-def listening_socket(host: str, port: int) -> socket.socket:
+def listen_on_host(host: str, port: int) -> socket.socket:
     """Resolve a host name, and return a socket that listens on its first address. Raises OSError."""
     *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
     return open_port(str(address[0]), port)

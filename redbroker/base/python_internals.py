@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-class LikeFuture:
+class FutureMixin:
     """Lets asyncio accept an object that has the public methods of a future."""
 
     __slots__ = ()
@@ -39,7 +39,7 @@ class LikeFuture:
         return arguments[0] if arguments else None
 
 
-def returns_coroutine(function: T) -> T:
+def mark_as_async(function: T) -> T:
     """Mark a function as async, so that `unittest.mock` and frameworks await it."""
     if sys.version_info >= (3, 12):
         return inspect.markcoroutinefunction(function)

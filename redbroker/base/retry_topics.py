@@ -19,19 +19,19 @@ SIMPLE_LENGTH_MAX = 238
 """Length of topic and group together up to which `topic.group.retry-20` is a valid name."""
 
 
-def retry_topic(topic: str, group: str, attempt: int, existing: Container[str] = ()) -> str:
+def choose_retry_topic(topic: str, group: str, attempt: int, existing: Container[str] = ()) -> str:
     """Return the name of the retry topic for records whose attempt of this number has failed.
 
     No other topic and group share it. It begins with the topic, unless the name that begins with the group is among
     the `existing` topics.
     """
-    group_first_name = retry_topic_of_group(topic, group, attempt)
+    group_first_name = format_group_retry_topic(topic, group, attempt)
     return (
         group_first_name if group_first_name in existing else f"{_make_topic_first_stem(topic, group)}.retry-{attempt}"
     )
 
 
-def retry_topic_of_group(topic: str, group: str, attempt: int) -> str:
+def format_group_retry_topic(topic: str, group: str, attempt: int) -> str:
     """Return the name of a retry topic that begins with the group: `group.topic.HASH.retry-N`.
 
     This is for a team that reads the topic of another one, and whose own topics must have its prefix. Once this topic
@@ -40,13 +40,13 @@ def retry_topic_of_group(topic: str, group: str, attempt: int) -> str:
     return f"{_make_group_first_stem(topic, group)}.retry-{attempt}"
 
 
-def retry_pattern(topic: str, group: str) -> str:
+def build_retry_pattern(topic: str, group: str) -> str:
     """Return an RE2 pattern for all retry topics of a topic and group, also those of other settings."""
-    alternatives = "|".join(re.escape(stem) for stem in sorted(retry_stems(topic, group)))
+    alternatives = "|".join(re.escape(stem) for stem in sorted(list_retry_stems(topic, group)))
     return f"({alternatives})\\.retry-[0-9]+"
 
 
-def retry_stems(topic: str, group: str) -> set[str]:
+def list_retry_stems(topic: str, group: str) -> set[str]:
     """Return the names of a topic's and group's retry topics, without `.retry-N`.
 
     Earlier versions used `topic.group` for every group whose name is valid in a topic name. Then several groups could
@@ -79,7 +79,7 @@ def _hash_names(topic: str, group: str) -> str:
     return hashlib.sha256(f"{topic}/{group}".encode(errors="surrogatepass")).hexdigest()[:16]
 
 
-KEPT = "redbroker-kept"
+KEPT_HEADER = "redbroker-kept"
 """Header of a dead letter of streams: why it is sent again only if a user names it."""
-RESUME = "redbroker-resume-topic", "redbroker-resume-key", "redbroker-resume-value"
+RESUME_HEADERS = "redbroker-resume-topic", "redbroker-resume-key", "redbroker-resume-value"
 """Headers with the part of a record that has failed in an internal topic. Only this part is sent again."""

@@ -16,23 +16,26 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-NEW_PROCESS: dict[signal.Signals, Any] = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
+DEFAULT_STOP_HANDLERS: dict[signal.Signals, Any] = {
+    signal.SIGTERM: signal.SIG_DFL,
+    signal.SIGINT: signal.default_int_handler,
+}
 """The stop signals, and the handlers that they have in a new process."""
-SAME_S = 0.5
+DUPLICATE_SIGNAL_S = 0.5
 """Ctrl-C reaches a process twice if its parent, such as `npm` or a supervisor, also passes it on."""
 has_handlers = False
 """Whether this module handles the signals of this process."""
-signalled = threading.Event()
+stop_signalled = threading.Event()
 """Set when a signal has begun to stop an app of this process."""
 fork_state = threading.local()
 """`mask`: the signals that were blocked before a thread forks."""
 
 
 @contextlib.contextmanager
-def stop_signals(stop: Callable[[], Any]) -> Iterator[None]:
+def handle_stop_signals(stop: Callable[[], Any]) -> Iterator[None]:
     """Within this block, call `stop` in the running event loop when SIGTERM or SIGINT arrives.
 
-    A second signal goes to the previous handler, which ends the process at once, unless it follows within `SAME_S`.
+    A second signal goes to the previous handler, which ends the process at once, unless it follows within `DUPLICATE_SIGNAL_S`.
     Outside of the main thread, this does nothing.
     """
     global has_handlers
@@ -46,13 +49,15 @@ def stop_signals(stop: Callable[[], Any]) -> Iterator[None]:
         nonlocal first_signal_s
         if first_signal_s is None:
             first_signal_s = time.monotonic()
-            signalled.set()
+            stop_signalled.set()
             loop.call_soon_threadsafe(stop)
-        elif time.monotonic() > first_signal_s + SAME_S:
+        elif time.monotonic() > first_signal_s + DUPLICATE_SIGNAL_S:
             signal.signal(signal_number, previous_handlers[signal.Signals(signal_number)])
             signal.raise_signal(signal_number)
 
-    previous_handlers = {signal_number: signal.signal(signal_number, on_signal) for signal_number in NEW_PROCESS}
+    previous_handlers = {
+        signal_number: signal.signal(signal_number, on_signal) for signal_number in DEFAULT_STOP_HANDLERS
+    }
     has_handlers = True
     try:
         yield
@@ -68,15 +73,15 @@ def ignore_stop_signals() -> None:
     Processes that this one starts do not ignore them.
     """
     global has_handlers
-    for signal_number in NEW_PROCESS:
+    for signal_number in DEFAULT_STOP_HANDLERS:
         signal.signal(signal_number, lambda *_: None)  # programs would inherit SIG_IGN
     has_handlers = True
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, NEW_PROCESS)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, DEFAULT_STOP_HANDLERS)
 
 
 def _before_fork() -> None:
     """Block the stop signals if this module handles them, and remember the previous signal mask."""
-    fork_state.mask = signal.pthread_sigmask(signal.SIG_BLOCK, NEW_PROCESS) if has_handlers else None
+    fork_state.mask = signal.pthread_sigmask(signal.SIG_BLOCK, DEFAULT_STOP_HANDLERS) if has_handlers else None
 
 
 def _after_fork() -> None:
@@ -90,7 +95,7 @@ def _after_fork_in_child() -> None:
     global has_handlers
     if fork_state.mask is not None:
         has_handlers = False
-        for signal_number, handler in NEW_PROCESS.items():
+        for signal_number, handler in DEFAULT_STOP_HANDLERS.items():
             signal.signal(signal_number, handler)
     _after_fork()
 

@@ -7,53 +7,53 @@ import contextlib
 import re
 from typing import Any
 
-MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
+BYTE_ORDER_MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
 """Byte order marks, and the encoding of the text after them."""
 QUOTES = ('""', "''", "“”", "„“", "””", "‘’", "’’", "«»")
 DEEPLY_DOTTED_KEY = r"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){40}"""
 """A name in TOML with very many parts. `tomllib` needs time and memory by the square of their number."""
 
 
-def as_utf8(content: bytes) -> bytes:
+def to_utf8(content: bytes) -> bytes:
     """Return the content of a text file as UTF-8 without a byte order mark.
 
     Notepad can write this mark, and PowerShell writes UTF-16. Other content stays as it is.
     """
-    for mark, encoding in MARKS.items():
+    for mark, encoding in BYTE_ORDER_MARKS.items():
         if content.startswith(mark):
             with contextlib.suppress(UnicodeError):
                 return content[len(mark) :].decode(encoding).encode()
     return content
 
 
-def without_quotes(value: str) -> str:
+def strip_quotes(value: str) -> str:
     """Return `a` for `"a"` and `'a'`, also with the quotes of word processors."""
     is_quoted = len(value) >= 2 and value[0] + value[-1] in QUOTES
     return value[1:-1] if is_quoted else value
 
 
-def env_value(value: str) -> str:
+def clean_env_value(value: str) -> str:
     """Remove the quotes, comment and line end from a variable's value: some programs pass them on from `.env` files."""
     value = value.strip()
-    unquoted = without_quotes(value)
+    unquoted = strip_quotes(value)
     if unquoted != value:
         return unquoted
     # The password in a URL can contain " # ", so a comment begins only after the last @.
     login, at_sign, rest = value.rpartition("@")
     uncommented = re.split(r"\s#\s", rest)[0].rstrip()
-    return without_quotes(login + at_sign + uncommented)
+    return strip_quotes(login + at_sign + uncommented)
 
 
-def password_in(content: bytes) -> bytes:
+def extract_password(content: bytes) -> bytes:
     """Return the password in a file, without the line end and empty lines after it. Spaces at its end are kept."""
-    utf8 = as_utf8(content)
+    utf8 = to_utf8(content)
     stripped = utf8.rstrip()
     whitespace = utf8[len(stripped) :]
     spaces_before_line_end = re.split(rb"[\r\n]", whitespace)[0]
     return stripped + spaces_before_line_end
 
 
-def toml_of(text: str) -> dict[str, Any]:
+def parse_toml(text: str) -> dict[str, Any]:
     """Parse a TOML document. Raises ValueError, or RecursionError if it has too many levels."""
     import tomllib  # most processes read no such file
 

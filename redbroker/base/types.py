@@ -31,7 +31,7 @@ class ConsumerRecord(NamedTuple):
     leader_epoch: int = -1
 
 
-def record_name(topic: str, partition: int, offset: int) -> str:
+def format_record_position(topic: str, partition: int, offset: int) -> str:
     """Format the position of a record as logs, errors and commands show it: `orders:3:41`."""
     return f"{topic}:{partition}:{offset}"
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-TIMES = "30s, 15m, 12h, 7d or 2w"
-SIZES = "500kB, 64MiB or 1.5GB"
+TIME_EXAMPLES = "30s, 15m, 12h, 7d or 2w"
+SIZE_EXAMPLES = "500kB, 64MiB or 1.5GB"
 """Examples for errors."""
 
 
@@ -18,7 +18,7 @@ def _index_by_name(units: Mapping[str, int]) -> dict[str, int]:
     return size_by_name
 
 
-MS = _index_by_name(
+MS_BY_UNIT = _index_by_name(
     {
         "ms millis millisecond milliseconds": 1,
         "s sec secs second seconds": 1_000,
@@ -29,7 +29,7 @@ MS = _index_by_name(
     }
 )
 """The milliseconds of each unit of time."""
-BYTES = _index_by_name(
+BYTES_BY_UNIT = _index_by_name(
     {
         "b byte bytes": 1,
         "k kb": 10**3,
@@ -50,20 +50,20 @@ CASE_SENSITIVE_UNIT = re.compile("M|[KMGTP]b")
 """Units whose case matters: M could be months, and Mb are megabits."""
 
 
-def time_ms(text: str) -> int | None:
+def parse_time_ms(text: str) -> int | None:
     """Parse a time such as `1h30m`, and round it to milliseconds. Return None if it is not a time with a unit."""
-    ms = exact_ms(text)
+    ms = parse_exact_ms(text)
     return None if ms is None else round(ms)
 
 
-def exact_ms(text: str) -> float | None:
+def parse_exact_ms(text: str) -> float | None:
     """Parse a time such as `1.5ms` to milliseconds, without rounding. Return None if it is not a time with a unit."""
-    return _parse_amount(text, MS)
+    return _parse_amount(text, MS_BY_UNIT)
 
 
-def size_bytes(text: str) -> int | None:
+def parse_size_bytes(text: str) -> int | None:
     """Parse a size such as `64MiB`, and round it to bytes. Return None if it is not a size with a unit."""
-    nbytes = _parse_amount(text, BYTES)
+    nbytes = _parse_amount(text, BYTES_BY_UNIT)
     return None if nbytes is None else round(nbytes)
 
 
@@ -91,7 +91,7 @@ def _parse_amount(text: str, units: Mapping[str, int]) -> float | None:
     return billionths / 10**9 if billionths % 10**9 else billionths // 10**9
 
 
-def counted(count: int, noun: str) -> str:
+def format_count(count: int, noun: str) -> str:
     """Format a count with its noun in singular or plural: `1 record`, `2,000 records`."""
     plural = "" if count == 1 else "s"
     return f"{count:,} {noun}{plural}"

@@ -17,7 +17,7 @@ TOO_MANY = (
 )
 
 
-def items_max(data: bytes) -> int:
+def compute_item_limit(data: bytes) -> int:
     """Return how many fields and elements this key or value may have. To find out, it is compressed.
 
     So the cost of decoding it is in proportion to what a topic must store for it.
@@ -35,7 +35,7 @@ def check_json(data: bytes) -> bytes:
     estimate = _estimate_items(data)
     if estimate <= ITEMS_MAX:
         return data
-    limit = items_max(data)
+    limit = compute_item_limit(data)
     if estimate <= limit:
         return data
     # Commas and brackets in strings do not count. Without escapes, every second part between quotes is a string.
@@ -48,7 +48,7 @@ def check_json(data: bytes) -> bytes:
     return data
 
 
-def limited(decode: Callable[[bytes], Any]) -> Callable[[bytes | None], Any]:
+def limit_json_decoder(decode: Callable[[bytes], Any]) -> Callable[[bytes | None], Any]:
     """Wrap a JSON decoder, so that it raises ValueError for a value with too many items, and returns None for None."""
 
     def decode_within_limit(data: bytes | None) -> Any:

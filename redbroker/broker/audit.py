@@ -36,7 +36,7 @@ import orjson
 from redbroker.base.errors import KafkaError
 from redbroker.engine.audit.stored_audit import VALUE_CHARACTERS_MAX, Line, Part, StoredAudit
 from redbroker.metrics import Text, format_labels
-from redbroker.security.changes import described
+from redbroker.security.changes import describe_change
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -81,10 +81,10 @@ class Audit:
     def __init__(self, stored: StoredAudit | None = None, *, allowed: bool = False) -> None:
         log.setLevel(log.level or logging.INFO)  # the setting log_level does not hide these lines
         self._stored = stored
-        self.allowed = allowed
+        self.logs_allowed = allowed
         self.counts = dict.fromkeys(Event, 0)
         self._flush_timer: asyncio.TimerHandle | None = None
-        # All that follows is counted since the last flush. A user is a `Session.holder`.
+        # All that follows is counted since the last flush. A user is a `Session.user_or_machine`.
         self._repetitions: dict[EventKey, tuple[int, dict[str, str]]] = {}  # their number, and the fields of the last
         self._line_count = 0  # without changes
         self._line_counts_by_user = Counter[str]()  # without changes
@@ -96,7 +96,7 @@ class Audit:
 
         `details` become fields of the line. Never pass a password or a token.
         """
-        if self.omits(event, session):
+        if self.omit_if_over_limit(event, session):
             return
         self.counts[event] += 1
         client_fields = {"principal": session.principal, "host": session.host, "listener": session.listener}
@@ -104,10 +104,10 @@ class Audit:
         if self._flush_timer is None:
             self._flush_timer = asyncio.get_running_loop().call_later(FOLD_S, self.flush)
         if event is Event.CHANGED:
-            self._record_change(session.holder, fields)
+            self._record_change(session.user_or_machine, fields)
         elif self._write_unless_repeated(tuple(fields.items()), fields):
             self._line_count += 1
-            self._line_counts_by_user[session.holder] += 1
+            self._line_counts_by_user[session.user_or_machine] += 1
 
     def _record_change(self, user: str, fields: dict[str, str]) -> None:
         """Write a change. If it failed, or the user makes too many, those that differ only in values count as one."""
@@ -150,9 +150,9 @@ class Audit:
         while True:
             try:
                 while changes := await engine.security.take_changes():
-                    await self._write_taken(map(line_of_command, changes), Part.SECURITY)
+                    await self._write_taken(map(parse_security_change, changes), Part.SECURITY)
                 while notes := await engine.changes.take():
-                    await self._write_taken(map(line_of_note, notes), Part.COMMANDS)
+                    await self._write_taken(map(parse_note, notes), Part.COMMANDS)
             except KafkaError:
                 await asyncio.sleep(FOLD_S)
             else:
@@ -182,12 +182,14 @@ class Audit:
         if self._stored is not None:
             self._stored.add(part, line)
 
-    def omits(self, event: Event, session: Session) -> bool:
+    def omit_if_over_limit(self, event: Event, session: Session) -> bool:
         """If this client, or all together, have caused too many lines, count the event as omitted and return True.
 
         Changes are never omitted. One request may cause 100,000 events, so call this before you collect the details.
         """
-        has_room = self._line_count < LINES_MAX and self._line_counts_by_user[session.holder] < CLIENT_LINES_MAX
+        has_room = (
+            self._line_count < LINES_MAX and self._line_counts_by_user[session.user_or_machine] < CLIENT_LINES_MAX
+        )
         if has_room or event is Event.CHANGED:
             return False
         self.counts[event] += 1
@@ -232,7 +234,7 @@ def choose_part(fields: dict[str, str]) -> Part:
     return Part.CLIENTS
 
 
-def line_of_note(note: bytes) -> Line:
+def parse_note(note: bytes) -> Line:
     """Return the audit line for a change that a command or an app has noted in Redis as `<time in ms> <JSON>`.
 
     Fields that only workers may set, such as `principal`, are dropped. So a note cannot pretend to be a client.
@@ -247,7 +249,7 @@ def line_of_note(note: bytes) -> Line:
     return Line(time_ms, repeats=1, fields={"event": Event.CHANGED, **truncate_values(details)})
 
 
-def line_of_command(change: list[Any]) -> Line:
+def parse_security_change(change: list[Any]) -> Line:
     """Return the audit line for a command's change of users, ACLs or quotas, from `Security.take_changes`.
 
     `change` is `[author, table, field, value, time]`, or `[author, number of omitted fields, time]`.
@@ -259,7 +261,7 @@ def line_of_command(change: list[Any]) -> Line:
         details = {"change": "other fields, which are omitted"}
     else:
         count = 1
-        details = described(table, field, value)
+        details = describe_change(table, field, value)
     fields = {"event": Event.CHANGED, "author": author, "api": "command", **truncate_values(details)}
     return Line(_parse_time_ms(noted_time), count, fields)
 

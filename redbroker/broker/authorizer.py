@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from redbroker.broker.listeners import checks_acls, named_listeners
+from redbroker.broker.listeners import checks_acls, parse_listeners
 from redbroker.security.acls import ANY_NAME, CLUSTER_NAME, AclBinding, AclRules, Operation, ResourceType, unpack_acls
 from redbroker.security.permissions import Permission
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.settings.config import Settings
 
-__all__ = ["CLUSTER_NAME", "AclAuthorizer", "Authorizer", "Operation", "ResourceType", "authorizer_for"]
+__all__ = ["CLUSTER_NAME", "AclAuthorizer", "Authorizer", "Operation", "ResourceType", "create_authorizer"]
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +44,7 @@ class Authorizer:
         """Return True if there can be a resource on which the client has the permission."""
         return self.allows(session, permission, ANY_NAME)
 
-    def reason(self, session: Session, permission: Permission, name: str) -> str:
+    def explain_denial(self, session: Session, permission: Permission, name: str) -> str:
         """Return why `allows` returns False, for the audit log."""
         return ""
 
@@ -113,7 +113,7 @@ class AclAuthorizer(Authorizer):
             )
         return self._describable_cache[key]
 
-    def reason(self, session: Session, permission: Permission, name: str) -> str:
+    def explain_denial(self, session: Session, permission: Permission, name: str) -> str:
         """Return which ACL denies the client this permission, or that none allows it, for the audit log."""
         return self.rules.explain_denial(
             session.principal, session.host, permission.operation, permission.resource_type, name
@@ -151,8 +151,8 @@ class AclAuthorizer(Authorizer):
         self._engine.groups.limit_patterns(self.filter_describable)
 
 
-def authorizer_for(engine: Engine, settings: Settings) -> Authorizer:
+def create_authorizer(engine: Engine, settings: Settings) -> Authorizer:
     """Return an authorizer that checks ACLs if the settings require that, or else one that allows everything."""
-    if not checks_acls(settings, named_listeners(settings)):
+    if not checks_acls(settings, parse_listeners(settings)):
         return Authorizer()
     return AclAuthorizer(engine, settings.super_users, open_by_default=settings.allow_everyone_if_no_acl_found)

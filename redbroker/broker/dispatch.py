@@ -15,14 +15,14 @@ from time import perf_counter
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.api import APIS, Api, Codec, ErrorFields, find
+from redbroker.broker.api import APIS, Api, Codec, ErrorFields, find_api
 from redbroker.broker.authorizer import CLUSTER_NAME
 from redbroker.broker.logins.login import Login
 from redbroker.broker.request_context import Broker, RequestContext
 from redbroker.broker.session import CloseConnection, Session
 from redbroker.broker.state.connection_state import ConnectionState
 from redbroker.engine.metadata.creators import CREATOR
-from redbroker.wire.frame import RESPONSE_FRAME_HEAD, RESPONSE_HEAD, Buffer, peek, read_request_header
+from redbroker.wire.frame import RESPONSE_FRAME_HEAD, RESPONSE_HEAD, Buffer, peek_request_header, read_request_header
 from redbroker.wire.primitives import MalformedMessage
 
 log = logging.getLogger(__name__)
@@ -75,8 +75,8 @@ class Request:
         "codec",
         "correlation_id",
         "error",
+        "fetch_context",
         "is_large",
-        "opened",
         "throttle_ms",
         "version",
     )
@@ -91,7 +91,7 @@ class Request:
         self.client_id = client_id
         self.body = body
         self.error: KafkaError | None = None
-        self.opened: Any = None
+        self.fetch_context: Any = None
         self.closes = False
         self.is_large = False
         self.throttle_ms = 0  # the worker stops reading from the client for this time after the response
@@ -106,21 +106,21 @@ def read_request(frame: Buffer, control_bytes_max: int = CONTROL_BYTES_MAX) -> R
     Byte fields of the request are views into the frame. Therefore the frame must not change while the request exists.
     """
     try:
-        key, version, correlation_id = peek(frame)
-        api = APIS.get(key) or find(key)
+        key, version, correlation_id = peek_request_header(frame)
+        api = APIS.get(key) or find_api(key)
         if api is None:
             raise CloseConnection("unknown_api", f"API key {key} (version {version}) is unknown")
         if not api.low <= version <= api.high:
             return make_unsupported_request(api, version, correlation_id)
-        if len(frame) > control_bytes_max and not api.bulk:
+        if len(frame) > control_bytes_max and not api.has_records:
             raise CloseConnection("too_large", f"{api.name} in {len(frame)} bytes is above control_frame_bytes_max")
-        codec = api.codec(version)
+        codec = api.get_codec(version)
         header, body_start = read_request_header(frame, codec.flexible)
         body, _ = codec.decode(frame, body_start)
     except MalformedMessage as error:
         raise CloseConnection("malformed", f"a request of {len(frame)} bytes is malformed: {error}") from None
     request = Request(api, codec, version, correlation_id, client_id=header.client_id, body=body)
-    request.is_large = len(frame) > LARGE_BYTES and not api.bulk
+    request.is_large = len(frame) > LARGE_BYTES and not api.has_records
     return request
 
 
@@ -131,7 +131,7 @@ def make_unsupported_request(api: Api, version: int, correlation_id: int) -> Req
     """
     if api.fallback is None:
         raise CloseConnection("unsupported_version", f"{api.name} version {version} is not supported")
-    request = Request(api, api.codec(api.fallback), api.fallback, correlation_id, client_id=None, body=None)
+    request = Request(api, api.get_codec(api.fallback), api.fallback, correlation_id, client_id=None, body=None)
     request.error = KafkaError(ErrorCode.UNSUPPORTED_VERSION, f"{api.name} version {version} is not supported.")
     return request
 
@@ -162,9 +162,9 @@ async def respond(
         connection=connection or ConnectionState(),
         login=login,
     )
-    ctx.opened = request.opened
-    is_super_user = session.holder in broker.settings.super_users
-    CREATOR.set((session.holder, is_super_user))
+    ctx.fetch_context = request.fetch_context
+    is_super_user = session.user_or_machine in broker.settings.super_users
+    CREATOR.set((session.user_or_machine, is_super_user))
     try:
         if request.error is not None:
             raise request.error
@@ -184,7 +184,7 @@ async def respond(
             segments = encode_response(request, response)
         error_code = find_first_error(response, api.error_fields) if ctx.error_code is None else ctx.error_code
     except KafkaError as error:
-        log_key = (session.holder, api.name, error.code)
+        log_key = (session.user_or_machine, api.name, error.code)
         broker.failed_log.add(log_key, logging.INFO, "%s failed: %s", describe_request(request, session), error)
         error_code = error.code
         if request.is_large:

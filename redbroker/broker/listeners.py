@@ -71,7 +71,7 @@ class Listener:
         return self.protocol.startswith("sasl_")
 
     @property
-    def names_clients(self) -> bool:
+    def identifies_clients(self) -> bool:
         """True if clients prove who they are, or can. Then they need permissions."""
         return self.requires_login or self.client_auth != "none"
 
@@ -81,7 +81,7 @@ class Listener:
             return False
         return any(other.port == self.port and other.name != self.name for other in listeners)
 
-    def address(self, bound_port: int) -> tuple[str, int]:
+    def get_advertised_address(self, bound_port: int) -> tuple[str, int]:
         """Return the host and port that clients receive: the advertised ones, or else those that the worker listens on.
 
         `bound_port` is the real port. A listener on all addresses returns the name of this machine.
@@ -94,12 +94,12 @@ class Listener:
         return self.host, bound_port
 
 
-def listeners_of(settings: Settings) -> list[Listener]:
+def load_checked_listeners(settings: Settings) -> list[Listener]:
     """Return the listeners of a worker, at least one, after checking that none is open to others by mistake.
 
     Raises `SettingsError` if one is invalid, or lets other machines in without a login and `allow_anonymous` is off.
     """
-    listeners = named_listeners(settings)
+    listeners = parse_listeners(settings)
     for listener in listeners:
         if listener.open_to_anyone and not settings.allow_anonymous:
             raise SettingsError(
@@ -109,7 +109,7 @@ def listeners_of(settings: Settings) -> list[Listener]:
     return listeners
 
 
-def named_listeners(settings: Settings) -> list[Listener]:
+def parse_listeners(settings: Settings) -> list[Listener]:
     """Parse the setting `listeners`. If it is empty, return one plaintext listener for `host` and `port`.
 
     Raises `SettingsError` if a listener is invalid, or if two have the same name.
@@ -126,27 +126,27 @@ def named_listeners(settings: Settings) -> list[Listener]:
     return listeners
 
 
-def advertised_hosts(settings: Settings) -> set[str]:
+def list_advertised_hosts(settings: Settings) -> set[str]:
     """Return the advertised host names of all listeners, in lower case, as the HTTP header Host has them."""
-    return {listener.advertised[0].lower() for listener in named_listeners(settings) if listener.advertised}
+    return {listener.advertised[0].lower() for listener in parse_listeners(settings) if listener.advertised}
 
 
 def checks_acls(settings: Settings, listeners: Iterable[Listener]) -> bool:
     """Return True if a worker checks ACLs: as the setting `acls` says, or else if a listener identifies its clients."""
     if settings.acls is not None:
         return settings.acls
-    return any(listener.names_clients for listener in listeners)
+    return any(listener.identifies_clients for listener in listeners)
 
 
 def needs_no_login(settings: Settings) -> bool:
     """Return True if those who can connect to the HTTP port can also use the Kafka port without a login."""
-    listeners = named_listeners(settings)
+    listeners = parse_listeners(settings)
     if settings.http_port is None or is_loopback(settings.http_host):
         return any(not listener.requires_login and listener.client_auth != "required" for listener in listeners)
     return any(listener.open_to_anyone for listener in listeners)
 
 
-def console_mode(settings: Settings, *, dev: bool = False) -> str:
+def choose_console_mode(settings: Settings, *, dev: bool = False) -> str:
     """Return the mode of the console: `off`, `read` or `write`.
 
     If the setting `console` is unset, there is one only for users of this machine, and only if they can use the Kafka
@@ -166,7 +166,7 @@ def make_http_listener(settings: Settings, first_listener: Listener) -> Listener
 
     Clients know it by the same host as the first Kafka listener.
     """
-    advertised_host, _ = first_listener.address(bound_port=0)
+    advertised_host, _ = first_listener.get_advertised_address(bound_port=0)
     return Listener(
         name="http",
         protocol="ssl" if settings.http_tls and settings.http_port is not None else "plaintext",

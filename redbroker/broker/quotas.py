@@ -25,13 +25,13 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 import anyio
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.folded_log import FoldedLog
+from redbroker.base.folded_log import RateLimitedLog
 from redbroker.broker.logins.login import Login
 from redbroker.broker.session import Session
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.demands import exchange_demands
 from redbroker.metrics import Text, format_labels
-from redbroker.security.quota_rates import PAUSE_S_MAX, Allowance, fair_part
+from redbroker.security.quota_rates import PAUSE_S_MAX, Allowance, compute_fair_part
 from redbroker.security.quotas import (
     CLIENT_ID_MAX,
     CLIENT_KEYS,
@@ -104,7 +104,7 @@ class Quotas:
         self._balances: dict[str, Allowance] = {}  # by type of quota, and user or client id
         self._balances_by_client: dict[tuple[str, str, str], Allowance | None] = {}  # by type, principal and client id
         self._other_demands: dict[str, list[float]] = {}  # of the other workers
-        self._closed_log = FoldedLog(log)
+        self._closed_log = RateLimitedLog(log)
         self._has_reported_demands = False  # whether the other workers know a demand of this one
         self._activated = anyio.Event()
         engine.security.on_change.append(self.reload)
@@ -138,8 +138,8 @@ class Quotas:
             return await handler(request, ctx)  # a part of a login
         produce_balance = self._find_client_balance(PRODUCER_BYTES, ctx) if produces else None
         if produce_balance is not None and produce_balance.compute_pause_s(monotonic()) > PAUSE_S_MAX:
-            self.exceeded(PRODUCER_BYTES, ctx)  # sets the throttle time
-            raise overdrawn()
+            self.throttle_if_exceeded(PRODUCER_BYTES, ctx)  # sets the throttle time
+            raise make_overdrawn_error()
         timed_call = Timed(handler(request, ctx)) if REQUEST_TIME in self._table.keys else None
         try:
             if timed_call is None:
@@ -161,7 +161,7 @@ class Quotas:
             pause_s = balance.use(amount, monotonic())
             self._throttle(key, pause_s, ctx)
 
-    def exceeded(self, key: str, ctx: Client) -> bool:
+    def throttle_if_exceeded(self, key: str, ctx: Client) -> bool:
         """If the client has exceeded its quota of this type, set `ctx.throttle_ms` and return True.
 
         The client must then pause, and the caller does not serve its request.
@@ -171,7 +171,7 @@ class Quotas:
             return False
         return self._throttle(key, balance.compute_pause_s(monotonic()), ctx)
 
-    def fetch_bytes(self, requested_bytes: int, ctx: Client) -> int:
+    def limit_fetch_bytes(self, requested_bytes: int, ctx: Client) -> int:
         """Return how many of the requested bytes one response may contain, so that the client need not pause long."""
         balance = self._find_client_balance(CONSUMER_BYTES, ctx)
         if balance is None:
@@ -179,7 +179,7 @@ class Quotas:
         burst_bytes = int(balance.part * balance.burst_s)
         return min(requested_bytes, burst_bytes + 1)
 
-    def change_partitions(self, count: int, ctx: Client, *, rejects: bool) -> None:
+    def count_partition_changes(self, count: int, ctx: Client, *, rejects: bool) -> None:
         """Count partitions against the client's quota, before they are created or deleted.
 
         With `rejects`, raise THROTTLING_QUOTA_EXCEEDED if the quota was exceeded before this call. Older clients do not
@@ -190,7 +190,7 @@ class Quotas:
         count = min(count, self._settings.partitions_max)  # more are rejected, and should not count
         if not rejects:
             self.use(MUTATIONS, count, ctx)
-        elif self.exceeded(MUTATIONS, ctx):
+        elif self.throttle_if_exceeded(MUTATIONS, ctx):
             raise KafkaError(
                 ErrorCode.THROTTLING_QUOTA_EXCEEDED,
                 f"The quota {MUTATIONS} is exceeded. Retry after {ctx.throttle_ms} ms, or increase the quota.",
@@ -247,7 +247,7 @@ class Quotas:
         self._other_demands = await self._exchange_demands(demands) if worker_count > 1 else {}
         for name, demand in demands.items():
             if balance := self._balances.get(name):
-                part = fair_part(balance.rate, demand, self._other_demands.get(name, ()), worker_count)
+                part = compute_fair_part(balance.rate, demand, self._other_demands.get(name, ()), worker_count)
                 balance.set_part(part, worker_count, monotonic())
 
     async def _exchange_demands(self, demands: dict[str, float]) -> dict[str, list[float]]:
@@ -276,7 +276,7 @@ class Quotas:
     @property
     def _exchange_interval_s(self) -> float:
         """The time between two exchanges of demands. It is longer in a cluster with many workers."""
-        return EXCHANGE_S * self._engine.workers.stretch()
+        return EXCHANGE_S * self._engine.workers.interval_multiplier()
 
     @property
     def _worker_count(self) -> int:
@@ -294,7 +294,7 @@ class Quotas:
             if len(self._balances_by_client) >= BALANCES_MAX:
                 self._balances_by_client.clear()
             user = ctx.session.principal.partition(":")[2]
-            limit = self._table.limit(key, user, client_id) if key in self._table.keys else None
+            limit = self._table.find_limit(key, user, client_id) if key in self._table.keys else None
             balance = None if limit is None else self._ensure_balance(key, limit)
             self._balances_by_client[cache_key] = balance
             return balance
@@ -308,7 +308,7 @@ class Quotas:
         if balance is None or balance.rate != limit.rate:
             worker_count = self._worker_count
             other_demands = self._other_demands.get(name, ())
-            part = fair_part(limit.rate, own_demand=0.0, other_demands=other_demands, workers=worker_count)
+            part = compute_fair_part(limit.rate, own_demand=0.0, other_demands=other_demands, workers=worker_count)
             burst_s = BURST_S.get(key, DEFAULT_BURST_S)
             balance = Allowance(limit.rate, part, worker_count, burst_s, monotonic())
             self._balances[name] = balance
@@ -366,7 +366,7 @@ def sum_batch_bytes(request: Any) -> int:
     return nbytes
 
 
-def overdrawn(key: str = PRODUCER_BYTES) -> KafkaError:
+def make_overdrawn_error(key: str = PRODUCER_BYTES) -> KafkaError:
     """Return the error for a request whose clients have used more of a quota than the longest pause can pay back.
 
     All clients retry after it. Without it, they could evade the quota with many connections, because each may send one

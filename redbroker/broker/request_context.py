@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 from redbroker.admin.caller import Caller
 from redbroker.admin.over_redis import OverRedis
 from redbroker.base.errors import KafkaError
-from redbroker.base.folded_log import FoldedLog
+from redbroker.base.folded_log import RateLimitedLog
 from redbroker.base.timeouts import timeout
 from redbroker.broker.audit import Audit, Event
 from redbroker.broker.authorizer import CLUSTER_NAME, Authorizer, Operation, ResourceType
@@ -75,7 +75,7 @@ class Broker:
         "logins",
         "metrics",
         "quotas",
-        "reading",
+        "reading_fetch_count",
         "settings",
         "share_sessions",
         "turns",
@@ -99,10 +99,10 @@ class Broker:
         self.encoded_topics = EncodedTopics()
         self.logins = Logins(engine.security, settings, self.audit)
         self.quotas = Quotas(engine, settings)
-        self.closed_log = FoldedLog(logging.getLogger("redbroker.broker.connection"))
-        self.failed_log = FoldedLog(logging.getLogger("redbroker.broker.dispatch"))
+        self.closed_log = RateLimitedLog(logging.getLogger("redbroker.broker.connection"))
+        self.failed_log = RateLimitedLog(logging.getLogger("redbroker.broker.dispatch"))
         self.budget = FrameBudget(settings.frame_bytes_in_flight_max, receivers=())  # the server sets its own
-        self.reading = 0  # Fetch requests that read from Redis now
+        self.reading_fetch_count = 0  # Fetch requests that read from Redis now
         self.turns = WeakValueDictionary[tuple[str, str], asyncio.Semaphore]()  # see `queue_quotas.take_turn`
         self.leaving = False
         self.draining = asyncio.Event()
@@ -173,8 +173,8 @@ class RequestContext(Caller):
         "connection",
         "engine",
         "error_code",
+        "fetch_context",
         "login",
-        "opened",
         "session",
         "settings",
         "throttle_ms",
@@ -200,7 +200,7 @@ class RequestContext(Caller):
         self.session = session
         self.login = login
         self.connection = connection
-        self.opened: FetchContext | None = None
+        self.fetch_context: FetchContext | None = None
         self.error_code: int | None = None
         self.throttle_ms = 0
         self.closes = False
@@ -250,11 +250,11 @@ class RequestContext(Caller):
         """
         broker = self.broker
         if broker.authorizer.allows(self.session, permission, name):
-            if broker.audit.allowed and not quiet:
+            if broker.audit.logs_allowed and not quiet:
                 self._record_decision(Event.ALLOWED, permission, name)
             return True
-        if not quiet and not broker.audit.omits(Event.DENIED, self.session):
-            rule = broker.authorizer.reason(self.session, permission, name)
+        if not quiet and not broker.audit.omit_if_over_limit(Event.DENIED, self.session):
+            rule = broker.authorizer.explain_denial(self.session, permission, name)
             self._record_decision(Event.DENIED, permission, name, rule=rule)
         return False
 
@@ -274,7 +274,7 @@ class RequestContext(Caller):
         """The operations of administration. They write audit lines for this client, but check no permissions."""
         return OverRedis(self.engine, self)
 
-    async def write_line(self, change: str, details: dict[str, str]) -> None:
+    async def write_audit_line(self, change: str, details: dict[str, str]) -> None:
         """Write a change that this client has made to the audit log."""
         self.broker.audit.record(Event.CHANGED, self.session, api=self.api, change=change, **details)
 
@@ -290,10 +290,10 @@ class RequestContext(Caller):
         message = ""
         if self._denial_count <= EXPLAINED_MAX:
             named_permission = then or permission
-            message = named_permission.missing(self.session.principal, name)
+            message = named_permission.format_missing(self.session.principal, name)
         raise KafkaError(permission.error_code, message)
 
-    def authorized_operations(self, resource_type: ResourceType, name: str = CLUSTER_NAME) -> int:
+    def get_authorized_operations(self, resource_type: ResourceType, name: str = CLUSTER_NAME) -> int:
         """Return the operations that the client may do, as bits (KIP-430): 0 if it may not describe the resource."""
         permissions = {permission for permission in Permission if permission.resource_type is resource_type}
         permissions.discard(Permission.DELETE_CLUSTER)  # Kafka does not report it either

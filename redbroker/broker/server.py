@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Any
 import anyio
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.ports import is_everywhere, open_port
-from redbroker.broker.authorizer import authorizer_for
+from redbroker.base.ports import is_ipv6_wildcard, open_port
+from redbroker.broker.authorizer import create_authorizer
 from redbroker.broker.connections.connection import ClientConnection
 from redbroker.broker.connections.connection_slots import ConnectionSlots
 from redbroker.broker.connections.frames import SCRATCH_BYTES
@@ -32,11 +32,11 @@ from redbroker.broker.connections.handshakes import Handshakes
 from redbroker.broker.connections.open_files import raise_open_files_limit
 from redbroker.broker.connections.tls import Certificates
 from redbroker.broker.connections.tls_transport import CHUNK_BYTES, TlsTransport
-from redbroker.broker.listeners import Listener, listeners_of, make_http_listener
+from redbroker.broker.listeners import Listener, load_checked_listeners, make_http_listener
 from redbroker.broker.memory_limit import compute_recent_bytes_max
 from redbroker.broker.metrics.exporter import Exporter
 from redbroker.broker.request_context import Broker
-from redbroker.broker.shared_settings import shared_settings
+from redbroker.broker.shared_settings import hash_shared_settings
 from redbroker.broker.state.fetch_sessions import FetchSessions
 from redbroker.broker.state.frame_budget import FrameBudget
 from redbroker.engine.metadata.workers import CLUSTER_ID
@@ -72,9 +72,9 @@ class Server:
         self.engine = engine
         self._console = console
         self.settings = settings
-        self.listeners = listeners_of(settings)
+        self.listeners = load_checked_listeners(settings)
         fetch_sessions = FetchSessions(settings.fetch_sessions_max)
-        self.broker = Broker(engine, settings, fetch_sessions, authorizer_for(engine, settings))
+        self.broker = Broker(engine, settings, fetch_sessions, create_authorizer(engine, settings))
         self.metrics = self.broker.metrics
         self.exporter = Exporter(self.broker)
         self.connections: set[ClientConnection] = set()
@@ -226,13 +226,13 @@ class Server:
 
         def create_tls_transport() -> TlsTransport:
             assert self.certificates is not None
-            context = self.certificates.context(listener)
+            context = self.certificates.get_context(listener)
             return TlsTransport(listener.name, context, self._tls_buffer, self.handshakes, create_connection)
 
         loop = asyncio.get_running_loop()
         protocol_factory = create_tls_transport if listener.tls else create_connection
         create_server = functools.partial(loop.create_server, protocol_factory, backlog=BACKLOG, start_serving=False)
-        if is_everywhere(listener.host) and not listener.shares_port(self.listeners):
+        if is_ipv6_wildcard(listener.host) and not listener.shares_port(self.listeners):
             # One socket for IPv4 and IPv6. That of asyncio would be only for IPv6.
             socket_server = await create_server(sock=open_port(listener.host, listener.port))
         else:
@@ -244,7 +244,7 @@ class Server:
             # Listen already now: a port that is only bound could be bound by another worker, too.
             with bound_socket.dup() as duplicate:
                 duplicate.listen(BACKLOG)
-        self.addresses[listener.name] = listener.address(_get_bound_port(socket_server))
+        self.addresses[listener.name] = listener.get_advertised_address(_get_bound_port(socket_server))
 
     async def _register(self) -> None:
         """Register the worker in Redis, and publish its own rules for the cluster.
@@ -253,12 +253,12 @@ class Server:
         """
         host, port = self.advertised
         listeners = [(name, *address) for name, address in self.addresses.items()]
-        shared_values = {**shared_settings(self.settings, self.listeners), CLUSTER_ID: self.engine.cluster_id}
+        shared_values = {**hash_shared_settings(self.settings, self.listeners), CLUSTER_ID: self.engine.cluster_id}
         await wait_for_storage(
             self.settings,
             lambda: self.engine.workers.register(host, port, self.settings.rack, listeners, shared_values.items()),
         )
-        self.engine.own_rules.announce(f"worker {host}:{port}")
+        self.engine.own_rules.publish(f"worker {host}:{port}")
 
     def _open_http_port(self) -> None:
         """Open the HTTP port, if there is one. Raises OSError if it is in use.
@@ -273,8 +273,8 @@ class Server:
         listener = self._http_listener
         get_tls_context = None
         if listener.tls and self.certificates is not None:
-            get_tls_context = functools.partial(self.certificates.context, listener)
-        self.http = HttpServer(self.broker, self.report_health, self.exporter.text, get_tls_context, self._console)
+            get_tls_context = functools.partial(self.certificates.get_context, listener)
+        self.http = HttpServer(self.broker, self.report_health, self.exporter.render, get_tls_context, self._console)
 
     async def _deregister(self) -> bool:
         """Deregister the worker, and return whether its clients can continue at others.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from redbroker.security.addresses import identify_machine, normal_address
+from redbroker.security.addresses import identify_machine, normalize_address
 
 ANONYMOUS = "User:ANONYMOUS"
 """The principal of a client without a login, as in Kafka."""
@@ -17,12 +17,12 @@ class Session:
     __slots__ = ("host", "listener", "principal")
 
     def __init__(self, host: str, principal: str = ANONYMOUS, listener: str = "") -> None:
-        self.host = normal_address(host)
+        self.host = normalize_address(host)
         self.principal = principal
         self.listener = listener
 
     @property
-    def holder(self) -> str:
+    def user_or_machine(self) -> str:
         """The principal, or without a login the client's machine. Limits that all clients share are divided by this."""
         return identify_machine(self.host) if self.principal == ANONYMOUS else self.principal
 

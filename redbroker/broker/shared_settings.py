@@ -26,7 +26,7 @@ SHARED_NAMES = (
 )
 
 
-def shared_settings(settings: Settings, listeners: Iterable[Listener]) -> dict[str, str]:
+def hash_shared_settings(settings: Settings, listeners: Iterable[Listener]) -> dict[str, str]:
     """Return a short hash of each setting that all workers must share, and of how clients log in to each listener."""
     listeners = list(listeners)
     values = {name: repr(getattr(settings, name)) for name in SHARED_NAMES}

@@ -26,7 +26,7 @@ import sys
 from typing import NoReturn
 
 from redbroker.base.errors import KafkaError, UsageError
-from redbroker.base.logs import report
+from redbroker.base.logs import report_error
 from redbroker.cli import login
 from redbroker.cli.application import run
 from redbroker.cli.habits import check_pasted, suggest_replacement
@@ -47,7 +47,7 @@ def main(words: list[str] | None = None) -> NoReturn:
         if system_exit.code == 2:  # typer's error can be about a word of Kafka's tools
             suggestion = suggest_replacement(system_exit.__context__)
             if suggestion:
-                report(suggestion)
+                report_error(suggestion)
         raise
     except KeyboardInterrupt:
         sys.exit(130)
@@ -67,7 +67,7 @@ def _report_failure(failure: Exception) -> int:
     message = str(reason)
     if notes:
         message = ". ".join([message.removesuffix("."), *notes])
-    report(message)
+    report_error(message)
     return 2 if isinstance(reason, UsageError) else 1
 
 

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from redbroker.base.errors import UsageError
-from redbroker.base.logs import printable
+from redbroker.base.logs import escape_controls
+from redbroker.base.units import format_count
 from redbroker.cli.completion import complete_groups, complete_topics
 from redbroker.cli.output import print_json, print_rows
 from redbroker.cli.running import load_cluster_settings
@@ -42,7 +43,6 @@ from redbroker.operations.acls import (
     sort_acls,
 )
 from redbroker.operations.names import format_principal, parse_user_name
-from redbroker.operations.wording import counted
 from redbroker.security.acls import (
     AclBinding,
     AclFilter,
@@ -134,7 +134,7 @@ def _note_overriding_acls(stored_acls: Iterable[AclBinding], new_acls: list[AclB
     """Print a note for each stored ACL that denies what a new one allows."""
     for stored_acl in stored_acls:
         if stored_acl.permission is PermissionType.DENY and any(overrides(stored_acl, acl) for acl in new_acls):
-            print_note(f"this ACL still wins: {printable(str(stored_acl))}; fix: acl remove … --deny")
+            print_note(f"this ACL still wins: {escape_controls(str(stored_acl))}; fix: acl remove … --deny")
 
 
 def _note_unused_resources(resources: list[Resource], acls: list[AclBinding]) -> None:
@@ -142,7 +142,7 @@ def _note_unused_resources(resources: list[Resource], acls: list[AclBinding]) ->
     types_with_acls = {acl.resource_type for acl in acls}
     for resource in resources:
         if resource.type not in types_with_acls:
-            description = f"{format_resource_type(resource.type)} {printable(resource.name)}"
+            description = f"{format_resource_type(resource.type)} {escape_controls(resource.name)}"
             missing_flag = USUAL_FLAGS.get(resource.type.name, "--operation NAME")
             print_note(f"these flags contain no permission for the {description}; fix: add {missing_flag}")
 
@@ -222,12 +222,12 @@ def remove(
         print_acls(acls, output, if_empty="no such ACLs")
     if not acls or (dry_run and output is Format.JSON):
         return
-    if confirm(f"remove {counted(len(acls), 'ACL')}", yes=yes, dry_run=dry_run):
+    if confirm(f"remove {format_count(len(acls), 'ACL')}", yes=yes, dry_run=dry_run):
         run_with_cluster(settings, lambda cluster: cluster.security.remove_acls(acls))
         if output is Format.JSON:
             print_acls(acls, output)
         else:
-            print(f"removed {counted(len(acls), 'ACL')}")
+            print(f"removed {format_count(len(acls), 'ACL')}")
 
 
 USUAL_FLAGS = {"GROUP": "--consumer", "TRANSACTIONAL_ID": "--producer"}

@@ -48,7 +48,7 @@ def command(
     Without --finish, the voters only note what Redis selects. Each step can be repeated.
     """
     from redbroker.engine.quorum import adoption
-    from redbroker.engine.storage_url import storage_name, url_with_voters
+    from redbroker.engine.storage_url import format_storage_name, url_with_voters
 
     if finish and back:
         raise UsageError("--finish and --back exclude each other")
@@ -66,10 +66,10 @@ def command(
     elif back:
         step = "back"
         state = run(adoption.go_back(old_settings, voter_settings))
-        instructions = AFTER_BACK.format(old=storage_name(url))
+        instructions = AFTER_BACK.format(old=format_storage_name(url))
     else:
         step = "begin"
         state = run(adoption.adopt(old_settings, voter_settings, copies_min))
-        instructions = AFTER_BEGIN.format(voters=storage_name(voters_url))
+        instructions = AFTER_BEGIN.format(voters=format_storage_name(voters_url))
     log_change(old_settings if back else voter_settings, "adopt", step=step)
     print_result(output, instructions, {"cluster_id": state.cluster_id, "elections_by_redis": state.elections_by_redis})

@@ -65,7 +65,7 @@ class _LazyGroup(TyperGroup):
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Import the command in `args[0]`, and replace its placeholder. Typer also calls this for completion."""
         if args[0] in COMMANDS:
-            loaded_root: Any = get_command(application(args))
+            loaded_root: Any = get_command(build_application(args))
             command = loaded_root.commands[args[0]]
             _fill_short_help(command)
             self.add_command(command)
@@ -80,7 +80,7 @@ def _fill_short_help(command: Any) -> None:
         _fill_short_help(subcommand)
 
 
-def application(words: list[str]) -> typer.Typer:
+def build_application(words: list[str]) -> typer.Typer:
     """Build the typer application with the command that `words` begin with, or else with all commands."""
     app = _build_empty_app(TyperGroup)
     names = words[:1] if words and words[0] in COMMANDS else list(COMMANDS)

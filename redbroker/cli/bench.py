@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
-SERIAL = 500
+SINGLE_APPEND_COUNT = 500
 """Appends of one record, one after another, for the latency rows."""
 
 
@@ -46,11 +46,11 @@ def command(
     settings = load_redis_settings(storage)
 
     from redbroker.client.producer.producer import Producer
-    from redbroker.engine.interface import on_redis
+    from redbroker.engine.interface import require_redis
 
     async def measure_in_new_topic() -> list[BenchRow]:
         async with build_connection(settings) as connection, Producer(connection, compression="none") as producer:
-            engine = on_redis(connection.engine)
+            engine = require_redis(connection.engine)
             topics = engine.topics
             topic = await topics.create(f"redbroker-bench-{os.getpid()}-{time.time_ns() % 1_000_000}", partitions)
             try:
@@ -74,7 +74,7 @@ async def measure(
         _build_rate_row("read, decoded", read_count, record_bytes, read_s, output),
     ]
     for name, quantile in (("p50", 0.5), ("p99", 0.99)):
-        latency_ms = latencies_ms[int(SERIAL * quantile)]
+        latency_ms = latencies_ms[int(SINGLE_APPEND_COUNT * quantile)]
         rows.append({"measure": f"append one, {name}", "value": f"{latency_ms:.2f} ms", "bytes": None})
     return rows
 
@@ -118,10 +118,10 @@ async def _time_reads(engine: Engine, topic: Topic, expected_count: int) -> tupl
 
 
 async def _time_single_appends(producer: Producer, topic: Topic, value: bytes) -> list[float]:
-    """Append `SERIAL` records, each after the previous one is stored. Return their latencies in milliseconds."""
+    """Append `SINGLE_APPEND_COUNT` records, each after the previous one is stored. Return their latencies in milliseconds."""
     latencies_ms = []
-    with show_progress("append one by one", total=SERIAL) as advance:
-        for index in range(SERIAL):
+    with show_progress("append one by one", total=SINGLE_APPEND_COUNT) as advance:
+        for index in range(SINGLE_APPEND_COUNT):
             started_s = time.perf_counter()
             await producer.send(topic.name, value, partition=index % topic.partitions)
             latencies_ms.append((time.perf_counter() - started_s) * 1_000)

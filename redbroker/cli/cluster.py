@@ -80,7 +80,7 @@ def init(
     are unreachable. A shard without slots stays in `cluster status`. The voters must know a shard before it gets slots.
     """
     from redbroker.engine.quorum.creation import create
-    from redbroker.engine.storage_url import storage_name, url_with_voters
+    from redbroker.engine.storage_url import format_storage_name, url_with_voters
 
     if "://" not in voters:
         voters = ",".join(parse_addresses(voters.split(","), VOTER_PORT))
@@ -92,7 +92,7 @@ def init(
         log_change(load_redis_settings(url), "create cluster", voters=voters)
     if output is Format.JSON:
         warnings = [str(finding) for finding in plan.findings]
-        shown_url = url if url == voters else storage_name(url)  # no passwords from the environment
+        shown_url = url if url == voters else format_storage_name(url)  # no passwords from the environment
         print_json({"cluster_id": plan.state.cluster_id, "storage_url": shown_url, "warnings": warnings})
         return
     from redbroker.cli.cluster_view import render_findings
@@ -101,7 +101,7 @@ def init(
         make_console().print(render_findings(plan.findings))
     print("the cluster exists already, with the same servers" if plan.exists else "created")
     warn_of_even_voter_count(len(plan.state.voters))
-    print(f"for workers, apps and other commands: export REDBROKER_STORAGE_URL={storage_name(url)}")
+    print(f"for workers, apps and other commands: export REDBROKER_STORAGE_URL={format_storage_name(url)}")
     print("the copies receive the data now; see: redbroker cluster status --watch")
 
 
@@ -118,18 +118,18 @@ def status(
     selected. 1: no voter replies.
     """
     from redbroker.cli.cluster_view import build_status_json, render
-    from redbroker.engine.quorum.overview import overview
+    from redbroker.engine.quorum.overview import read_overview
 
     settings = load_redis_settings(storage)
     if watching and output is Format.JSON:
 
         async def load_json() -> dict[str, Any]:
-            return build_status_json(await overview(settings))
+            return build_status_json(await read_overview(settings))
 
         run(watch(load_json, render=str, every_s=every_s, output=output))
     elif watching:
-        run(watch(lambda: overview(settings), render, every_s, output))
-    cluster_overview = run(overview(settings))
+        run(watch(lambda: read_overview(settings), render, every_s, output))
+    cluster_overview = run(read_overview(settings))
     if output is Format.JSON:
         print_json(build_status_json(cluster_overview))
     else:
@@ -188,11 +188,11 @@ def elect(
     storage: StorageOption = None,
 ) -> None:
     """Make a copy the master that is not in sync. Only if no copy in sync will ever be back."""
-    from redbroker.engine.quorum.copy_changes import check_lost, elect
+    from redbroker.engine.quorum.copy_changes import check_forced_election, elect
 
     address = parse_address(copy, REDIS_PORT)
     settings = load_redis_settings(storage)
-    shard_state, _ = run(check_lost(settings, shard, address))
+    shard_state, _ = run(check_forced_election(settings, shard, address))
     in_sync_copies = ", ".join(other for other in shard_state.in_sync if other != address) or "it"
     loss = f"{address} may lack acknowledged writes that {in_sync_copies} had, and they are lost then"
     if dry_run:

@@ -39,12 +39,12 @@ def as_completion(load_names: NameLoader) -> Callable[[typer.Context, str], list
 
 @as_completion
 async def complete_topics(cluster: Cluster) -> Iterable[str]:
-    return cluster.topics()
+    return cluster.get_topics()
 
 
 @as_completion
 async def complete_groups(cluster: Cluster) -> Iterable[str]:
-    return [group.name for group in await cluster.groups()]
+    return [group.name for group in await cluster.list_groups()]
 
 
 @as_completion

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from redbroker.base.errors import ErrorCode, KafkaError, UsageError, did_you_mean
-from redbroker.base.logs import printable
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, suggest_similar_name
+from redbroker.base.logs import escape_controls
+from redbroker.base.units import format_count
 from redbroker.cli.completion import complete_groups
 from redbroker.cli.output import print_rows
 from redbroker.cli.running import load_redis_settings
@@ -28,12 +29,11 @@ from redbroker.cli.shared import (
     run_with_engine,
     warn_of_effects,
 )
-from redbroker.engine.storage_url import storage_name
+from redbroker.engine.storage_url import format_storage_name
 from redbroker.operations.names import check_unquoted
-from redbroker.operations.wording import counted
-from redbroker.settings.config import ENV_PREFIX, Settings, setting_name
-from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, OWN_DYNAMIC, RULES
-from redbroker.settings.kafka_configs.values import HIDDEN, static_configs, topic_defaults, without_units
+from redbroker.settings.config import ENV_PREFIX, Settings, normalise_setting_name
+from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, CLUSTER_RULE_CONFIGS, RULES
+from redbroker.settings.kafka_configs.values import HIDDEN, build_static_configs, resolve_topic_defaults, without_units
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -68,7 +68,7 @@ def command(
     async def change_configs(engine: Engine) -> dict[str, str]:
         if group is None:
             return await _change_broker_configs(engine, changes, unset, dry_run=dry_run)
-        after = _preview_change(engine.topics.configs.of_group(group), without_units(changes), unset)
+        after = _preview_change(engine.topics.configs.get_group_configs(group), without_units(changes), unset)
         await engine.topics.configs.change_group(group, without_units(changes), unset, validate_only=dry_run)
         return after
 
@@ -95,7 +95,7 @@ def configure_cluster(
     from redbroker.operations.rules import build_change_rows, build_rule_rows
 
     settings = load_redis_settings(storage)
-    loaded = {} if load is None else _load(load, settings, storage_is_given=storage is not None)
+    loaded = {} if load is None else _load_config_file(load, settings, storage_is_given=storage is not None)
     unset_names = {to_config_name(name) for name in unset}
     changes = {name: value for name, value in loaded.items() if name not in unset_names}
     changes |= parse_pairs(assignments, "--set")
@@ -111,7 +111,7 @@ def configure_cluster(
         print_rows(build_rule_rows(after, process_settings), output)
     elif changes or unset:
         heading = "dry run: nothing was changed in" if dry_run else "storage:"
-        print(f"{heading} {storage_name(settings.storage_url)}")
+        print(f"{heading} {format_storage_name(settings.storage_url)}")
         print_rows(build_change_rows(before, after), output, if_empty="the cluster has these values already")
     else:
         rules = build_rule_rows(after, process_settings)
@@ -130,7 +130,7 @@ def _format_rule(rule: RuleRow, *, with_own_settings: bool) -> dict[str, object]
     return row
 
 
-def _load(path: Path, settings: Settings, *, storage_is_given: bool) -> dict[str, str]:
+def _load_config_file(path: Path, settings: Settings, *, storage_is_given: bool) -> dict[str, str]:
     """Return the configs of the cluster in a file, and print a note about its other entries.
 
     Raises `UsageError` if the file has only other entries, or if it names another storage and --storage is not given.
@@ -139,7 +139,7 @@ def _load(path: Path, settings: Settings, *, storage_is_given: bool) -> dict[str
 
     configs, other_entries = read_file(path)
     for name, value in other_entries.items():
-        setting = setting_name(name)
+        setting = normalise_setting_name(name)
         if setting in ("storage_url", "key_prefix") and value != getattr(settings, setting):
             if not storage_is_given:
                 fix = f"set {ENV_PREFIX}{setting.upper()} as in the file, or select another cluster with --storage"
@@ -158,12 +158,14 @@ def _report_ignored_names(names: list[str]) -> None:
 
     shown_names = [name for name in names if looks_like_name(name)]
     if hidden_count := len(names) - len(shown_names):
-        shown_names.append(counted(hidden_count, "other line"))
+        shown_names.append(format_count(hidden_count, "other line"))
     print(f"note: not loaded, because the cluster does not store them: {', '.join(shown_names)}", file=sys.stderr)
     unknown_names = [name for name in names if name not in BROKER_CONFIGS]
     for name in unknown_names[:TYPO_CHECKS_MAX]:
         if similar_names := get_close_matches(name[:100], [*RULES, *BROKER_CONFIGS], n=1, cutoff=TYPO_SIMILARITY):
-            print(printable(f"warning: {name} is not a config; did you mean {similar_names[0]}?"), file=sys.stderr)
+            print(
+                escape_controls(f"warning: {name} is not a config; did you mean {similar_names[0]}?"), file=sys.stderr
+            )
 
 
 async def _change_broker_configs(
@@ -181,15 +183,17 @@ async def _change_broker_configs(
     unset = [to_config_name(name) for name in unset]
     after = _preview_change(engine.topics.configs.broker, changes, unset)
     for name in changes.keys() - BROKER_CONFIGS.keys():  # Kafka's clients may set them, for plugins
-        raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} is not a broker config{did_you_mean(name, BROKER_CONFIGS)}")
+        raise KafkaError(
+            ErrorCode.INVALID_CONFIG, f"{name} is not a broker config{suggest_similar_name(name, BROKER_CONFIGS)}"
+        )
     await engine.topics.configs.change_broker(changes, unset, validate_only=True)
     cluster = OverRedis(engine)
-    defaults = topic_defaults(after, static_configs(engine.settings))
+    defaults = resolve_topic_defaults(after, build_static_configs(engine.settings))
     if changes or unset:
         for name, topic in sorted(engine.topics.all().items()):
             await warn_of_effects(cluster, "configure", name, after=replace(topic, defaults=defaults))
     await engine.topics.configs.change_broker(changes, unset, validate_only=dry_run)
-    changes_rules = changes.keys() & OWN_DYNAMIC.keys()
+    changes_rules = changes.keys() & CLUSTER_RULE_CONFIGS.keys()
     older_workers = list_older_workers(engine) if changes_rules else []
     if older_workers:
         worker_names = format_process_names(older_workers)
@@ -206,5 +210,5 @@ def _preview_change(current: Mapping[str, str], changes: Mapping[str, str], unse
     """Return the configs after a change. Raises INVALID_CONFIG if one in `unset` is not set."""
     for name in unset:
         if name not in current:
-            raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} is not set here{did_you_mean(name, current)}")
+            raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} is not set here{suggest_similar_name(name, current)}")
     return {name: value for name, value in current.items() if name not in unset} | dict(changes)

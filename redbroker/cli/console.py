@@ -23,7 +23,7 @@ def command(
     storage: StorageOption = None,
 ) -> None:
     """Show topics, messages, groups and dead letters in a browser, until Ctrl-C. Only this machine can connect."""
-    from redbroker.base.logs import configure
+    from redbroker.base.logs import configure_logging
     from redbroker.console.hosting.serving import serve
 
     settings = load_redis_settings(storage)
@@ -33,6 +33,6 @@ def command(
         if error.errno != errno.EADDRINUSE:
             raise
         raise UsageError(f"port {port} is in use; fix: choose another with --port.") from None
-    configure(settings.log_format, settings.log_level)
+    configure_logging(settings.log_format, settings.log_level)
     print(f"http://{HOST}:{listener.getsockname()[1]}/", flush=True)
     run(serve(listener, settings, may_change=write))

@@ -15,13 +15,13 @@ from typer.core import TyperCommand
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.base.errors import UsageError
-from redbroker.base.logs import json_for, text_or_base64
+from redbroker.base.logs import escape_json_for_terminal, to_string_or_base64
+from redbroker.base.units import format_count
 from redbroker.cli.completion import complete_topics
 from redbroker.cli.grep import Grep
 from redbroker.cli.output import escape_for_terminal
 from redbroker.cli.running import load_cluster_settings
 from redbroker.cli.shared import Format, FormatOption, StorageOption, print_note, run_with_cluster
-from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -138,7 +138,7 @@ def command(
         if reader.is_done and until is None:
             _, unreplicated_count = await wait_for_log_ends(cluster, topic, starts, RETRY_S)
             if unreplicated_count:
-                records = counted(unreplicated_count, "record")
+                records = format_count(unreplicated_count, "record")
                 print(f"{records} after these cannot be read until the replicas have stored them.", file=sys.stderr)
 
     run_with_cluster(settings, consume)
@@ -220,7 +220,7 @@ def report_open_transactions(reader: Reader) -> None:
     """Print how many records were not read because of open transactions."""
     if reader.unstable_count:
         print(
-            f"{counted(reader.unstable_count, 'record')} after these cannot be read until open transactions end;"
+            f"{format_count(reader.unstable_count, 'record')} after these cannot be read until open transactions end;"
             " `redbroker transaction list` shows them.",
             file=sys.stderr,
         )
@@ -274,7 +274,9 @@ def build_terminal_formatter(formatter: Formatter, output: Format) -> Formatter:
     Those of the format string stay, because the user has chosen them.
     """
     if output is Format.JSON:
-        return lambda partition, record: json_for(sys.stdout, formatter(partition, record).decode()).encode()
+        return lambda partition, record: escape_json_for_terminal(
+            sys.stdout, formatter(partition, record).decode()
+        ).encode()
 
     def format_escaped(partition: int, record: Record) -> bytes:
         key = escape_for_terminal(record.key) if record.key else record.key
@@ -316,9 +318,9 @@ def build_json_formatter(topic: str, schemas: SchemaValues | None = None) -> For
             "partition": partition,
             "offset": record.offset,
             "timestamp": record.timestamp,
-            "key": text_or_base64(record.key),
-            "value": text_or_base64(record.value),
-            "headers": [[name, text_or_base64(value)] for name, value in record.headers],
+            "key": to_string_or_base64(record.key),
+            "value": to_string_or_base64(record.value),
+            "headers": [[name, to_string_or_base64(value)] for name, value in record.headers],
         }
         if schemas is not None:
             fields |= build_decoded_fields(schemas, record)

@@ -20,13 +20,13 @@ from redbroker.admin.counts import count_records_between
 from redbroker.admin.lookups import get_topic
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.units import format_count
 from redbroker.cli.completion import complete_topics
 from redbroker.cli.consume import report_open_transactions
 from redbroker.cli.output import Progress, print_json, show_progress
 from redbroker.cli.running import load_redis_settings
 from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, run_over_redis
-from redbroker.operations.wording import counted
-from redbroker.wire.compression import NAMES
+from redbroker.wire.compression import CODEC_NAMES
 from redbroker.wire.records import build_batch, read_header, with_producer
 
 if TYPE_CHECKING:
@@ -90,10 +90,10 @@ def command(
     if output is Format.JSON:
         print_json(result)
     elif dry_run:
-        print(f"would copy {source} to {name} with at most {counted(result['records'], 'record')}")
+        print(f"would copy {source} to {name} with at most {format_count(result['records'], 'record')}")
     else:
         elapsed_s = time.monotonic() - began_s
-        print(f"copied {counted(result['records'], 'record')} of {source} to {name} in {elapsed_s:.1f} s")
+        print(f"copied {format_count(result['records'], 'record')} of {source} to {name} in {elapsed_s:.1f} s")
 
 
 async def wait_for_readable_ends(cluster: OverRedis, topic: Topic) -> dict[int, int]:
@@ -109,7 +109,7 @@ async def wait_for_readable_ends(cluster: OverRedis, topic: Topic) -> dict[int, 
     if unreplicated_count:
         raise KafkaError(
             ErrorCode.NOT_ENOUGH_REPLICAS,
-            f"the newest {counted(unreplicated_count, 'record')} of {topic.name} cannot be read until replicas have"
+            f"the newest {format_count(unreplicated_count, 'record')} of {topic.name} cannot be read until replicas have"
             " stored them; fix: start the missing replicas, `redbroker doctor` shows their master",
         )
     return ends
@@ -127,7 +127,7 @@ async def copy_batches(reader: Reader, writer: BatchWriter, advance: Progress) -
             if fetched.start > fetched.stored.base_offset:
                 records = reader.decode_records(fetched)
                 renumbered = [record._replace(offset=index) for index, record in enumerate(records)]
-                batch = build_batch(renumbered, NAMES[fetched.header.codec]) if renumbered else b""
+                batch = build_batch(renumbered, CODEC_NAMES[fetched.header.codec]) if renumbered else b""
             if batch:
                 batches.append((fetched.partition, batch))
         count_before = writer.count

@@ -44,11 +44,11 @@ def command(
         }
         settings = settings.model_copy(update={"tier_url": tier.resolve().as_uri(), **short_intervals})
     if settings.workers > 1:
-        from redbroker.engine.storage_url import storage_name
+        from redbroker.engine.storage_url import format_storage_name
 
         raise UsageError(
             f"`redbroker dev` runs one worker, but workers = {settings.workers}; fix: unset it, or run"
-            f" `redbroker worker --storage {storage_name(settings.storage_url)}`."
+            f" `redbroker worker --storage {format_storage_name(settings.storage_url)}`."
         )
     if copies > 1:
         from redbroker.cli.dev_cluster import serve_cluster

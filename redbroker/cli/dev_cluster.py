@@ -6,7 +6,7 @@ import asyncio
 import signal
 from typing import TYPE_CHECKING
 
-from redbroker.base.logs import configure
+from redbroker.base.logs import configure_logging
 from redbroker.cli.serve import serve
 from redbroker.engine.quorum.local import PASSWORD_SETTINGS, LocalCluster
 from redbroker.engine.storage_url import embedded_directory
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 async def serve_cluster(settings: Settings, copies: int) -> None:
     """Run the servers, the voters and a worker. All stop when the worker does, or if anything fails."""
-    configure(settings.log_format, settings.log_level)
+    configure_logging(settings.log_format, settings.log_level)
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)  # until the worker handles it

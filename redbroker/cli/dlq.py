@@ -15,9 +15,10 @@ import typer
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.moments import format_time
 from redbroker.base.errors import UsageError
-from redbroker.base.logs import report, text_or_base64
-from redbroker.base.text_files import as_utf8
-from redbroker.base.types import record_name
+from redbroker.base.logs import report_error, to_string_or_base64
+from redbroker.base.text_files import to_utf8
+from redbroker.base.types import format_record_position
+from redbroker.base.units import format_count
 from redbroker.cli.completion import complete_topics
 from redbroker.cli.consume import build_decoded_fields, warn_of_registry
 from redbroker.cli.output import make_console, print_json, print_rows, show_progress
@@ -32,7 +33,7 @@ from redbroker.cli.shared import (
     confirm,
     run_with_cluster,
 )
-from redbroker.operations.wording import counted, format_duration
+from redbroker.operations.wording import format_duration
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -175,9 +176,12 @@ def show_dead_letter(
         for line in _format_page(dead_letter, schemas.decode_record(dead_letter.record)):
             screen.print(line)
         return
-    content = {"key": text_or_base64(dead_letter.record.key), "value": text_or_base64(dead_letter.record.value)}
+    content = {
+        "key": to_string_or_base64(dead_letter.record.key),
+        "value": to_string_or_base64(dead_letter.record.value),
+    }
     content |= build_decoded_fields(schemas, dead_letter.record)
-    headers = [[name, text_or_base64(value)] for name, value in dead_letter.headers]
+    headers = [[name, to_string_or_base64(value)] for name, value in dead_letter.headers]
     print_json(
         {
             **_summarize(dead_letter),
@@ -194,7 +198,7 @@ def _format_page(dead_letter: DeadLetter, record: Record) -> Iterator[str]:
     yield f"cause      {dead_letter.get_failure_header('cause')}"
     group = dead_letter.get_failure_header("group")
     yield f"failed     {format_time(record.timestamp)}, attempt {history.attempts} of group {group}"
-    origin = record_name(history.topic, history.partition, history.offset)
+    origin = format_record_position(history.topic, history.partition, history.offset)
     yield f"came from  {origin}, {format_time(history.timestamp_ms)}"
     yield f"key        {_decode_or_null(record.key)}"
     yield from (f"header     {name}={_decode_or_null(value)}" for name, value in dead_letter.headers)
@@ -224,7 +228,7 @@ def _read_value(file: Path) -> bytes:
         content = source.read(VALUE_BYTES_MAX + 1)
     if len(content) > VALUE_BYTES_MAX:
         raise UsageError(f"{file} has more than {VALUE_BYTES_MAX:,} bytes, which is too much for a record")
-    return re.sub(rb"\r?\n\Z", b"", as_utf8(content))
+    return re.sub(rb"\r?\n\Z", b"", to_utf8(content))
 
 
 @app.command()
@@ -281,7 +285,7 @@ def resend(
         return waiting_count
 
     count = run_with_cluster(settings, count_selected)
-    if not confirm(f"resend {counted(count, 'record')} of {name}", yes=yes, dry_run=dry_run):
+    if not confirm(f"resend {format_count(count, 'record')} of {name}", yes=yes, dry_run=dry_run):
         return
 
     from redbroker.operations.dead_letters.resending import Selection, resend
@@ -301,14 +305,14 @@ def _report_outcome(topic_name: str, outcome: ResendOutcome, output: Format) -> 
     if output is Format.JSON:
         print_json({"topic": topic_name, "sent": outcome.sent, "left": outcome.skipped, "missing": missing})
     else:
-        sentence = f"resent {counted(outcome.sent.total(), 'record')}"
+        sentence = f"resent {format_count(outcome.sent.total(), 'record')}"
         if outcome.sent:
             sentence += ": " + ", ".join(f"{count:,} to {topic}" for topic, count in outcome.sent.items())
         print(sentence)
-    problems = [f"{counted(count, 'record')} not sent: {reason}" for reason, count in outcome.skipped.items()]
+    problems = [f"{format_count(count, 'record')} not sent: {reason}" for reason, count in outcome.skipped.items()]
     problems += [f"{topic_name} has no dead letter {position}" for position in missing]
     for problem in problems:
-        report(problem)
+        report_error(problem)
     if problems:
         raise typer.Exit(1)
 
@@ -317,12 +321,12 @@ def _report_outcome(topic_name: str, outcome: ResendOutcome, output: Format) -> 
 async def open_sender(settings: Settings, name: str) -> AsyncIterator[Sender]:
     """Connect, and yield a sender for the dead letters of a topic: over Redis, or through the Kafka port."""
     from redbroker.admin.over_redis import OverRedis
-    from redbroker.engine.interface import on_redis
+    from redbroker.engine.interface import require_redis
     from redbroker.operations.dead_letters.senders import PortSender, RedisSender
 
     if settings.bootstrap_server is None:
         async with build_connection(settings) as connection:
-            cluster = OverRedis(on_redis(connection.engine))
+            cluster = OverRedis(require_redis(connection.engine))
             yield RedisSender(connection, await find_topic(cluster, name))
     else:
         async with open_kafka_port(settings) as port:

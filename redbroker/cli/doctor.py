@@ -10,10 +10,10 @@ import typer
 
 from redbroker.base import earlier_names
 from redbroker.base.errors import UsageError
+from redbroker.base.units import format_count
 from redbroker.cli.output import make_console, print_json
 from redbroker.cli.running import load_redis_settings, run
 from redbroker.cli.shared import Format, FormatOption, StorageOption, run_over_redis
-from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
     from redbroker.admin.over_redis import OverRedis
@@ -82,7 +82,7 @@ def _forget_worker(settings: Settings, address: str) -> None:
 
     async def forget(cluster: OverRedis) -> None:
         if not await cluster.forget_worker(address):
-            missing = ", ".join(await cluster.engine.workers.missing())
+            missing = ", ".join(await cluster.engine.workers.find_missing())
             fix = f"; fix: use one of {missing}" if missing else ", and neither is any other"
             raise UsageError(f"the worker {address} is not missing{fix}")
 
@@ -91,11 +91,11 @@ def _forget_worker(settings: Settings, address: str) -> None:
 
 def _print_acl(settings: Settings, user: RedisUser) -> None:
     """Print the ACL SETUSER command that gives a Redis user the permissions of a worker, an app or a voter."""
-    from redbroker.engine.redis.permissions import acl_rules, voter_rules
+    from redbroker.engine.redis.permissions import format_acl_rules, format_voter_rules
 
     is_worker = user is RedisUser.WORKER
     name = settings.storage_username or ("redbroker" if is_worker else f"redbroker-{user}")
-    rules = voter_rules() if user is RedisUser.VOTER else acl_rules(settings.key_prefix, worker=is_worker)
+    rules = format_voter_rules() if user is RedisUser.VOTER else format_acl_rules(settings.key_prefix, worker=is_worker)
     print(f"ACL SETUSER {name} {rules}")
     if settings.storage_username and not is_worker:
         print(
@@ -135,9 +135,11 @@ def _print_report(facts: StorageFacts, findings: list[Finding], *, strict: bool)
     risk_count = levels.count("risk")
     note_count = levels.count("note")
     if risk_count:
-        screen.print(counted(risk_count, "risk"), style="red")
+        screen.print(format_count(risk_count, "risk"), style="red")
     elif strict and note_count:
-        screen.print(f"no risk found, but {counted(note_count, 'note')}, which --strict does not accept", style="red")
+        screen.print(
+            f"no risk found, but {format_count(note_count, 'note')}, which --strict does not accept", style="red"
+        )
     else:
         screen.print("✓ no risk found", style="green")
 

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from redbroker.admin.positions import Position
-from redbroker.base.errors import UsageError, did_you_mean
-from redbroker.base.logs import printable
+from redbroker.base.errors import UsageError, suggest_similar_name
+from redbroker.base.logs import escape_controls
+from redbroker.base.units import format_count
 from redbroker.cli.completion import complete_groups, complete_topics
 from redbroker.cli.output import print_page, print_result, print_rows
 from redbroker.cli.running import load_cluster_settings
@@ -28,7 +29,6 @@ from redbroker.cli.shared import (
     warn_of_effects,
 )
 from redbroker.operations.names import check_unquoted
-from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -54,7 +54,7 @@ def list_groups(
 
     async def load_rows(cluster: Cluster) -> list[dict[str, Any]]:
         states = " ".join(state).lower().replace(",", " ").split()  # also --state Stable,Empty
-        groups = sorted(await cluster.groups())
+        groups = sorted(await cluster.list_groups())
         return [
             {"group": group.name, "type": group.type, "protocol": group.protocol_type or None, "state": group.state}
             for group in groups
@@ -75,14 +75,14 @@ def describe(
     output: FormatOption = Format.TEXT,
 ) -> None:
     """Show a group's members, their partitions, and the lag of each partition in records and seconds."""
-    from redbroker.admin.groups import snapshot
+    from redbroker.admin.groups import load_snapshot
     from redbroker.cli.group_view import render, watch_group
 
     async def print_group(cluster: Cluster) -> None:
         if watch:
             await watch_group(cluster, name, every_s, output)
         else:
-            print_page(output, await snapshot(cluster, name), render)
+            print_page(output, await load_snapshot(cluster, name), render)
 
     run_with_cluster(load_cluster_settings(storage), print_group)
 
@@ -136,9 +136,9 @@ def seek(
         moves = await groups.plan_seek(cluster, name, position, partitions)
         offsets = groups.get_target_offsets(moves)
         await warn_of_effects(cluster, "seek", name, offsets, emptied=offsets if empties_backlog else ())
-        existing_names = [group.name for group in await cluster.groups()]
+        existing_names = [group.name for group in await cluster.list_groups()]
         if name not in existing_names:
-            print_note(f"this creates the group {printable(name)}{did_you_mean(name, existing_names)}")
+            print_note(f"this creates the group {escape_controls(name)}{suggest_similar_name(name, existing_names)}")
         return moves
 
     moves = run_with_cluster(settings, plan_moves)
@@ -146,14 +146,14 @@ def seek(
         check_unquoted(name, "group seek")
     if output is Format.TEXT:
         print_rows(moves, output)
-    sentence = f"move {counted(len(moves), 'partition')} of group {name} {destination}"
+    sentence = f"move {format_count(len(moves), 'partition')} of group {name} {destination}"
     if output is Format.JSON and dry_run:
         print_rows(moves, output)
         return
     if not confirm(sentence, yes=yes, dry_run=dry_run):
         return
     run_with_cluster(settings, lambda cluster: groups.apply_plan(cluster, name, moves, remove_delayed=empties_backlog))
-    print_result(output, f"moved {counted(len(moves), 'partition')} of {printable(name)}", moves)
+    print_result(output, f"moved {format_count(len(moves), 'partition')} of {escape_controls(name)}", moves)
 
 
 @app.command()
@@ -186,9 +186,9 @@ def delete(
         return offset_count
 
     offset_count = run_with_cluster(settings, check_groups)
-    sentence = f"delete {', '.join(groups)} with {counted(offset_count, 'committed offset')}"
+    sentence = f"delete {', '.join(groups)} with {format_count(offset_count, 'committed offset')}"
     if not confirm(sentence, yes=yes, dry_run=dry_run):
         return
 
     run_with_cluster(settings, lambda cluster: delete_groups(cluster, groups))
-    print_result(output, f"deleted {', '.join(map(printable, groups))}", [{"deleted": name} for name in groups])
+    print_result(output, f"deleted {', '.join(map(escape_controls, groups))}", [{"deleted": name} for name in groups])

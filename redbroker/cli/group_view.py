@@ -6,11 +6,12 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.admin.groups import snapshot
+from redbroker.admin.groups import load_snapshot
 from redbroker.admin.reports.groups import BACKLOG_KEYS, GroupSnapshot, MemberRow
+from redbroker.base.units import format_count
 from redbroker.cli.output import build_table, select_columns, watch
 from redbroker.cli.shared import Format
-from redbroker.operations.wording import counted, format_duration, format_ranges
+from redbroker.operations.wording import format_duration, format_ranges
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -33,10 +34,10 @@ def format_headline(group: GroupSnapshot) -> str:
         parts.append(f"{epoch_name} {group['epoch']}")
     if members := group["members"]:
         hosts = {member["host"] for member in members}
-        parts.append(f"{counted(len(members), 'member')} on {counted(len(hosts), 'host')}")
+        parts.append(f"{format_count(len(members), 'member')} on {format_count(len(hosts), 'host')}")
     else:
         parts.append("no members")
-    parts.append(f"lag {counted(group['lag'], 'record')}, {format_duration(group['lag_s'])}")
+    parts.append(f"lag {format_count(group['lag'], 'record')}, {format_duration(group['lag_s'])}")
     if group["coordinator"]:
         parts.append(f"coordinator {group['coordinator']}")
     return "  ".join(parts)
@@ -109,7 +110,7 @@ def describe_changes(before: GroupSnapshot | None, now: GroupSnapshot) -> list[s
         if row["member"] and old_owner is not None and old_owner != row["member"]:
             moved_count += 1
     if moved_count:
-        phrases.append(f"{counted(moved_count, 'partition')} moved")
+        phrases.append(f"{format_count(moved_count, 'partition')} moved")
     return phrases
 
 
@@ -120,7 +121,7 @@ async def watch_group(cluster: Cluster, name: str, every_s: float, output: Forma
 
     async def load_and_note_changes() -> GroupSnapshot:
         nonlocal before
-        group = await snapshot(cluster, name)
+        group = await load_snapshot(cluster, name)
         history.extend(f"{time.strftime('%H:%M:%S')}  {change}" for change in describe_changes(before, group))
         del history[:-CHANGES_SHOWN]
         before = group

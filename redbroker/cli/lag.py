@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from redbroker.base.errors import UsageError
-from redbroker.base.units import TIMES, time_ms
+from redbroker.base.units import TIME_EXAMPLES, parse_time_ms
 from redbroker.cli.completion import complete_groups
 from redbroker.cli.output import build_table, print_page, select_columns, watch
 from redbroker.cli.running import load_cluster_settings
@@ -73,9 +73,9 @@ def parse_limit(word: str) -> tuple[Literal["lag", "lag_s"], float]:
     """Parse --max, and return the column to compare and its limit: `1000` is a number of records, `5m` a time."""
     if re.fullmatch(r"\d{1,18}", word, re.ASCII):
         return "lag", int(word)
-    limit_ms = time_ms(word)
+    limit_ms = parse_time_ms(word)
     if limit_ms is None:
-        raise UsageError(f"--max takes a number of records, or a time such as {TIMES}; not {word!r}")
+        raise UsageError(f"--max takes a number of records, or a time such as {TIME_EXAMPLES}; not {word!r}")
     return "lag_s", limit_ms / 1_000
 
 

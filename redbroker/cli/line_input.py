@@ -8,7 +8,7 @@ import stat
 from collections.abc import AsyncIterator, Callable
 
 from redbroker.base.errors import UsageError
-from redbroker.base.text_files import MARKS
+from redbroker.base.text_files import BYTE_ORDER_MARKS
 
 READ_BYTES = 1 << 20
 """Maximum bytes read from the input at once; bounds the records in flight."""
@@ -60,8 +60,8 @@ async def _read_utf8_chunks(descriptor: int, advance: Callable[[int], None]) -> 
     for signature, fix in FIX_BY_FILE_SIGNATURE.items():
         if chunk.startswith(signature):
             raise UsageError(f"the input is not text, but a compressed or binary file; fix: {fix}")
-    mark = next((mark for mark in MARKS if chunk.startswith(mark)), b"")
-    encoding = MARKS.get(mark, "utf-8")
+    mark = next((mark for mark in BYTE_ORDER_MARKS if chunk.startswith(mark)), b"")
+    encoding = BYTE_ORDER_MARKS.get(mark, "utf-8")
     decoder = None if encoding == "utf-8" else codecs.getincrementaldecoder(encoding)()
     content = chunk[len(mark) :]
     while chunk:
@@ -75,7 +75,7 @@ async def _read_utf8_chunks(descriptor: int, advance: Callable[[int], None]) -> 
 
 async def _read_first_chunk(descriptor: int) -> bytes:
     """Read the start of the input: enough bytes to see whether it has a byte order mark or a file signature."""
-    signatures = (*MARKS, *FIX_BY_FILE_SIGNATURE)
+    signatures = (*BYTE_ORDER_MARKS, *FIX_BY_FILE_SIGNATURE)
     chunk = await _read_chunk(descriptor)
     while chunk and any(len(chunk) < len(signature) and signature.startswith(chunk) for signature in signatures):
         next_chunk = await _read_chunk(descriptor)

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Iterator
 
 from redbroker.base.errors import UsageError
-from redbroker.base.logs import printable
+from redbroker.base.logs import escape_controls
 from redbroker.cli.json_documents import JsonSplitter
 from redbroker.cli.json_records import FIELDS, UTF_16_FIX, WHOLE_OBJECT_FIX, list_unused_fields, parse_record
 from redbroker.cli.line_input import CR_FIX
@@ -167,5 +167,5 @@ class LineParser:
     def _warn_once(self, problem: str) -> None:
         """Print that the current line has this problem, unless any warning was printed before."""
         if not self._has_warned:
-            print(f"warning: line {self.line_number} has {printable(problem)}.", file=sys.stderr)
+            print(f"warning: line {self.line_number} has {escape_controls(problem)}.", file=sys.stderr)
         self._has_warned = True

@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from redbroker.admin.reports import catalog
+from redbroker.base.units import format_count
 from redbroker.cli.output import build_table, print_page
 from redbroker.cli.running import load_cluster_settings
 from redbroker.cli.shared import Format, FormatOption, StorageOption, run_with_cluster
-from redbroker.operations.wording import counted, format_size
+from redbroker.operations.wording import format_size
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -47,7 +48,7 @@ def render(report: MemoryReport) -> RenderableType:
         lines.append("nothing")
     if smaller_parts:
         smaller_bytes = sum(part["memory_bytes"] for part in smaller_parts)
-        lines.append(f"{counted(len(smaller_parts), 'smaller part')}: {format_size(smaller_bytes)}")
+        lines.append(f"{format_count(len(smaller_parts), 'smaller part')}: {format_size(smaller_bytes)}")
     lines.append("")
     if any(part["estimated"] for part in largest_parts):
         lines.append("~ is an estimate from a sample.")

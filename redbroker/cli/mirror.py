@@ -12,11 +12,11 @@ import typer
 
 from redbroker.admin.caller import ThisProcess
 from redbroker.base.errors import UsageError
-from redbroker.base.text_files import as_utf8, without_quotes
+from redbroker.base.text_files import strip_quotes, to_utf8
+from redbroker.base.units import format_count
 from redbroker.cli.output import print_json, print_result, print_rows, show_progress
 from redbroker.cli.running import load_redis_settings
 from redbroker.cli.shared import Format, FormatOption, StorageOption, parse_pairs, run_with_engine
-from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -99,7 +99,7 @@ def finish(
             return sorted(mirror.finished)
 
     finished_topics = _run_with_engine_and_kafka(servers, config, options, storage, finish_topics)
-    sentence = f"finished {counted(len(finished_topics), 'topic')}. Producers can write to RedBroker now."
+    sentence = f"finished {format_count(len(finished_topics), 'topic')}. Producers can write to RedBroker now."
     print_result(output, sentence, {"topics": finished_topics, "records": copied_count})
 
 
@@ -142,11 +142,11 @@ def return_(
         from redbroker.operations.mirror.status import return_group
 
         offset_count = len(await return_group(engine, source, group))
-        await ThisProcess(engine.changes).changed("return group to Kafka", group=group)
+        await ThisProcess(engine.changes).audit_change("return group to Kafka", group=group)
         return offset_count
 
     offset_count = _run_with_engine_and_kafka(servers, config, options, storage, commit_in_kafka)
-    print(f"group {group} can continue in Kafka: {counted(offset_count, 'offset')} committed there")
+    print(f"group {group} can continue in Kafka: {format_count(offset_count, 'offset')} committed there")
 
 
 def _run_with_engine_and_kafka(
@@ -160,14 +160,14 @@ def _run_with_engine_and_kafka(
 
     The `options` of -X override those in the file `config`. SIGTERM stops the work as Ctrl-C does.
     """
-    from redbroker.base.logs import configure
+    from redbroker.base.logs import configure_logging
 
     if any(
         address.strip().isdigit() for address in servers.split(",")
     ):  # h:9,092: the login would go to the address 92
         raise UsageError(f"{servers!r} has a number where an address is expected; fix: write HOST:PORT,HOST:PORT")
     settings = load_redis_settings(storage)
-    configure(settings.log_format, settings.log_level)
+    configure_logging(settings.log_format, settings.log_level)
     kafka_options = {**_read_kafka_options(config), **parse_pairs(options or [], "-X")}
 
     async def run_with_source(engine: Engine) -> T:
@@ -188,9 +188,9 @@ def _read_kafka_options(path: Path | None) -> dict[str, str]:
     if path is None:
         return {}
     try:
-        lines = [line.strip() for line in as_utf8(path.read_bytes()).decode().splitlines()]
+        lines = [line.strip() for line in to_utf8(path.read_bytes()).decode().splitlines()]
     except UnicodeDecodeError:
         raise UsageError(f"{path} is no text file") from None
     assignments = [line for line in lines if line and not line.startswith("#")]
     options = parse_pairs(assignments, flag=str(path))
-    return {name.strip(): without_quotes(value.strip()) for name, value in options.items()}
+    return {name.strip(): strip_quotes(value.strip()) for name, value in options.items()}

@@ -9,7 +9,7 @@ from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeVar
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.logs import json_for, printable, printable_lines
+from redbroker.base.logs import escape_controls, escape_controls_in_lines, escape_json_for_terminal
 from redbroker.cli.shared import Format, warn
 from redbroker.operations.wording import format_duration
 
@@ -28,7 +28,7 @@ def print_json(value: Any) -> None:
     """Print one JSON value on one line of standard output."""
     import orjson
 
-    sys.stdout.write(json_for(sys.stdout, orjson.dumps(value, default=str).decode()) + "\n")
+    sys.stdout.write(escape_json_for_terminal(sys.stdout, orjson.dumps(value, default=str).decode()) + "\n")
 
 
 def print_result(output: Format, sentence: str, value: Any) -> None:
@@ -70,11 +70,11 @@ def make_console(*, stderr: bool = False) -> Console:
 
     class EscapingConsole(Console):
         def render_str(self, text: str, **options: Any) -> Text:
-            return super().render_str(printable(text), **options)
+            return super().render_str(escape_controls(text), **options)
 
         def render(self, *renderable: Any) -> Iterator[Segment]:  # also of `Text`, which has no `render_str`
             for text, style, control in super().render(*renderable):
-                yield Segment(text if control else printable_lines(text), style, control)
+                yield Segment(text if control else escape_controls_in_lines(text), style, control)
 
         def on_broken_pipe(self) -> None:
             raise BrokenPipeError  # `main` handles it for every command
@@ -167,7 +167,7 @@ async def _read_next_value(read: Callable[[], Awaitable[T]], every_s: float) -> 
             if not error.retriable:
                 raise
             if not has_warned:
-                warn(f"{printable(error.message).removesuffix('.')}. The watch goes on")
+                warn(f"{escape_controls(error.message).removesuffix('.')}. The watch goes on")
             has_warned = True
         else:
             if has_warned:

@@ -21,12 +21,13 @@ import typer
 from redbroker.admin.cluster import DELIVERY_TIMEOUT_MS
 from redbroker.admin.moments import format_time
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
+from redbroker.base.units import format_count
 from redbroker.cli.completion import complete_topics
 from redbroker.cli.line_input import READ_BYTES, read_line_chunks
 from redbroker.cli.output import Progress, print_json, show_progress
 from redbroker.cli.running import build_connection, load_cluster_settings, open_kafka_port, run
 from redbroker.cli.shared import Format, FormatOption, StorageOption, parse_pairs
-from redbroker.operations.wording import counted, format_duration
+from redbroker.operations.wording import format_duration
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -116,7 +117,7 @@ def command(
     if output is Format.JSON:
         print_json({"topic": name, "records": count, "seconds": round(time.monotonic() - started_s, 3)})
     elif sys.stderr.isatty():
-        print(f"{counted(count, 'record')} to {name} in {time.monotonic() - started_s:.1f} s", file=sys.stderr)
+        print(f"{format_count(count, 'record')} to {name} in {time.monotonic() - started_s:.1f} s", file=sys.stderr)
 
 
 def _unescape(separator: str) -> str:
@@ -135,11 +136,11 @@ async def open_producer(settings: Settings, acks: str, codec: str) -> AsyncItera
         return
     from redbroker.admin.over_redis import OverRedis
     from redbroker.client.producer.producer import Producer
-    from redbroker.engine.interface import on_redis
+    from redbroker.engine.interface import require_redis
 
     config = {"acks": acks, "compression": codec, "delivery_timeout_ms": DELIVERY_TIMEOUT_MS}
     async with build_connection(settings) as connection, Producer(connection, config) as producer:
-        yield OverRedis(on_redis(connection.engine)), producer
+        yield OverRedis(require_redis(connection.engine)), producer
 
 
 async def send_input(
@@ -207,7 +208,7 @@ def _find_resume_line(line_numbers: list[int], stored_flags: list[bool], next_li
 async def create_topic(name: str, cluster: Cluster) -> Topic:
     """Create the topic. This is printed, because the name may be misspelt."""
     topic = await cluster.ensure_topic(name)
-    print(f"created {name} with {counted(topic.partitions, 'partition')}", file=sys.stderr)
+    print(f"created {name} with {format_count(topic.partitions, 'partition')}", file=sys.stderr)
     return topic
 
 
@@ -241,10 +242,10 @@ def format_resume_note(stored_count: int, resume_line: int, duplicate_count: int
     """
     if not stored_count:
         return "Some records may be stored: look before you repeat this." if is_unsure else "Nothing was stored."
-    note = f"{counted(stored_count, 'record')} stored."
+    note = f"{format_count(stored_count, 'record')} stored."
     note += f" To continue with line {resume_line}: tail -n +{resume_line} FILE."
     if duplicate_count:
-        note += f" This stores {counted(duplicate_count, 'record')} twice."
+        note += f" This stores {format_count(duplicate_count, 'record')} twice."
     if is_unsure:
         note += " Some later records may be stored, too."
     return note

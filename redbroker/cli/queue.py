@@ -12,7 +12,7 @@ import typer
 
 from redbroker.admin.reports import catalog
 from redbroker.base.errors import KafkaError, UsageError
-from redbroker.base.logs import printable
+from redbroker.base.logs import escape_controls
 from redbroker.cli import dlq, queue_removal
 from redbroker.cli.completion import complete_queues
 from redbroker.cli.output import (
@@ -119,7 +119,7 @@ def jobs(
     """
     from redbroker.admin.queues import load_jobs
 
-    dead_letters_hint = f"dead letters: redbroker dlq list {printable(name)}.dlq"
+    dead_letters_hint = f"dead letters: redbroker dlq list {escape_controls(name)}.dlq"
     if state and state not in STATES:
         raise UsageError(f"--state takes {', '.join(STATES)}, not {state!r}; for {dead_letters_hint}")
     if after and not state:
@@ -174,7 +174,7 @@ def cancel(
     from redbroker.admin.queues import cancel_job
 
     run_with_cluster(settings, lambda cluster: cancel_job(cluster, name, job))
-    print_result(output, f"cancelled {printable(job)}", {"cancelled": job})
+    print_result(output, f"cancelled {escape_controls(job)}", {"cancelled": job})
 
 
 @app.command()
@@ -189,7 +189,7 @@ def run(
 
     async def start_job(cluster: Cluster) -> None:
         await run_job(cluster, name, job)
-        print_result(output, f"{printable(job)} is due now", {"due": job})
+        print_result(output, f"{escape_controls(job)} is due now", {"due": job})
         with suppress(KafkaError):  # after an error, a script would repeat the change
             queue = await queue_snapshot(cluster, name)
             if queue["paused"]:
@@ -236,9 +236,9 @@ def redrive(
 
     This is `redbroker dlq resend QUEUE.dlq --all`. For single jobs, see `redbroker dlq`.
     """
-    from redbroker.engine.metadata.configs import dlq_of
+    from redbroker.engine.metadata.configs import default_dlq_name
 
-    dlq.resend(dlq_of(name), resend_all=True, storage=storage, output=output, yes=yes, dry_run=dry_run)
+    dlq.resend(default_dlq_name(name), resend_all=True, storage=storage, output=output, yes=yes, dry_run=dry_run)
 
 
 app.command()(queue_removal.empty)

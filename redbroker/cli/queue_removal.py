@@ -6,7 +6,8 @@ from typing import Annotated
 
 import typer
 
-from redbroker.base.logs import printable
+from redbroker.base.logs import escape_controls
+from redbroker.base.units import format_count
 from redbroker.cli.completion import complete_queues
 from redbroker.cli.output import print_result
 from redbroker.cli.running import load_cluster_settings
@@ -20,7 +21,6 @@ from redbroker.cli.shared import (
     run_with_cluster,
     warn,
 )
-from redbroker.operations.wording import counted
 
 Name = Annotated[str, typer.Argument(metavar="QUEUE", autocompletion=complete_queues)]
 
@@ -46,7 +46,7 @@ def empty(
     if confirm(f"empty queue {name}", yes=yes, dry_run=dry_run):
         removed_count = run_with_cluster(settings, lambda cluster: empty_queue(cluster, name))
         print_result(
-            output, f"removed {counted(removed_count, 'job')} of {name}", {"queue": name, "removed": removed_count}
+            output, f"removed {format_count(removed_count, 'job')} of {name}", {"queue": name, "removed": removed_count}
         )
 
 
@@ -66,7 +66,7 @@ def delete(
     settings = load_cluster_settings(storage)
     plan = run_with_cluster(settings, lambda cluster: plan_deletion(cluster, name))
     for sentence in plan.effects:
-        warn(printable(sentence).removesuffix("."))
+        warn(escape_controls(sentence).removesuffix("."))
     if confirm(f"delete queue {name} with the topics {', '.join(plan.topics) or '(none)'}", yes=yes, dry_run=dry_run):
         plan = run_with_cluster(settings, lambda cluster: delete_queue(cluster, name))
-        print_result(output, f"deleted {printable(name)}", {"deleted": name, "topics": plan.topics})
+        print_result(output, f"deleted {escape_controls(name)}", {"deleted": name, "topics": plan.topics})

@@ -18,16 +18,16 @@ from typing import TYPE_CHECKING
 
 import anyio
 
-from redbroker.base.logs import configure
-from redbroker.broker.listeners import console_mode, listeners_of, needs_no_login
+from redbroker.base.logs import configure_logging
+from redbroker.base.units import format_count
+from redbroker.broker.listeners import choose_console_mode, load_checked_listeners, needs_no_login
 from redbroker.broker.server import Server
 from redbroker.cli.running import load_redis_settings
 from redbroker.cli.tuning import tune
-from redbroker.console.hosting.hosting import behind_http_port, on_own_port
+from redbroker.console.hosting.hosting import host_behind_http_port, host_on_own_port
 from redbroker.engine import Engine
 from redbroker.engine.startup import preload, wait_for_storage
-from redbroker.engine.storage_url import is_embedded, storage_name
-from redbroker.operations.wording import counted
+from redbroker.engine.storage_url import format_storage_name, is_embedded
 from redbroker.security.addresses import is_loopback
 from redbroker.settings.config import SettingsError
 
@@ -52,8 +52,8 @@ async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Re
     `on_ready` is called when clients can connect. By default, the `ready` line is printed.
     """
     gc.disable()  # until all is imported
-    configure(settings.log_format, settings.log_level)
-    listeners_of(settings)  # a wrong setting is reported before the worker waits for the storage
+    configure_logging(settings.log_format, settings.log_level)
+    load_checked_listeners(settings)  # a wrong setting is reported before the worker waits for the storage
     preload_worker(settings)
     with anyio.CancelScope() as cancel_scope:
         signals = Signals(cancel_scope)
@@ -64,13 +64,13 @@ async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Re
             console = None
             proxy = None
             console_address = ""
-            mode = console_mode(settings, dev=dev)
+            mode = choose_console_mode(settings, dev=dev)
             if mode != "off":
                 may_change = mode == "write"
                 if settings.http_port is not None:
-                    console, proxy = behind_http_port(settings, may_change=may_change)
+                    console, proxy = host_behind_http_port(settings, may_change=may_change)
                 elif dev and needs_no_login(settings):
-                    console, console_address = on_own_port(settings, may_change=may_change)
+                    console, console_address = host_on_own_port(settings, may_change=may_change)
             server = Server(engine, settings, proxy)
             signals.server = server
             try:
@@ -79,7 +79,7 @@ async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Re
                     await server.ready.wait()
                     if console is not None:
                         tasks.start_soon(console.run)
-                    ready = addresses(server, engine, console_address)
+                    ready = collect_addresses(server, engine, console_address)
                     if on_ready:
                         on_ready(ready)
                     else:
@@ -138,7 +138,7 @@ class Signals:
         self.first.set()
 
 
-def addresses(server: Server, engine: Engine, console: str = "") -> Ready:
+def collect_addresses(server: Server, engine: Engine, console: str = "") -> Ready:
     """Return where clients connect, and where the data is.
 
     A listener has a note if it is not the only one, if it uses TLS or a login, or if other machines need no login.
@@ -146,9 +146,9 @@ def addresses(server: Server, engine: Engine, console: str = "") -> Ready:
     kafka_addresses = []
     for listener, (host, port) in zip(server.listeners, server.addresses.values(), strict=True):
         kafka_addresses.append(f"{host}:{port}{describe_listener(listener, len(server.listeners))}")
-    parts = {"kafka": ", ".join(kafka_addresses), "storage": storage_name(engine.settings.storage_url)}
+    parts = {"kafka": ", ".join(kafka_addresses), "storage": format_storage_name(engine.settings.storage_url)}
     if not is_embedded(engine.settings.storage_url):
-        parts["acks=all"] = f"{engine.durability}{engine.durability.choice()}"
+        parts["acks=all"] = f"{engine.durability}{engine.durability.format_copies_advice()}"
     if engine.tier.bucket:
         parts["bucket"] = engine.tier.bucket.url
     if server.http:
@@ -168,7 +168,7 @@ def print_ready(settings: Settings, ready: Ready, workers: int) -> None:
         line = json.dumps({"event": "ready", **ready, "workers": workers, "took_ms": took_ms})
     else:
         parts = "  ".join(f"{name} {value}" for name, value in ready.items())
-        line = f"ready  {parts}  ({counted(workers, 'worker')}, {took_ms} ms)"
+        line = f"ready  {parts}  ({format_count(workers, 'worker')}, {took_ms} ms)"
     print(line, flush=True)
     if hint := format_storage_hint(settings):
         print(hint, flush=True)
@@ -191,11 +191,11 @@ def describe_listener(listener: Listener, listener_count: int) -> str:
 
 def format_storage_hint(settings: Settings) -> str:
     """Return how other commands find an embedded server in another folder, or an empty string if they need no hint."""
-    name = storage_name(settings.storage_url)
+    name = format_storage_name(settings.storage_url)
     if (
         not is_embedded(settings.storage_url)
         or settings.log_format == "json"
-        or name == storage_name(load_redis_settings(storage=None).storage_url)
+        or name == format_storage_name(load_redis_settings(storage=None).storage_url)
     ):
         return ""
     return f"for other commands and apps: export REDBROKER_STORAGE_URL={shlex.quote(name)}"

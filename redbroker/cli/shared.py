@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 import typer
 
 from redbroker.base.errors import KafkaError, UsageError
-from redbroker.base.logs import printable
+from redbroker.base.logs import escape_controls
 from redbroker.cli.running import open_kafka_port, run
 from redbroker.operations.names import check_single_name
 
@@ -80,10 +80,10 @@ async def warn_of_effects(
     For a seek or a trim, `offsets` are the new offsets, and `emptied` the partitions that move to their end. For a
     change of configs, `after` is the topic as it will be.
     """
-    from redbroker.admin.effects import effects
+    from redbroker.admin.effects import describe_effects
 
-    for sentence in await effects(cluster, change, name, offsets, emptied=emptied, after=after):
-        print(f"warning: {printable(sentence)}", file=sys.stderr)
+    for sentence in await describe_effects(cluster, change, name, offsets, emptied=emptied, after=after):
+        print(f"warning: {escape_controls(sentence)}", file=sys.stderr)
 
 
 def print_note(sentence: str) -> None:
@@ -101,11 +101,11 @@ def run_with_engine(settings: Settings, work: Callable[[Engine], Awaitable[T]]) 
 
     async def connect_and_work() -> T:
         from redbroker.engine import Engine
-        from redbroker.engine.audit.changes import this_user
+        from redbroker.engine.audit.changes import describe_current_user
 
         async with Engine.open(settings) as engine:
             engine.durability.on_unconfirmed = _warn_unconfirmed
-            engine.changes.author = this_user()
+            engine.changes.author = describe_current_user()
             engine.changes.api = "command"
             return await work(engine)
 
@@ -139,10 +139,10 @@ def log_change(settings: Settings, change: str, **details: str | int) -> None:
 
     async def record_change() -> None:
         from redbroker.engine import Engine
-        from redbroker.engine.audit.changes import record_alone
+        from redbroker.engine.audit.changes import record_without_engine
 
         async with Engine.connect(settings) as storage:
-            await record_alone(storage, settings, change, **details)
+            await record_without_engine(storage, settings, change, **details)
 
     try:
         run(record_change())
@@ -157,11 +157,11 @@ def _warn_unconfirmed(sentence: str) -> None:
 
 def add_storage_name(message: str, settings: Settings) -> str:
     """Add the storage or server that was read to a message such as `no topics yet`: they may be in another one."""
-    from redbroker.engine.storage_url import storage_name
+    from redbroker.engine.storage_url import format_storage_name
 
     if settings.bootstrap_server is not None:
         return f"{message}\nserver: {settings.bootstrap_server}; it shows only what your permissions allow"
-    return f"{message}\nstorage: {storage_name(settings.storage_url)}"
+    return f"{message}\nstorage: {format_storage_name(settings.storage_url)}"
 
 
 def parse_pairs(words: list[str], flag: str) -> dict[str, str]:
@@ -184,7 +184,7 @@ def confirm(sentence: str, *, yes: bool, dry_run: bool) -> bool:
 
     A dry run prints the sentence. Raises `UsageError` if there is no terminal to ask on.
     """
-    sentence = printable(sentence)
+    sentence = escape_controls(sentence)
     if dry_run:
         print(f"dry run: {sentence}")
         return False

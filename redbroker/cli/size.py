@@ -10,7 +10,7 @@ import typer
 from redbroker.base.errors import UsageError
 from redbroker.cli.output import make_console, print_json
 from redbroker.cli.shared import Format, FormatOption
-from redbroker.operations.config_units import parse_duration_ms, parse_size_bytes
+from redbroker.operations.config_units import parse_duration_flag, parse_size_flag
 from redbroker.operations.sizing import PRICES_DATE, Load, Need, Prices, estimate_need
 from redbroker.operations.wording import format_size
 
@@ -60,12 +60,12 @@ def command(
     slowed down at 85 %. It is 65 % of the memory of a machine. A partition writes an object for each 32 MiB, each hour,
     or half of --local. Each object is read twice in pieces of 4 MiB: to verify it, and by one consumer.
     """
-    load = Load(parse_size_bytes(per_day, "--per-day"), partitions, 1 + replicas)
+    load = Load(parse_size_flag(per_day, "--per-day"), partitions, 1 + replicas)
     prices = Prices(memory_price, storage_price, put_price, get_price)
-    local_ms = None if local is None else parse_duration_ms(local, "--local")
+    local_ms = None if local is None else parse_duration_flag(local, "--local")
     scenarios: list[Scenario] = []
     for retention in keep:
-        keep_ms = parse_duration_ms(retention, "--keep")
+        keep_ms = parse_duration_flag(retention, "--keep")
         scenarios.append(Scenario(retention, retention, estimate_need(load, keep_ms, local_ms=None, prices=prices)))
         if local is not None and local_ms is not None:
             if local_ms >= keep_ms:

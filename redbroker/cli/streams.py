@@ -12,7 +12,7 @@ from redbroker.admin.positions import Position
 from redbroker.admin.reports import catalog
 from redbroker.admin.reports.applications import described, get_application_store
 from redbroker.base.errors import KafkaError
-from redbroker.base.logs import printable
+from redbroker.base.logs import escape_controls
 from redbroker.cli.completion import complete_applications
 from redbroker.cli.output import print_page, print_result, print_rows, watch
 from redbroker.cli.running import load_redis_settings
@@ -54,7 +54,7 @@ def list_applications(storage: StorageOption = None, output: FormatOption = Form
                 application = await described(engine, name)
                 application_state = await load_snapshot(engine, application, measure_stores=False)
             except KafkaError as error:
-                print(printable(error.message), file=sys.stderr)
+                print(escape_controls(error.message), file=sys.stderr)
                 rows.append({"application": name, "members": None, "tasks": None, "lag": None, "stores": None})
                 continue
             rows.append(
@@ -87,7 +87,7 @@ def describe(
     async def print_application(engine: Engine) -> None:
         application = await described(engine, name)
         if mermaid:
-            print("\n".join(map(printable, application.mermaid().splitlines())))
+            print("\n".join(map(escape_controls, application.mermaid().splitlines())))
             return
         if watching:
             await watch(partial(load_snapshot, engine, application), partial(render, application), every_s, output)
@@ -126,7 +126,7 @@ def reset(
     )
     if confirm(f"{_describe_deletion(settings, name)}, and continue at {to}", yes=yes, dry_run=dry_run):
         starts = run_over_redis(settings, lambda cluster: reset_application(cluster, name, position))
-        print_result(output, f"deleted the state of {printable(name)}", {"reset": name, "starts": starts})
+        print_result(output, f"deleted the state of {escape_controls(name)}", {"reset": name, "starts": starts})
 
 
 @app.command()
@@ -143,7 +143,7 @@ def delete(
     settings = load_redis_settings(storage)
     if confirm(_describe_deletion(settings, name), yes=yes, dry_run=dry_run):
         run_over_redis(settings, lambda cluster: delete_application(cluster, name))
-        print_result(output, f"deleted {printable(name)}", {"deleted": name})
+        print_result(output, f"deleted {escape_controls(name)}", {"deleted": name})
 
 
 def _describe_deletion(settings: Settings, name: str) -> str:

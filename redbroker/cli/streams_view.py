@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, TypedDict
 
 from redbroker.admin.reports import streams
 from redbroker.admin.reports.streams import ApplicationSnapshot, TaskRow
+from redbroker.base.units import format_count
 from redbroker.cli.output import build_table, select_columns
-from redbroker.operations.wording import counted, format_size
+from redbroker.operations.wording import format_size
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -68,11 +69,11 @@ async def _measure_task(
 ) -> dict[str, StoreSize]:
     """Return the size of each store of one task, by the name of the store."""
     from redbroker.engine.keys import TaskKeys
-    from redbroker.engine.streams.stored_state import store_size
+    from redbroker.engine.streams.stored_state import measure_store
 
     keys = TaskKeys(engine.settings.key_prefix, application_id, subtopology.name, partition)
     stores = subtopology.stores
-    sizes = await asyncio.gather(*(store_size(engine.storage, keys, name, stores) for name in stores))
+    sizes = await asyncio.gather(*(measure_store(engine.storage, keys, name, stores) for name in stores))
     return dict(zip(stores, sizes, strict=True))
 
 
@@ -97,14 +98,14 @@ def _format_headline(application_id: str, state: ApplicationSnapshot) -> str:
     if state["late"] is None:
         late_records = "late records not known: version 0.7 does not store them"
     else:
-        late_records = counted(state["late"], "late record")
+        late_records = format_count(state["late"], "late record")
         if not state["is_counted_from_start"]:
             late_records += " or more"
     parts = [
         application_id,
-        counted(state["members"], "member") if state["members"] else "not running",
-        counted(len(state["tasks"]), "task"),
-        f"lag {counted(state['lag'], 'record')}",
+        format_count(state["members"], "member") if state["members"] else "not running",
+        format_count(len(state["tasks"]), "task"),
+        f"lag {format_count(state['lag'], 'record')}",
         late_records,
     ]
     parts += [f"{topic} is deleted" for topic in state["missing_topics"]]

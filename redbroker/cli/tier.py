@@ -7,16 +7,17 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from redbroker.admin.positions import Position
-from redbroker.base.logs import printable
+from redbroker.base.logs import escape_controls
+from redbroker.base.units import format_count
 from redbroker.cli.completion import complete_topics
 from redbroker.cli.output import make_console, print_json, print_rows, show_progress
 from redbroker.cli.running import load_redis_settings, run
 from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, YesOption, confirm, run_with_engine
-from redbroker.operations.wording import counted, format_duration, format_size
+from redbroker.operations.wording import format_duration, format_size
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.engine.tier.checking import Checked
+    from redbroker.engine.tier.checking import CheckResult
     from redbroker.operations.tiering import TierNumbers
 
 app = typer.Typer(no_args_is_help=True, help="Show and check the bucket with the older records of tiered topics.")
@@ -66,7 +67,7 @@ def status(
     )
     for failure in summary["failures"]:
         age = format_duration(failure["age_s"])
-        print(f"\n{failure['worker']}, {age} ago: {failure['failure']}.\n  {printable(failure['reason'])}")
+        print(f"\n{failure['worker']}, {age} ago: {failure['failure']}.\n  {escape_controls(failure['reason'])}")
 
 
 def _build_status_row(numbers: TierNumbers) -> dict[str, object]:
@@ -105,7 +106,7 @@ def check(
 
     from redbroker.operations.tiering import check_bucket
 
-    async def check_with_progress(engine: Engine) -> Checked:
+    async def check_with_progress(engine: Engine) -> CheckResult:
         with show_progress("checking", total=None, unit="objects") as advance:
             return await check_bucket(engine, topics or [], read=read, fix=fix, progress=advance)
 
@@ -125,8 +126,10 @@ def check(
             screen.print(f"… and {len(problems) - SHOWN_PROBLEMS_MAX:,} more. --format json shows all")
         for kind in dict.fromkeys(problem.kind for problem in losses_first):
             screen.print(f"{kind}: {MEANING_BY_PROBLEM_KIND[kind]}")
-        compared = f"{counted(checked.objects, 'object')} ({format_size(checked.nbytes)})"
-        screen.print(f"{compared} of {counted(checked.partitions, 'partition')}: {counted(len(problems), 'problem')}")
+        compared = f"{format_count(checked.objects, 'object')} ({format_size(checked.nbytes)})"
+        screen.print(
+            f"{compared} of {format_count(checked.partitions, 'partition')}: {format_count(len(problems), 'problem')}"
+        )
     if any(problem.kind in LOSSES for problem in checked.problems):
         raise typer.Exit(EXIT_AT_RISK)
 

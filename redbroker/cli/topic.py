@@ -12,8 +12,9 @@ from redbroker.admin.lookups import find_topic
 from redbroker.admin.positions import Position
 from redbroker.admin.reports import catalog
 from redbroker.base.errors import KafkaError
-from redbroker.base.logs import printable
+from redbroker.base.logs import escape_controls
 from redbroker.base.types import TopicPartition
+from redbroker.base.units import format_count
 from redbroker.cli import copy
 from redbroker.cli.completion import complete_topics
 from redbroker.cli.output import print_json, print_result, print_rows
@@ -31,7 +32,7 @@ from redbroker.cli.shared import (
     warn,
     warn_of_effects,
 )
-from redbroker.operations.wording import counted, format_size
+from redbroker.operations.wording import format_size
 from redbroker.settings.kafka_configs.types import ConfigSource
 
 if TYPE_CHECKING:
@@ -66,7 +67,7 @@ def create(
 
     async def create_topics(cluster: Cluster) -> None:
         for name in topics:
-            if if_not_exists and name in cluster.topics():  # this needs no permission to create it
+            if if_not_exists and name in cluster.get_topics():  # this needs no permission to create it
                 continue
             topic = await admin.create_topic(
                 cluster, name, partitions, configs, if_not_exists=if_not_exists, dry_run=dry_run
@@ -78,7 +79,7 @@ def create(
             result = {"topic": topic.name, "partitions": partition_count, "configs": dict(topic.configs)}
             sentence = f"{verb} {name}"
             if partition_count:
-                sentence += f" with {counted(partition_count, 'partition')}"
+                sentence += f" with {format_count(partition_count, 'partition')}"
             print_result(output, sentence, result)
 
     run_with_cluster(load_cluster_settings(storage), create_topics)
@@ -99,7 +100,7 @@ async def _add_sizes(cluster: Cluster, topics: list[Topic], rows: list[dict[str,
         bucket_report = await cluster.load_report(catalog.TOPIC_BUCKET_BYTES, topic.name)
         bucket_reports.append(bucket_report)
     for row, topic, bucket_bytes in zip(rows, topics, bucket_reports, strict=True):
-        bounds = await admin.bounds_of(cluster, topic)
+        bounds = await admin.load_all_bounds(cluster, topic)
         row["records"] = sum(await admin.count_readable_records(cluster, topic, bounds))
         row["bytes"] = sum(bound.nbytes for bound in bounds)
         row["bucket_bytes"] = sum(bucket_bytes or ())
@@ -114,7 +115,7 @@ async def _load_memory(cluster: Cluster, name: str, output: Format) -> int | str
     try:
         partitions = await cluster.load_report(catalog.TOPIC_PARTITIONS, name)
     except KafkaError as error:
-        warn(f"the memory of {name} is unknown: {printable(error.message)}")
+        warn(f"the memory of {name} is unknown: {escape_controls(error.message)}")
         return None
     memory = _sum_memory(partitions, output)
     if memory is None:
@@ -142,7 +143,7 @@ def list_topics(
     """List the topics."""
 
     async def load_rows(cluster: Cluster) -> list[dict[str, Any]]:
-        topics = sorted(cluster.topics().values(), key=lambda topic: topic.name)
+        topics = sorted(cluster.get_topics().values(), key=lambda topic: topic.name)
         rows: list[dict[str, Any]] = [{"topic": topic.name, "partitions": topic.partitions} for topic in topics]
         if sizes:
             await _add_sizes(cluster, topics, rows, output)
@@ -159,7 +160,7 @@ def describe(name: Name, storage: StorageOption = None, output: FormatOption = F
 
     async def load_partition_rows(cluster: Cluster) -> tuple[Topic, list[dict[str, Any]]]:
         topic = await find_topic(cluster, name)
-        bounds = await admin.bounds_of(cluster, topic)
+        bounds = await admin.load_all_bounds(cluster, topic)
         in_bucket = await admin.load_bucket_bytes(cluster, topic)
         record_counts = await admin.count_readable_records(cluster, topic, bounds)
         # This raises if the user may see the topic, but not its configs.
@@ -188,16 +189,16 @@ def describe(name: Name, storage: StorageOption = None, output: FormatOption = F
     if output is Format.JSON:
         print_json({"topic": topic.name, "id": str(topic.id), "configs": dict(topic.configs), "partitions": rows})
         return
-    print(f"{topic.name}  id {topic.id}  {counted(topic.partitions, 'partition')}")
+    print(f"{topic.name}  id {topic.id}  {format_count(topic.partitions, 'partition')}")
     for key, value in sorted(topic.configs.items()):
-        print(f"  {key} = {printable(value)}")
+        print(f"  {key} = {escape_controls(value)}")
     unreplicated_count = sum(row["log_end"] - row["end"] for row in rows)
     if not unreplicated_count:
         for row in rows:
             del row["log_end"]
     print_rows(rows, output)
     if unreplicated_count:
-        records = counted(unreplicated_count, "record")
+        records = format_count(unreplicated_count, "record")
         print(f"{records} from end to log end cannot be read until the replicas have stored them.")
     if topic.compacted:
         print("This topic is compacted. It may hold fewer records than shown.")
@@ -228,7 +229,7 @@ def delete(
 
     settings = load_cluster_settings(storage)
     record_count = run_with_cluster(settings, check_topics)
-    sentence = f"delete {', '.join(topics)} with {counted(record_count, 'record')}"
+    sentence = f"delete {', '.join(topics)} with {format_count(record_count, 'record')}"
     if not confirm(sentence, yes=yes, dry_run=dry_run):
         return
 
@@ -282,7 +283,7 @@ def config(
             await warn_of_effects(cluster, "configure", name, after=topic)
             if not dry_run:
                 topic = await admin.alter_configs(cluster, name, changes, unset)
-        entries = await admin.configs_of(cluster, topic, readable=output is Format.TEXT)
+        entries = await admin.load_configs(cluster, topic, readable=output is Format.TEXT)
         return [
             {"config": entry.name, "value": entry.value, "source": entry.source.name.lower().replace("_", " ")}
             for entry in entries
@@ -319,7 +320,7 @@ def trim(
         return offsets, sum(lost_by_partition.values())
 
     targets, lost_count = run_with_cluster(settings, plan_trim)
-    if not confirm(f"delete {counted(lost_count, 'record')} of {name}", yes=yes, dry_run=dry_run):
+    if not confirm(f"delete {format_count(lost_count, 'record')} of {name}", yes=yes, dry_run=dry_run):
         return
 
     async def apply_trim(cluster: Cluster) -> list[dict[str, Any]]:

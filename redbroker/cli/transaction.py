@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from redbroker.admin.reports import catalog
-from redbroker.base.logs import printable
+from redbroker.base.logs import escape_controls
 from redbroker.cli.completion import complete_transactional_ids
 from redbroker.cli.output import build_table, print_json, print_page, print_rows
 from redbroker.cli.running import load_cluster_settings
@@ -100,10 +100,12 @@ def abort(
     if output is Format.JSON:
         print_json({"transactional_id": name, "aborted": is_aborted})
     elif is_aborted:
-        print(f"aborted the transaction of {printable(name)}. The next request of its producer fails: PRODUCER_FENCED.")
+        print(
+            f"aborted the transaction of {escape_controls(name)}. The next request of its producer fails: PRODUCER_FENCED."
+        )
         print("If the application does not create a new producer then, restart it.")
     else:
-        print(f"the transaction of {printable(name)} has just ended by itself")
+        print(f"the transaction of {escape_controls(name)} has just ended by itself")
 
 
 def render(transaction: TransactionSnapshot) -> RenderableType:

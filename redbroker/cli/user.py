@@ -14,8 +14,8 @@ import typer
 
 from redbroker.admin.users import PASSWORD_BYTES_MAX, check_password
 from redbroker.base.errors import UsageError
-from redbroker.base.logs import printable
-from redbroker.base.text_files import password_in
+from redbroker.base.logs import escape_controls
+from redbroker.base.text_files import extract_password
 from redbroker.cli.completion import complete_users
 from redbroker.cli.output import print_json, print_result, print_rows
 from redbroker.cli.running import load_cluster_settings
@@ -31,8 +31,8 @@ from redbroker.cli.shared import (
 )
 from redbroker.operations.names import check_unquoted, parse_user_name
 from redbroker.security.scram import Mechanism
-from redbroker.security.users import name_problem, password_problem
-from redbroker.settings.secret_files import shown
+from redbroker.security.users import find_name_problem, find_password_problem
+from redbroker.settings.secret_files import format_path_unless_secret
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -60,7 +60,7 @@ def create(
 ) -> None:
     """Create a user, or replace its password. The command asks for the password."""
     name = parse_user_name(name)
-    if problem := name_problem(name):
+    if problem := find_name_problem(name):
         raise UsageError(problem)
     settings = load_cluster_settings(storage)
     exists = name in run_with_cluster(settings, load_users)
@@ -74,11 +74,11 @@ def create(
     if output is Format.JSON:
         print_json({"user": name, "mechanisms": [scram.sasl_name for scram in mechanisms]})
     elif not exists:
-        print(f"created {printable(name)}")
+        print(f"created {escape_controls(name)}")
     elif mechanism:
-        print(f"replaced the password of {printable(name)}, which can use only {mechanism} now")
+        print(f"replaced the password of {escape_controls(name)}, which can use only {mechanism} now")
     else:
-        print(f"replaced the password of {printable(name)}")
+        print(f"replaced the password of {escape_controls(name)}")
 
 
 @app.command("list")
@@ -110,7 +110,7 @@ def delete(
     if not confirm(f"delete {', '.join(names)}", yes=yes, dry_run=dry_run):
         return
     run_with_cluster(settings, lambda cluster: cluster.security.delete_users(names))
-    print_result(output, f"deleted {', '.join(map(printable, names))}", [{"deleted": name} for name in names])
+    print_result(output, f"deleted {', '.join(map(escape_controls, names))}", [{"deleted": name} for name in names])
 
 
 async def load_users(cluster: Cluster) -> dict[str, list[Mechanism]]:
@@ -127,7 +127,7 @@ def read_password(file: Path | None) -> str:
         if not sys.stdin.isatty():
             raise UsageError("there is no terminal to read the password from; fix: use --password-file")
         typed_password = str(typer.prompt("Password", hide_input=True, confirmation_prompt=True))
-        if problem := password_problem(typed_password):
+        if problem := find_password_problem(typed_password):
             raise UsageError(problem)
         return typed_password
     if str(file) == "-":
@@ -137,13 +137,13 @@ def read_password(file: Path | None) -> str:
             with file.open("rb") as opened:
                 content = opened.read(PASSWORD_BYTES_MAX + 1)
         except OSError as error:  # its message has the name, which can be the password itself
-            name = shown("password_file", file) or "the password file"
+            name = format_path_unless_secret("password_file", file) or "the password file"
             raise UsageError(f"{name} cannot be read: {error.strerror}") from None
     try:
-        password = password_in(content).decode()
+        password = extract_password(content).decode()
     except UnicodeDecodeError:
         raise UsageError("the password is not UTF-8") from None
     check_password(password, len(content))
-    if problem := password_problem(password):
+    if problem := find_password_problem(password):
         print(f"warning: {problem}, and repeat this command with --replace.", file=sys.stderr)
     return password

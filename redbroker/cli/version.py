@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from redbroker.base.errors import install_fix
+from redbroker.base.errors import format_install_advice
 from redbroker.cli.output import print_json
 from redbroker.cli.shared import Format, FormatOption
 
-PYTHON_DECODER_ADVICE = (
-    f"in Python. For the faster compiled decoder, install a C compiler and Python's headers, then {install_fix()}."
-)
+PYTHON_DECODER_ADVICE = f"in Python. For the faster compiled decoder, install a C compiler and Python's headers, then {format_install_advice()}."
 
 
 def command(output: FormatOption = Format.TEXT) -> None:

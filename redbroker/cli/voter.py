@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from redbroker.base.children import python_module
+from redbroker.base.children import build_module_command
 from redbroker.base.errors import UsageError
 from redbroker.cli.running import load_redis_settings, run
 
@@ -49,7 +49,7 @@ def command(
     With TLS or passwords, it needs the same storage_url as workers: rediss+voters://USER@HOST:PORT,…
     """
     settings = ensure_voters_url(load_redis_settings(storage), host, port)
-    from redbroker.engine.quorum.__main__ import OPTIONS, check_voter
+    from redbroker.engine.quorum.__main__ import OPTIONS_VARIABLE, check_voter
 
     if check:
         run(check_voter(settings.model_copy(update={"storage_tls_verify": False}), host, port))
@@ -57,9 +57,9 @@ def command(
     _check_certificate(settings, host, port)
     voter_settings = {name: value for name, value in settings.model_dump().items() if name.startswith(SETTING_PREFIXES)}
     options = {"port": port, "host": host, "data_dir": str(data_dir), **voter_settings}
-    command_line = python_module("redbroker.engine.quorum")
+    command_line = build_module_command("redbroker.engine.quorum")
     # The voter replaces this process, and so does not keep the modules of the command in memory.
-    os.execve(command_line[0], command_line, os.environ | {OPTIONS: json.dumps(options)})
+    os.execve(command_line[0], command_line, os.environ | {OPTIONS_VARIABLE: json.dumps(options)})
 
 
 def ensure_voters_url(settings: Settings, host: str, port: int) -> Settings:
@@ -83,10 +83,10 @@ def ensure_voters_url(settings: Settings, host: str, port: int) -> Settings:
 
 def _check_certificate(settings: Settings, host: str, port: int) -> None:
     """Report an unusable certificate as a worker does. The process of the voter does not import what this needs."""
-    from redbroker.base.logs import configure
+    from redbroker.base.logs import configure_logging
     from redbroker.broker.connections.tls import Certificates
     from redbroker.broker.listeners import Listener
 
     if settings.storage_url.startswith("rediss"):
-        configure(settings.log_format, settings.log_level)
+        configure_logging(settings.log_format, settings.log_level)
         Certificates(settings, [Listener(name="voter", protocol="ssl", host=host, port=port)])

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from redbroker.base.ports import open_port
-from redbroker.broker.listeners import listeners_of
+from redbroker.broker.listeners import load_checked_listeners
 from redbroker.cli.serve import explain_port_error
 from redbroker.settings.config import SettingsError
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 PORT_MAX = 65_535
 
 
-def settings_of_each(settings: Settings) -> list[Settings]:
+def build_worker_settings(settings: Settings) -> list[Settings]:
     """Return the settings of each of `settings.workers` workers. Only the first one has the console.
 
     Raises `SettingsError` if a port is in use. Port 0 becomes a free port, so a worker keeps its address when it is
@@ -35,7 +35,7 @@ def settings_of_each(settings: Settings) -> list[Settings]:
 def _build_settings(settings: Settings, worker_index: int, ports: _PortReservations) -> Settings:
     """Return the settings of the worker with this index, from 0, and reserve its ports."""
     listeners = []
-    for listener in listeners_of(settings):
+    for listener in load_checked_listeners(settings):
         port = ports.reserve(listener.host, listener.port, worker_index, listener)
         worker_listener = replace(listener, port=port)
         if listener.advertised:
@@ -75,7 +75,7 @@ class _PortReservations:
         Without a listener, it is the HTTP port. Raises `SettingsError` if it cannot be opened.
         """
         port = _compute_port(first_port, worker_index)
-        shared = listener is not None and listener.shares_port(listeners_of(self._settings))
+        shared = listener is not None and listener.shares_port(load_checked_listeners(self._settings))
         try:
             server = self._open_sockets.enter_context(open_port(host, port, shared=shared))
         except OSError as error:

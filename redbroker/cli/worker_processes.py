@@ -29,13 +29,13 @@ from multiprocessing.connection import Connection, wait
 from typing import TYPE_CHECKING
 
 from redbroker.base import logs
-from redbroker.base.children import Deaths, end_of
-from redbroker.broker.api import load
-from redbroker.broker.listeners import listeners_of
+from redbroker.base.children import RestartBackoff, describe_exit
+from redbroker.broker.api import load_apis
+from redbroker.broker.listeners import load_checked_listeners
 from redbroker.cli import require_expected_error
 from redbroker.cli.running import run
 from redbroker.cli.serve import preload_worker, print_ready, serve
-from redbroker.cli.worker_ports import settings_of_each
+from redbroker.cli.worker_ports import build_worker_settings
 
 if TYPE_CHECKING:
     from multiprocessing.context import ForkProcess
@@ -56,14 +56,14 @@ class Worker:
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
-        self.port = listeners_of(settings)[0].port
+        self.port = load_checked_listeners(settings)[0].port
         self.process: ForkProcess | None = None
         self.pipe: Connection | None = None  # from the process; it closes when the process ends
         self.ready: Ready | None = None
         self.failure = ""  # why it could not start
         self.started_s = 0.0
         self.restart_s = 0.0  # when to start it next
-        self.deaths = Deaths()
+        self.deaths = RestartBackoff()
 
     def start(self, other_pipes: list[Connection]) -> None:
         """Fork the process. It inherits `other_pipes`, the parent's pipes to the other workers, and closes them."""
@@ -102,7 +102,7 @@ class Worker:
         exit_code = self.process.exitcode or 0
         self.process = None
         self.pipe = None
-        return self.failure or end_of(exit_code)
+        return self.failure or describe_exit(exit_code)
 
 
 class WorkerSupervisor:
@@ -110,7 +110,7 @@ class WorkerSupervisor:
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
-        self.workers = [Worker(worker_settings) for worker_settings in settings_of_each(settings)]
+        self.workers = [Worker(worker_settings) for worker_settings in build_worker_settings(settings)]
         self.kill_deadline_s: float | None = None  # set by `stop`: workers that still run then are killed
         self.has_printed_ready = False
         self.exit_code = 0
@@ -183,21 +183,21 @@ class WorkerSupervisor:
         if self.is_stopping:
             return
         if self.has_printed_ready:
-            delay_s = worker.deaths.delay_s(worker.started_s)
+            delay_s = worker.deaths.next_delay_s(worker.started_s)
             worker.restart_s = time.monotonic() + delay_s
             when = f"in {delay_s:.0f} s" if delay_s else "now"
             log.error("The worker on port %d has ended (%s). It starts again %s.", worker.port, reason, when)
         else:
-            logs.report(worker.failure or f"The worker on port {worker.port} could not start ({reason}).")
+            logs.report_error(worker.failure or f"The worker on port {worker.port} could not start ({reason}).")
             self.exit_code = 1
             self.stop()
 
 
 def run_workers(settings: Settings) -> None:
     """Run `settings.workers` workers, and exit."""
-    logs.configure(settings.log_format, settings.log_level)
+    logs.configure_logging(settings.log_format, settings.log_level)
     workers = WorkerSupervisor(settings)
-    load()  # imports the handlers of all APIs
+    load_apis()  # imports the handlers of all APIs
     preload_worker(settings)
     with suppress(ImportError):
         import uvloop  # noqa: F401  imported before the fork, too
@@ -217,7 +217,7 @@ def run_child(worker: Worker, pipe: Connection, parent_pipes: list[Connection]) 
     for signal_number in SIGNALS:
         signal.signal(signal_number, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
-    logs.FIELDS["port"] = worker.port
+    logs.PROCESS_LOG_FIELDS["port"] = worker.port
     try:
         run(_serve(worker.settings, pipe))
     except Exception as failure:

@@ -18,17 +18,17 @@ from uuid import UUID
 
 from redbroker.admin import groups, topics
 from redbroker.admin.cluster import RefusedError
-from redbroker.admin.effects import effects
+from redbroker.admin.effects import describe_effects
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.over_redis import OverRedis
-from redbroker.admin.positions import Place, exact_offsets
-from redbroker.admin.reports.groups import committed
+from redbroker.admin.positions import Place, resolve_exact_offsets
+from redbroker.admin.reports.groups import load_committed_offsets
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.config import ClientConfig
 from redbroker.client.connection import Connection, configure_client
 from redbroker.client.types import OffsetAndMetadata
-from redbroker.engine.interface import on_redis
+from redbroker.engine.interface import require_redis
 from redbroker.settings.kafka_configs.types import ConfigSource
 from redbroker.settings.kafka_configs.values import ConfigValue
 
@@ -193,14 +193,14 @@ class Admin:
         """Delete a topic and its records. Raises `KafkaError` with UNKNOWN_TOPIC_OR_PARTITION if it does not exist."""
         async with self._use_cluster() as cluster:
             await find_topic(cluster, name)
-            warnings = await effects(cluster, "delete topic", name)
+            warnings = await describe_effects(cluster, "delete topic", name)
             with _log_on_success(warnings):
                 await topics.delete_topic(cluster, name)
 
     async def list_topics(self) -> dict[str, int]:
         """Return the number of partitions of each topic, sorted by name: `{"orders": 6}`."""
         async with self._use_cluster() as cluster:
-            return {name: topic.partitions for name, topic in sorted(cluster.topics().items())}
+            return {name: topic.partitions for name, topic in sorted(cluster.get_topics().items())}
 
     async def describe_topic(self, name: str) -> TopicDescription:
         """Return the id and configs of a topic, and the offsets and size of each partition.
@@ -213,7 +213,7 @@ class Admin:
         """
         async with self._use_cluster() as cluster:
             topic = await find_topic(cluster, name)
-            all_bounds = await topics.bounds_of(cluster, topic)
+            all_bounds = await topics.load_all_bounds(cluster, topic)
         partitions = tuple(
             PartitionDescription(
                 partition=index,
@@ -235,7 +235,7 @@ class Admin:
         """
         async with self._use_cluster() as cluster:
             await find_topic(cluster, name)
-            warnings = await effects(cluster, "add partitions", name)
+            warnings = await describe_effects(cluster, "add partitions", name)
             with _log_on_success(warnings):
                 await topics.add_partitions(cluster, name, to, force=force)
 
@@ -247,10 +247,10 @@ class Admin:
         async with self._use_cluster() as cluster:
             topic = await find_topic(cluster, name)
             if isinstance(cluster, OverRedis) or cluster.engine.brokers.are_workers:
-                stored = await topics.configs_of(cluster, topic, readable=False)
+                stored = await topics.load_configs(cluster, topic, readable=False)
                 entries = [config[:3] for config in stored]  # name, value, source
             else:
-                described = await cluster.described_configs(name)
+                described = await cluster.describe_configs(name)
                 entries = [(config.name, config.value, config.config_source) for config in described]
         return {config: value for config, value, source in entries if defaults or source != ConfigSource.DEFAULT}
 
@@ -266,7 +266,7 @@ class Admin:
         to_reset = [config for config in configs if config not in to_set]
         async with self._use_cluster() as cluster:
             preview = await topics.alter_configs(cluster, name, to_set, to_reset, dry_run=True)
-            warnings = await effects(cluster, "configure", name, after=preview)
+            warnings = await describe_effects(cluster, "configure", name, after=preview)
             with _log_on_success(warnings):
                 await topics.alter_configs(cluster, name, to_set, to_reset)
 
@@ -279,12 +279,12 @@ class Admin:
             await admin.trim({TopicPartition("orders", 0): 1_000, TopicPartition("orders", 1): "end"})
         """
         async with self._use_cluster() as cluster:
-            new_starts = await exact_offsets(cluster, _normalize_keys(offsets))
+            new_starts = await resolve_exact_offsets(cluster, _normalize_keys(offsets))
             emptied = _list_emptied_partitions(offsets)
             if not isinstance(cluster, OverRedis):
                 for name in {partition.topic for partition in new_starts}:
                     await cluster.require_trimmable(name)
-            warnings = await effects(cluster, "trim", "", new_starts, emptied=emptied)
+            warnings = await describe_effects(cluster, "trim", "", new_starts, emptied=emptied)
             with _log_on_success(warnings):
                 return await topics.trim(cluster, new_starts, force=force, emptied=emptied)
 
@@ -293,7 +293,7 @@ class Admin:
     async def list_groups(self) -> list[GroupListing]:
         """Return name, type and state of all groups, also of those that have only committed offsets."""
         async with self._use_cluster() as cluster:
-            return [GroupListing(group.name, group.type, group.state) for group in await cluster.groups()]
+            return [GroupListing(group.name, group.type, group.state) for group in await cluster.list_groups()]
 
     async def describe_group(self, name: str) -> GroupDescription:
         """Return the state, members, committed offsets and lag of a group.
@@ -304,7 +304,7 @@ class Admin:
             print((await admin.describe_group("billing")).lag_records)
         """
         async with self._use_cluster() as cluster:
-            snapshot = await groups.snapshot(cluster, name)
+            snapshot = await groups.load_snapshot(cluster, name)
         members = {str(member["member"]): str(member["client"]) for member in snapshot["members"]}
         offsets = await self.offsets(name)
         return GroupDescription(
@@ -324,9 +324,9 @@ class Admin:
         async with self._use_cluster() as cluster:
             if isinstance(cluster, OverRedis):
                 group = await cluster.engine.groups.get(name)
-                commits = await committed(cluster.engine, name, group)
+                commits = await load_committed_offsets(cluster.engine, name, group)
             else:
-                commits = await cluster.committed(name)
+                commits = await cluster.load_committed_offsets(name)
         return {
             partition: OffsetAndMetadata(commit.offset, commit.metadata, commit.leader_epoch)
             for partition, commit in commits.items()
@@ -346,8 +346,10 @@ class Admin:
         async with self._use_cluster() as cluster:
             warnings = []
             with contextlib.suppress(KafkaError):  # `seek` raises the error that comes first
-                new_offsets = await exact_offsets(cluster, _normalize_keys(offsets))
-                warnings = await effects(cluster, "seek", name, new_offsets, emptied=_list_emptied_partitions(offsets))
+                new_offsets = await resolve_exact_offsets(cluster, _normalize_keys(offsets))
+                warnings = await describe_effects(
+                    cluster, "seek", name, new_offsets, emptied=_list_emptied_partitions(offsets)
+                )
             with _log_on_success(warnings):
                 return await groups.seek(cluster, name, _normalize_keys(offsets), force=force)
 
@@ -357,7 +359,7 @@ class Admin:
         A stream application needs `force`, and keeps its state. A queue then runs all jobs again that are in its topic.
         """
         async with self._use_cluster() as cluster:
-            warnings = await effects(cluster, "delete group", name)
+            warnings = await describe_effects(cluster, "delete group", name)
             with _log_on_success(warnings):
                 await groups.delete_groups(cluster, [name], force=force)
 
@@ -368,7 +370,7 @@ class Admin:
         cluster = self._get_cluster()
         if not isinstance(cluster, OverRedis):
             brokers = cluster.engine.brokers
-            await brokers.metadata(topics=[])
+            await brokers.load_metadata(topics=[])
             unique_addresses = dict.fromkeys(map(str, brokers.nodes.values()))
             return ClusterDescription(brokers.cluster_id, workers=tuple(unique_addresses), risks=())
         engine = cluster.engine
@@ -410,7 +412,7 @@ def _make_cluster(connection: Connection) -> OverRedis | ThroughEngine:
     Each call needs a new one, because it keeps the topics that it has read.
     """
     if not connection.engine.is_remote:
-        return OverRedis(on_redis(connection.engine))
+        return OverRedis(require_redis(connection.engine))
     from redbroker.admin.remote.on_kafka import OnKafka
     from redbroker.admin.remote.through_engine import ThroughEngine
 

@@ -105,7 +105,7 @@ class Blocking:
             LOOP.release()
             raise
         self._portal = portal
-        OPEN.add(self)
+        OPEN_CLIENTS.add(self)
         return self
 
     def close(self) -> None:
@@ -119,7 +119,7 @@ class Blocking:
         self._portal = None
         if portal is None:
             return
-        OPEN.discard(self)
+        OPEN_CLIENTS.discard(self)
         if self.cancels_calls:
             for call in tuple(self._calls):
                 call.cancel()
@@ -469,9 +469,9 @@ class Work:
 
 
 LOOP = SharedLoop()
-OPEN: set[Blocking] = set()
+OPEN_CLIENTS: set[Blocking] = set()
 """Open clients. They stay open until the end of the process, even if nothing else refers to them."""
-BEFORE_FORK: list[Any] = []
+KEPT_FROM_PARENT: list[Any] = []
 """Keeps the parent process's loops and clients: deleting one would wait for a thread that does not exist here."""
 
 
@@ -479,7 +479,7 @@ BEFORE_FORK: list[Any] = []
 def close_all() -> None:
     """Close the clients that are still open at the end of the process."""
     LOOP.is_exiting = True
-    for client in list(OPEN):
+    for client in list(OPEN_CLIENTS):
         with contextlib.suppress(Exception):
             client._close(ClientClosed("The program ended before the client was closed."))
 
@@ -488,9 +488,9 @@ def close_all() -> None:
 def _after_fork() -> None:
     """Reset all clients in the child process, which does not have the event loop's thread."""
     global LOOP
-    BEFORE_FORK.append(LOOP)
+    KEPT_FROM_PARENT.append(LOOP)
     LOOP = SharedLoop()
-    for client in list(OPEN):
-        BEFORE_FORK.append(client._client)
+    for client in list(OPEN_CLIENTS):
+        KEPT_FROM_PARENT.append(client._client)
         client._reset()
-    OPEN.clear()
+    OPEN_CLIENTS.clear()

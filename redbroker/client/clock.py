@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager
 
-from redbroker.base.durations import LONGEST_MS, Duration, in_ms, time_left_s
+from redbroker.base.durations import TIMEDELTA_MS_MAX, Duration, parse_wait_s, to_ms
 from redbroker.base.timeouts import timeout
 
 SLEEP_S_MAX = 60.0
@@ -77,7 +77,7 @@ class ManualClock(Clock):
 
     def advance(self, seconds: Duration) -> None:
         """Move the clock forward, end the sleeps that are due, and let the timeouts that are due expire."""
-        self._now_ms += in_ms("seconds", seconds, most_ms=LONGEST_MS)
+        self._now_ms += to_ms("seconds", seconds, most_ms=TIMEDELTA_MS_MAX)
         for sleep, due_ms in (self._sleeps | self._lenient_sleeps).items():
             if due_ms <= self._now_ms and not sleep.done():
                 sleep.set_result(None)
@@ -107,7 +107,7 @@ class ManualClock(Clock):
 
     def _compute_due_ms(self, seconds: Duration) -> int:
         """Return the time in ms that this clock shows after `seconds`."""
-        return self._now_ms + round(min(time_left_s("seconds", seconds) * 1000, LONGEST_MS))
+        return self._now_ms + round(min(parse_wait_s("seconds", seconds) * 1000, TIMEDELTA_MS_MAX))
 
     async def _sleep_in(self, sleeps: dict[asyncio.Future[None], int], due_ms: int) -> None:
         """Wait until `advance` reaches `due_ms`. Meanwhile, the sleep is listed in `sleeps`."""

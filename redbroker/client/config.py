@@ -14,10 +14,10 @@ from typing import Any, ClassVar, TypeVar
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from redbroker.base.errors import did_you_mean
+from redbroker.base.errors import suggest_similar_name
 from redbroker.client.foreign_settings import get_advice
-from redbroker.settings.config import COMMANDS_ONLY, WORKERS_ONLY, Settings, SettingsError, setting_name
-from redbroker.settings.fields import without_unit
+from redbroker.settings.config import COMMANDS_ONLY, WORKERS_ONLY, Settings, SettingsError, normalise_setting_name
+from redbroker.settings.fields import convert_to_setting_unit
 
 C = TypeVar("C", bound="ClientConfig")
 
@@ -47,7 +47,7 @@ class ClientConfig(BaseModel):
     client_id: str = Field("redbroker", max_length=200, description="Name of this client in groups and logs.")
 
 
-def configure(
+def build_configs(
     model: type[C],
     storage_url: str | None,
     mapping: Mapping[str, Any] | None,
@@ -67,7 +67,7 @@ def configure(
     article = "an" if _get_client_name(model)[0] in "aeiou" else "a"
     client = f"{article} {_get_client_name(model)}"
     for written_name, value in {**(mapping or {}), **keywords}.items():
-        name = setting_name(written_name.replace(".", "_"))
+        name = normalise_setting_name(written_name.replace(".", "_"))
         name = model.kafka_names.get(name, name)
         if name in model.unavailable:
             raise SettingsError(f"{written_name} is not a setting of {client}: {model.unavailable[name]}.")
@@ -96,7 +96,7 @@ def _format_hint(model: type[ClientConfig], name: str, arguments: Collection[str
     valid_names = {*arguments, *model.model_fields, *model.kafka_names}
     if not shared:
         valid_names |= STORAGE_SETTINGS
-    return did_you_mean(name, valid_names - set(model.unavailable))
+    return suggest_similar_name(name, valid_names - set(model.unavailable))
 
 
 def _validate(model: type[C], settings: Mapping[str, Any]) -> C:
@@ -112,7 +112,7 @@ def _validate(model: type[C], settings: Mapping[str, Any]) -> C:
 def _convert_unit(model: type[ClientConfig], name: str, value: Any) -> Any:
     """Convert a value with a unit, such as "5s", to the number that the setting has. Raises SettingsError."""
     try:
-        return without_unit(name, value, whole_ms=model.model_fields[name].annotation is not float)
+        return convert_to_setting_unit(name, value, whole_ms=model.model_fields[name].annotation is not float)
     except ValueError as reason:
         raise SettingsError(f"{name} = {value!r} is wrong: {reason}.") from None
 

@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
 from redbroker.base.logs import escape_own_logs
 from redbroker.client.clock import Clock
-from redbroker.client.config import ClientConfig, configure, warn_once
-from redbroker.client.tracing import opentelemetry
+from redbroker.client.config import ClientConfig, build_configs, warn_once
+from redbroker.client.tracing import load_opentelemetry
 from redbroker.engine import Engine
-from redbroker.engine.audit.changes import this_user
+from redbroker.engine.audit.changes import describe_current_user
 from redbroker.engine.startup import preload
-from redbroker.engine.storage_url import is_kafka, storage_name
+from redbroker.engine.storage_url import format_storage_name, is_kafka
 from redbroker.settings.config import DEFAULTS, NotGiven, Settings
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class Connection:
         if isinstance(storage, Settings):
             self.settings = storage
         else:
-            _, self.settings = configure(ConnectionConfig, storage, mapping=None, keywords=settings)
+            _, self.settings = build_configs(ConnectionConfig, storage, mapping=None, keywords=settings)
         self.client_id = settings.get("client_id", ClientConfig.model_fields["client_id"].default)
         if is_kafka(self.settings.storage_url):
             from redbroker.remote.engine import preload_apis
@@ -90,10 +90,10 @@ class Connection:
     async def __aenter__(self) -> Connection:
         if self._engine is not None:
             raise RuntimeError("This connection is open already.")
-        opentelemetry()  # a slow import
+        load_opentelemetry()  # a slow import
         if self.api == "sdk" and self.logs_risks and isinstance(self.settings.storage_url, NotGiven):
             warn_once(
-                f"No storage address is given, so this process uses {storage_name(self.settings.storage_url)}. Other"
+                f"No storage address is given, so this process uses {format_storage_name(self.settings.storage_url)}. Other"
                 " machines and containers get none of its records and jobs. Fix: set REDBROKER_STORAGE_URL to"
                 " redis://HOST:PORT, or to embedded: if you want this."
             )
@@ -117,7 +117,7 @@ class Connection:
         context = Engine.open(self.settings)
         engine = await context.__aenter__()
         self._engine = engine
-        engine.changes.author = this_user()
+        engine.changes.author = describe_current_user()
         engine.changes.api = self.api
         self._context = context
         if self.logs_risks:
@@ -126,7 +126,7 @@ class Connection:
         if self.api == "sdk":
             process = f"app {socket.gethostname()} (pid {os.getpid()})"
             # As in Kafka, a client can forbid the creation of topics for itself.
-            engine.own_rules.announce(process, f" {id(self):x}", but=("auto_create_topics",))
+            engine.own_rules.publish(process, f" {id(self):x}", but=("auto_create_topics",))
 
     async def __aexit__(
         self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -153,7 +153,7 @@ def configure_client(
     If `storage` is not a `Connection`, this creates one that the client must open and close.
     """
     if isinstance(storage, Connection):
-        config, _ = configure(model, storage_url=None, mapping=mapping, keywords=keywords, shared=True)
+        config, _ = build_configs(model, storage_url=None, mapping=mapping, keywords=keywords, shared=True)
         return config, storage, True
-    config, settings = configure(model, storage, mapping, keywords)
+    config, settings = build_configs(model, storage, mapping, keywords)
     return config, Connection(settings, client_id=config.client_id), False

@@ -18,7 +18,7 @@ from typing import Any
 from pydantic import BaseModel
 
 
-def difference(sent: Any, read: Any, path: str = "", *, defaults: bool = False) -> str | None:
+def describe_difference(sent: Any, read: Any, path: str = "", *, defaults: bool = False) -> str | None:
     """Describe the first part in which a decoded value differs from the sent one; return None if they are equal.
 
     The description names the part by its `path`, and omits its value, which may be secret. `defaults` is for values
@@ -50,7 +50,7 @@ def difference(sent: Any, read: Any, path: str = "", *, defaults: bool = False) 
         return f"{path or 'it'} would be read with other {'keys' if isinstance(sent, Mapping) else 'items'}"
     for name, sent_part in sent_parts.items():
         part_path = f"{path}.{name}" if path else str(name)
-        if description := difference(sent_part, read_parts[name], part_path, defaults=defaults):
+        if description := describe_difference(sent_part, read_parts[name], part_path, defaults=defaults):
             return description
     return None
 

@@ -18,7 +18,7 @@ __all__ = [
     "ProducerRecord",
     "SerializationError",
     "UndeclaredTypeError",
-    "as_exception",
+    "to_ordinary_exception",
 ]
 
 
@@ -113,7 +113,7 @@ class Fenced(KafkaError):
         )
 
 
-def as_exception(error: BaseException) -> Exception:
+def to_ordinary_exception(error: BaseException) -> Exception:
     """Return the error, or wrap it in a RuntimeError if asyncio treats it specially, as it does KeyboardInterrupt."""
     if isinstance(error, Exception) and not isinstance(error, StopIteration):
         return error

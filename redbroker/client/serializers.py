@@ -17,26 +17,26 @@ import orjson
 from pydantic import VERSION, BaseModel, TypeAdapter, ValidationError
 from pydantic_core import from_json, to_json
 
-from redbroker.base.types import record_name
-from redbroker.base.value_limits import limited
-from redbroker.client.differences import difference
+from redbroker.base.types import format_record_position
+from redbroker.base.value_limits import limit_json_decoder
+from redbroker.client.differences import describe_difference
 from redbroker.client.errors import DeserializationError
 from redbroker.client.types import ConsumerRecord
-from redbroker.streams.values.any_value import decode_value, without_ids
+from redbroker.streams.values.any_value import decode_value, remove_schema_ids
 from redbroker.streams.values.serdes import SchemaSerde, Serde
-from redbroker.streams.values.windowed_key import WindowedKey, windowed
+from redbroker.streams.values.windowed_key import WindowedKey, make_windowed_serde
 
-BOTH_NAMES: dict[str, Any] = {} if VERSION.startswith("2.10.") else {"by_alias": True, "by_name": True}
+BY_ALIAS_OR_NAME: dict[str, Any] = {} if VERSION.startswith("2.10.") else {"by_alias": True, "by_name": True}
 """Arguments that let pydantic read a field by its alias or by its name. Version 2.10 does not have them."""
 
 
-def adapter_for(annotation: Any) -> TypeAdapter[Any]:
-    """Return pydantic's adapter for a type. Read with it with the arguments `BOTH_NAMES`.
+def make_adapter(annotation: Any) -> TypeAdapter[Any]:
+    """Return pydantic's adapter for a type. Read with it with the arguments `BY_ALIAS_OR_NAME`.
 
     Raises TypeError for a field with an alias if pydantic lacks these arguments: it would give the field its default.
     """
     adapter: TypeAdapter[Any] = TypeAdapter(annotation)
-    if not BOTH_NAMES and "'validation_alias': " in repr(dict(adapter.core_schema)):
+    if not BY_ALIAS_OR_NAME and "'validation_alias': " in repr(dict(adapter.core_schema)):
         raise TypeError(f"Fields with an alias need pydantic 2.11, not {VERSION}. Fix: update pydantic.")
     return adapter
 
@@ -70,7 +70,7 @@ def make_verified_serializer(read: Callable[[bytes], Any], *writers: Callable[[A
     decode would stop all of them.
     """
 
-    decode = limited(read)
+    decode = limit_json_decoder(read)
 
     def encode(value: Any) -> bytes | None:
         if value is None:
@@ -79,9 +79,9 @@ def make_verified_serializer(read: Callable[[bytes], Any], *writers: Callable[[A
         for write in writers:
             try:
                 data = write(value)
-                problem = difference(value, decode(data))
+                problem = describe_difference(value, decode(data))
             except Exception as error:
-                problem = reason(error)
+                problem = describe_error(error)
             if problem is None:
                 return data
             first_problem = first_problem or problem
@@ -105,7 +105,7 @@ JSON = make_verified_serializer(from_json, _write_json)
 """Values of JSON: dict with str keys, list, str, numbers, bool and None. Integers of any size are exact."""
 
 
-def serializer_for(annotation: Any) -> Serde:
+def make_serializer(annotation: Any) -> Serde:
     """Return the serializer of a type, as a pair of `encode` and `decode`.
 
     The type is bytes, str, `dict`, `list` or Any (JSON), a dataclass, a pydantic model, a msgspec Struct, or any other
@@ -126,16 +126,16 @@ def serializer_for(annotation: Any) -> Serde:
         return JSON
     if annotation is WindowedKey or get_origin(annotation) is WindowedKey:
         [key_type] = get_args(annotation) or [str]
-        return windowed(serializer_for(key_type))
+        return make_windowed_serde(make_serializer(key_type))
     try:
         if has_structs(annotation):
             return _make_msgspec_serializer(annotation)
-        adapter = adapter_for(annotation)
+        adapter = make_adapter(annotation)
     except Exception as error:
         raise TypeError(f"{annotation!r} is not a type for keys or values: {error}") from None
 
     def read(data: bytes) -> Any:
-        return adapter.validator.validate_json(data, **BOTH_NAMES)
+        return adapter.validator.validate_json(data, **BY_ALIAS_OR_NAME)
 
     def write_with_aliases(value: Any) -> bytes:
         return adapter.serializer.to_json(value, by_alias=True, warnings=False)
@@ -178,7 +178,7 @@ def _restrict_to_class(cls: type, serializer: Serde) -> Serde:
     return Serde(encode, serializer.decode)
 
 
-def reason(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """Return the message of an error.
 
     For pydantic's, that is the first problem without the value, which may be secret.
@@ -205,8 +205,8 @@ def decode_record(record: ConsumerRecord, key: Serde, value: Serde) -> ConsumerR
         )
         part = "value"
         decoded = record._replace(key=decoded_key, value=decode_value(value, record.value, record.headers))
-        return decoded._replace(headers=without_ids(record.headers, key, value)) if record.headers else decoded
+        return decoded._replace(headers=remove_schema_ids(record.headers, key, value)) if record.headers else decoded
     except Exception as error:
-        name = record_name(record.topic, record.partition, record.offset)
-        why = reason(error).rstrip(".")  # first, because lists cut the message
+        name = format_record_position(record.topic, record.partition, record.offset)
+        why = describe_error(error).rstrip(".")  # first, because lists cut the message
         raise DeserializationError(f"{why}. The {part} of {name} cannot be decoded.", record) from error

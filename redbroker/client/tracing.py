@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from redbroker.client.types import ConsumerRecord, EncodedHeaders
 
-__all__ = ["OpenTelemetry", "context_headers", "merge_headers", "opentelemetry", "processing", "record_error"]
+__all__ = ["OpenTelemetry", "load_opentelemetry", "make_trace_headers", "merge_headers", "processing", "record_error"]
 
 SYSTEM = "messaging.system.name"
 SYSTEM_LEGACY = "messaging.system"
@@ -45,7 +45,7 @@ class OpenTelemetry(NamedTuple):
 
 
 @functools.cache
-def opentelemetry() -> OpenTelemetry | None:
+def load_opentelemetry() -> OpenTelemetry | None:
     """Return OpenTelemetry's API; None if it is not installed. The first client that opens imports it."""
     try:
         return OpenTelemetry(*(importlib.import_module(f"opentelemetry.{name}") for name in OpenTelemetry._fields))
@@ -54,7 +54,7 @@ def opentelemetry() -> OpenTelemetry | None:
 
 
 @functools.cache
-def tracer(api: OpenTelemetry) -> Any:
+def get_tracer(api: OpenTelemetry) -> Any:
     """Return the tracer of all spans. It also works if the service sets its tracer provider later."""
     return api.trace.get_tracer("redbroker")
 
@@ -64,7 +64,7 @@ def has_provider(api: OpenTelemetry) -> bool:
     return not isinstance(api.trace.get_tracer_provider(), api.trace.ProxyTracerProvider | api.trace.NoOpTracerProvider)
 
 
-def context_headers(api: OpenTelemetry) -> EncodedHeaders:
+def make_trace_headers(api: OpenTelemetry) -> EncodedHeaders:
     """Return the headers that carry the current trace context. Outside of a span, there are none."""
     if not api.context.get_current():
         return ()
@@ -90,16 +90,16 @@ def processing(record: ConsumerRecord, group: str | None = None) -> Iterator[Any
             with processing(record, "billing"):
                 await bill(record)
     """
-    api = opentelemetry()
+    api = load_opentelemetry()
     if api is None:
         yield None
         return
-    attributes = attributes_of(record, group)
+    attributes = make_span_attributes(record, group)
     context = api.context.Context()  # a record without a trace starts a new one, even if the caller is in a span
     if record.headers:
-        context = api.propagate.extract(carrier_of(record.headers), context)
+        context = api.propagate.extract(make_carrier(record.headers), context)
     # `start_as_current_span` would take three times as long (14 µs), even if the service records no spans.
-    span = tracer(api).start_span(f"process {record.topic}", context, api.trace.SpanKind.CONSUMER, attributes)
+    span = get_tracer(api).start_span(f"process {record.topic}", context, api.trace.SpanKind.CONSUMER, attributes)
     token = api.context.attach(api.trace.set_span_in_context(span, context))
     try:
         yield span
@@ -111,7 +111,7 @@ def processing(record: ConsumerRecord, group: str | None = None) -> Iterator[Any
         span.end()
 
 
-def attributes_of(record: ConsumerRecord, group: str | None, count: int = 1) -> dict[str, Any]:
+def make_span_attributes(record: ConsumerRecord, group: str | None, count: int = 1) -> dict[str, Any]:
     """Return the attributes of a span that processes a record, or a batch of `count` records that begins with it."""
     attributes: dict[str, Any] = {
         SYSTEM: "kafka",
@@ -137,7 +137,7 @@ def attributes_of(record: ConsumerRecord, group: str | None, count: int = 1) -> 
 
 def record_error(span: Any, error: BaseException) -> None:
     """Record an error in a span of `processing`. Exceptions that leave the block are recorded without this call."""
-    api = opentelemetry()
+    api = load_opentelemetry()
     if api is not None and span is not None and span.is_recording():
         span.set_attribute(ERROR_TYPE, type(error).__qualname__)
         with contextlib.suppress(Exception):  # str(error) may fail
@@ -145,6 +145,6 @@ def record_error(span: Any, error: BaseException) -> None:
             span.record_exception(error)
 
 
-def carrier_of(headers: Sequence[tuple[str, bytes | None]]) -> dict[str, str]:
+def make_carrier(headers: Sequence[tuple[str, bytes | None]]) -> dict[str, str]:
     """Return headers as propagators read them: a string for each name. If a name repeats, the last value counts."""
     return {name: value.decode(errors="replace") for name, value in headers if value is not None}

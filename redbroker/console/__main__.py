@@ -24,7 +24,7 @@ from pathlib import Path
 import anyio
 import orjson
 
-from redbroker.base.logs import configure
+from redbroker.base.logs import configure_logging
 from redbroker.console.hosting.serving import serve
 from redbroker.settings.config import Settings
 
@@ -40,7 +40,7 @@ async def main() -> None:
     if start_message is None:  # the worker has ended already
         return
     settings = Settings(**start_message["settings"])
-    configure(settings.log_format, settings.log_level)
+    configure_logging(settings.log_format, settings.log_level)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(_cancel_after_input, tasks.cancel_scope)
         tasks.start_soon(_end_if_busy)

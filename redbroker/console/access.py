@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, NoReturn
 from urllib.parse import quote, unquote
 
 from redbroker.admin.caller import Caller
-from redbroker.base.errors import KafkaError, UsageError, without_servers
+from redbroker.base.errors import KafkaError, UsageError, hide_redis_addresses
 from redbroker.broker.audit import Audit, Event
-from redbroker.broker.authorizer import CLUSTER_NAME, Authorizer, authorizer_for
-from redbroker.broker.listeners import advertised_hosts, checks_acls, named_listeners
+from redbroker.broker.authorizer import CLUSTER_NAME, Authorizer, create_authorizer
+from redbroker.broker.listeners import checks_acls, list_advertised_hosts, parse_listeners
 from redbroker.broker.session import ANONYMOUS, Session
 from redbroker.security.addresses import is_loopback
 from redbroker.security.permissions import Permission
@@ -118,7 +118,7 @@ class ConsoleUser(Caller):
 
     def redact(self, error: str) -> str:
         """Return an error message without the addresses of Redis servers, unless the user may know the cluster."""
-        return error if self.sees_cluster else without_servers(error)
+        return error if self.sees_cluster else hide_redis_addresses(error)
 
     def may_change(self, permission: Permission, name: str) -> bool:
         """Return True if the user may change the resource in the console."""
@@ -131,12 +131,12 @@ class ConsoleUser(Caller):
     def require(self, permission: Permission, name: str) -> None:
         """Raise the error that Kafka clients get without this permission."""
         if not self.allows(permission, name):
-            rule = self.authorizer.reason(self.session, permission, name)
-            self.deny(permission, name, rule, permission.missing(self.session.principal, name))
+            rule = self.authorizer.explain_denial(self.session, permission, name)
+            self.deny(permission, name, rule, permission.format_missing(self.session.principal, name))
 
     def deny(self, permission: Permission, name: str, rule: str, message: str) -> NoReturn:
         """Raise the error of a missing permission, and write it to the audit log with `rule` as the reason."""
-        if not self.audit.omits(Event.DENIED, self.session):
+        if not self.audit.omit_if_over_limit(Event.DENIED, self.session):
             operation, resource_type = str(permission).split()
             self._write_audit_event(Event.DENIED, operation=operation, resource=f"{resource_type}:{name}", rule=rule)
         raise KafkaError(permission.error_code, message)
@@ -158,7 +158,7 @@ class ConsoleUser(Caller):
         if self.managing_refusal:
             self.deny(permission, CLUSTER_NAME, "the user has no login of the Kafka port", self.managing_refusal)
 
-    async def write_line(self, change: str, details: dict[str, str]) -> None:
+    async def write_audit_line(self, change: str, details: dict[str, str]) -> None:
         """Write a change of this user to the audit log."""
         self._write_audit_event(Event.CHANGED, change=change, **details)
 
@@ -186,13 +186,13 @@ class Access:
         self._may_change = may_change
         self._secret = secret.encode()
         self._audit = audit or Audit()
-        self._authorizer = authorizer_for(engine, engine.settings) if secret else Authorizer()
-        self.hosts = advertised_hosts(engine.settings)
+        self._authorizer = create_authorizer(engine, engine.settings) if secret else Authorizer()
+        self.hosts = list_advertised_hosts(engine.settings)
         """Names of this machine that clients know."""
         self.only_here = not secret or is_loopback(engine.settings.http_host)
         """True if only this machine can connect."""
         settings = engine.settings
-        self.acls_off = (of_worker or bool(secret)) and not checks_acls(settings, named_listeners(settings))
+        self.acls_off = (of_worker or bool(secret)) and not checks_acls(settings, parse_listeners(settings))
         """True if the worker checks no ACLs. Without a worker, this is unknown."""
         self.through_worker = bool(secret)
         """True if a worker has passed on each request, so at least that one runs."""

@@ -11,7 +11,7 @@ from starlette.middleware import Middleware
 from starlette.routing import Mount
 
 from redbroker.base.errors import KafkaError, UsageError
-from redbroker.broker.http.prefix import Prefixed
+from redbroker.broker.http.prefix import PrefixMiddleware
 from redbroker.broker.http.unknown import is_browser
 from redbroker.console.entrance import Entrance
 from redbroker.console.faults import format_error, get_http_status
@@ -69,16 +69,16 @@ NO_STORE = (b"cache-control", b"no-store")
 
 NO_MEMORY = "This page needs more memory than the console may use; fix: show fewer or smaller messages."
 
-PARTS = (
+PAGE_MODULES = (
     acls, audit, charts, dead_letters, find, group_changes, groups, keys, memory, message, messages, overview, produce,
     queues, quotas, resending, streams, topic, topic_changes, topics, transactions, users,
 )  # fmt: skip
 
 
-def application(console: Console) -> ASGIApp:
+def build_application(console: Console) -> ASGIApp:
     """Build the ASGI application with all pages, static files, error pages and security headers."""
     routes: list[BaseRoute] = []
-    for page_module in PARTS:
+    for page_module in PAGE_MODULES:
         routes += page_module.routes
     routes.append(Mount("/static", Files()))
     app = Starlette(
@@ -93,7 +93,9 @@ def application(console: Console) -> ASGIApp:
         middleware=[Middleware(Entrance, access=console.access)],
     )
     app.state.console = console
-    return SafeHeaders(Prefixed(app))  # outside, because Starlette handles unexpected errors after all middleware
+    return SafeHeaders(
+        PrefixMiddleware(app)
+    )  # outside, because Starlette handles unexpected errors after all middleware
 
 
 class SafeHeaders:

@@ -12,8 +12,8 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.console.access import Permission
 from redbroker.console.stores import StoreSizes
 from redbroker.console.values import DisplayedBytes
-from redbroker.engine.interface import on_redis
-from redbroker.engine.storage_url import storage_name
+from redbroker.engine.interface import require_redis
+from redbroker.engine.storage_url import format_storage_name
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -69,7 +69,7 @@ class Console:
     @property
     def engine(self) -> Engine:
         """The engine."""
-        return on_redis(self.connection.engine)
+        return require_redis(self.connection.engine)
 
     @property
     def cluster(self) -> OverRedis:
@@ -79,7 +79,7 @@ class Console:
     @property
     def storage(self) -> str:
         """The storage URL without its password."""
-        return storage_name(self.engine.settings.storage_url)
+        return format_storage_name(self.engine.settings.storage_url)
 
 
 def get_console(request: Request) -> Console:

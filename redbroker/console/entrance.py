@@ -18,7 +18,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 
 from redbroker.console.rendering import render_page
-from redbroker.security.addresses import foreign_host
+from redbroker.security.addresses import find_foreign_host
 
 if TYPE_CHECKING:
     from starlette.datastructures import Headers
@@ -61,7 +61,7 @@ class Entrance:
         user = self._access.identify_user(request)
         if user is None:
             return PlainTextResponse("Only the worker can send requests to this port.\n", 403)
-        rejected_host = foreign_host(
+        rejected_host = find_foreign_host(
             request.headers.get("host", ""), self._access.hosts, only_here=self._access.only_here
         )
         if rejected_host and not user.name:

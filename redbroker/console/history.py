@@ -281,8 +281,8 @@ class History:
                 partitions += [(topic, partition) for partition in range(topic.partitions)]
         logs: dict[str, list[PartitionStatus | None]] = {}
         memory: dict[str, list[int | None]] = {}
-        statuses = await self._engine.status.partitions(partitions)
-        sizes = await self._recent_memory.of(partitions, statuses)
+        statuses = await self._engine.status.load_partitions(partitions)
+        sizes = await self._recent_memory.estimate_bytes(partitions, statuses)
         for (topic, _), status, nbytes in zip(partitions, statuses, sizes, strict=True):
             logs.setdefault(topic.name, []).append(status)
             memory.setdefault(topic.name, []).append(nbytes)

@@ -9,12 +9,13 @@ from typing import TYPE_CHECKING, Any
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from starlette.responses import HTMLResponse
 
-from redbroker.broker.http.prefix import with_prefix
+from redbroker.base.units import format_count
+from redbroker.broker.http.prefix import add_prefix_to_links
 from redbroker.console.access import Permission
 from redbroker.console.context import get_console, get_user, is_from_console
 from redbroker.console.files import build_static_url
 from redbroker.console.summary import summarize_topic
-from redbroker.operations.wording import counted, format_duration, format_size
+from redbroker.operations.wording import format_duration, format_size
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -52,7 +53,7 @@ TEMPLATES.globals["static"] = build_static_url
 TEMPLATES.globals["Permission"] = Permission
 TEMPLATES.globals["summarize_topic"] = summarize_topic
 TEMPLATES.filters.update(
-    size=format_size, age=format_duration, counted=counted, number=format_number, clock=format_time
+    size=format_size, age=format_duration, counted=format_count, number=format_number, clock=format_time
 )
 
 
@@ -71,4 +72,4 @@ def render_page(request: Request, template: str, status: int = 200, **values: An
         result=request.query_params.get("result", "") if is_from_console(request) else "",
         **values,
     )
-    return HTMLResponse(with_prefix(html, request.scope), status)
+    return HTMLResponse(add_prefix_to_links(html, request.scope), status)

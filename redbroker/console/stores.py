@@ -11,7 +11,7 @@ import time
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.reports.memory import OUTBOX, StoreRow, measure_stores
-from redbroker.base.background import Tasks
+from redbroker.base.background import TaskSet
 from redbroker.base.errors import KafkaError
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ class StoreSizes:
 
     def __init__(self) -> None:
         self._newest: dict[str, Measurement] = {}
-        self._running = Tasks()
+        self._running = TaskSet()
         self._lock = asyncio.Lock()
 
     async def load(self, engine: Engine, application: Application) -> Measurement | None:

@@ -16,13 +16,13 @@ from functools import cached_property, partial
 from typing import Any
 
 from redbroker.app.app import RedBroker
-from redbroker.app.jobs.job import PROGRESS_BYTES_MAX, Job, TryAgain, result_keep_ms
+from redbroker.app.jobs.job import PROGRESS_BYTES_MAX, Job, TryAgain, parse_result_keep_ms
 from redbroker.app.jobs.job_results import encode_result
 from redbroker.app.jobs.sent_job import JobStatus
 from redbroker.app.jobs.signature import Signature
 from redbroker.app.jobs.worker import Target
 from redbroker.app.retries import Retry
-from redbroker.base.error_text import traceback_of
+from redbroker.base.error_text import format_traceback
 from redbroker.base.errors import KafkaError
 from redbroker.django_tasks.framework import backends, base, checks, exceptions, import_tasks, now, signals
 from redbroker.django_tasks.results import build_task_result
@@ -140,7 +140,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
         try:
             if not self.queues:
                 raise ValueError("QUEUES is empty, so no process would know what to run. Fix: list all queues.")
-            result_keep_ms(options.pop("result"))  # raises if it is a wrong duration
+            parse_result_keep_ms(options.pop("result"))  # raises if it is a wrong duration
             app = RedBroker(**options)
             for name in sorted(self.queues):
                 queue = app.queue(name, priorities=True, **queue_options)
@@ -176,7 +176,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
         except BaseException as error:
             path = f"{type(error).__module__}.{type(error).__qualname__}"
             retry = self._app.queues[queue].options.retry
-            attempt["error"] = {"exception_class_path": path, "traceback": traceback_of(error, TRACEBACK_BYTES_MAX)}
+            attempt["error"] = {"exception_class_path": path, "traceback": format_traceback(error, TRACEBACK_BYTES_MAX)}
             attempt["finished_at"] = now().isoformat()
             failure = error if isinstance(error, Exception) else RuntimeError(f"The task has raised {error!r}.")
             if isinstance(error, TryAgain):

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
-from redbroker.base.background import all_of
+from redbroker.base.background import run_all
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.audit.changes import Changes
@@ -52,7 +52,7 @@ from redbroker.engine.transactions.abandoned import Abandoned
 from redbroker.engine.transactions.held_up import HeldUp
 from redbroker.engine.transactions.maintenance import Maintenance as TransactionMaintenance
 from redbroker.engine.transactions.markers import Markers
-from redbroker.engine.transactions.members import abort_of_members
+from redbroker.engine.transactions.members import abort_member_transactions
 from redbroker.engine.transactions.outages import Outages
 from redbroker.engine.transactions.transactions import Transactions
 from redbroker.engine.transactions.writes import TransactionalWrites
@@ -119,9 +119,9 @@ async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifet
         first_checks=first_checks,
         second_checks=[check_settings],
     )
-    notifications.stretch = engine.workers.stretch
+    notifications.stretch = engine.workers.interval_multiplier
     if replica_counts:
-        replica_counts.stretch = engine.workers.stretch
+        replica_counts.stretch = engine.workers.interval_multiplier
         lifetime.run(replica_counts.run())
         if storage.target.sentinel:
             lifetime.run(replica_counts.watch())
@@ -202,24 +202,24 @@ async def assemble(
         storage,
         notifications,
         settings,
-        copies=durability.copies,
-        choice=durability.choice,
+        copies=durability.required_copies,
+        choice=durability.format_copies_advice,
         exists=topics.exists,
         pressure=pressure,
     )
     lifetime.at_end(log.close)
     expiry = Expiry(storage, pressure, settings.key_prefix)
-    log.partitions.holds = expiry.holds
-    workers = Workers(storage, keys, settings, gone=log.worker_gone)
+    log.partitions.track_expiry = expiry.track_expiry
+    workers = Workers(storage, keys, settings, gone=log.note_worker_gone)
     workers.losses = lambda: topics.losses
     workers.on_removed = topics.maybe_lost
-    topics.stretch = workers.stretch
-    changes.stretch = workers.stretch
-    security.stretch = workers.stretch
-    pressure.workers = lambda: len(workers.live())
-    shares = Shares(storage, log, notifications, settings, durability.copies)
+    topics.interval_multiplier = workers.interval_multiplier
+    changes.stretch = workers.interval_multiplier
+    security.interval_multiplier = workers.interval_multiplier
+    pressure.count_workers = lambda: len(workers.live())
+    shares = Shares(storage, log, notifications, settings, durability.required_copies)
     shares.is_paused = topics.configs.is_paused
-    shares.choice = durability.choice
+    shares.format_copies_advice = durability.format_copies_advice
     groups = Groups(storage, notifications, settings, durability, topics, shares)
     lifetime.at_end(groups.close)
     offsets = Offsets(groups, settings, topics)
@@ -229,8 +229,12 @@ async def assemble(
     transactions = Transactions(storage, settings, durability, markers, producer_ids.new_transactional, expiry)
     lifetime.at_end(transactions.close)
     abandoned = Abandoned(storage, log, pending_offsets, transactions, markers)
-    group_maintenance = GroupMaintenance(groups, offsets, workers, settings, partial(abort_of_members, transactions))
-    transaction_maintenance = TransactionMaintenance(transactions, workers, Outages(storage, workers.stretch))
+    group_maintenance = GroupMaintenance(
+        groups, offsets, workers, settings, partial(abort_member_transactions, transactions)
+    )
+    transaction_maintenance = TransactionMaintenance(
+        transactions, workers, Outages(storage, workers.interval_multiplier)
+    )
     held_up = HeldUp(log.partitions, offsets, transaction_maintenance, abandoned)
     status = ClusterStatus(storage, settings)
     evictable = Evictable(cast("RedisStorage", storage), topics, status, settings.key_prefix)
@@ -257,12 +261,12 @@ async def assemble(
                 part.changed()
 
     # First the topics: the others need the rules of the cluster, and a Redis that has lost its data gets no new id.
-    await all_of(
+    await run_all(
         *(check() for check in first_checks),
         notifications.listen(keys.changes, pass_on_change),
         topics.reload(),
     )
-    *_, cluster_id = await all_of(
+    *_, cluster_id = await run_all(
         *(check() for check in second_checks),
         workers.refresh(),
         pressure.check(),
@@ -279,7 +283,7 @@ async def assemble(
         durability,
         pressure,
         notifications,
-        janitor.own_partitions,
+        janitor.list_led_partitions,
         janitor.retention.run,
     )
     lifetime.at_end(tier.close)

@@ -10,7 +10,7 @@ from typing import Any
 
 import anyio
 
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 
 log = logging.getLogger(__name__)
 
@@ -40,4 +40,4 @@ class Lifetime(contextlib.AsyncExitStack):
                 log.error("%s has stopped unexpectedly.", task.get_coro(), exc_info=error)
 
         task.add_done_callback(log_failure)
-        self.at_end(lambda: stop(task))
+        self.at_end(lambda: cancel_and_wait(task))

@@ -50,7 +50,7 @@ def count_load(nbytes: int) -> None:
         loads.nbytes += nbytes
 
 
-def loaded(reply: T) -> T:
+def count_reply(reply: T) -> T:
     """Add the bytes of a Redis reply to what the current request has loaded, and return the reply unchanged."""
     if LOADS.get():
         values = reply if isinstance(reply, list) else [reply]

@@ -43,21 +43,21 @@ class Waiter:
     grown by `missing`. `gained` is how much each has grown so far.
     """
 
-    __slots__ = ("gained", "known", "missing")
+    __slots__ = ("gained", "required_growth", "seen_counters")
 
     def __init__(self, known: Mapping[bytes, int], missing: int) -> None:
-        self.known = known
-        self.missing = max(1, missing)
+        self.seen_counters = known
+        self.required_growth = max(1, missing)
         self.gained: dict[bytes, int] = {}
 
-    def announced(self, channel: bytes, counter: int) -> None:
+    def note_counter(self, channel: bytes, counter: int) -> None:
         """Note the new counter of a channel, and end the wait if the counters have grown enough.
 
         A counter that went back ends the wait, too: the log is another one then.
         """
-        gain = counter - self.known[channel]
+        gain = counter - self.seen_counters[channel]
         self.gained[channel] = gain
-        if gain < 0 or sum(self.gained.values()) >= self.missing:
+        if gain < 0 or sum(self.gained.values()) >= self.required_growth:
             self.wake(True)
 
     def wake(self, result: bool) -> None:
@@ -87,7 +87,6 @@ class Channel:
     """One channel: its waiters and listeners, and the last notification with its time."""
 
     __slots__ = (
-        "confirmed",
         "counter",
         "end",
         "idle_since_s",
@@ -95,6 +94,7 @@ class Channel:
         "name",
         "notified_s",
         "readers",
+        "subscription_number",
         "waiters",
     )
 
@@ -103,7 +103,7 @@ class Channel:
         self.waiters: set[Waiter] = set()
         self.listeners: list[Callable[[bytes], None]] = []
         self.readers: tuple[Callable[[bytes], None], ...] = ()
-        self.confirmed = 0  # the number of the active subscription; 0: there is none
+        self.subscription_number = 0  # the number of the active subscription; 0: there is none
         self.counter = 0
         self.end = NO_END  # the log end offset of the last notification
         self.notified_s = float("-inf")
@@ -150,15 +150,15 @@ class Notifications:
     def enter(self, waiter: Waiter) -> None:
         """Register a waiter on its channels. It is woken when its counters have grown enough, perhaps at once."""
         oldest_valid_s = self._loop.time() - RETAINED_S
-        for name in waiter.known:
+        for name in waiter.seen_counters:
             channel = self._ensure_channel(name)
             channel.waiters.add(waiter)
-            if channel.notified_s >= oldest_valid_s and channel.counter > waiter.known[name]:
-                waiter.announced(name, channel.counter)
+            if channel.notified_s >= oldest_valid_s and channel.counter > waiter.seen_counters[name]:
+                waiter.note_counter(name, channel.counter)
 
     def leave(self, waiter: Waiter) -> None:
         """Remove a waiter from its channels."""
-        for name in waiter.known:
+        for name in waiter.seen_counters:
             channel = self._ensure_channel(name)
             channel.waiters.discard(waiter)
             channel.idle_since_s = self._loop.time()
@@ -180,41 +180,41 @@ class Notifications:
         finally:
             state.readers = tuple(other for other in state.readers if other is not reader)
 
-    def awaited(self, channel: bytes) -> bool:
+    def is_awaited(self, channel: bytes) -> bool:
         """Return whether any call waits on this channel now."""
         state = self._channels.get(channel)
         return state is not None and bool(state.waiters)
 
-    def end(self, channel: bytes) -> int:
+    def get_end_offset(self, channel: bytes) -> int:
         """Return the log end offset of the channel's last notification, or `NO_END` before the first one."""
         state = self._channels.get(channel)
         return NO_END if state is None else state.end
 
-    def counter(self, channel: bytes) -> int:
+    def get_counter(self, channel: bytes) -> int:
         """Return the counter of the channel's last notification, or 0 before the first one."""
         state = self._channels.get(channel)
         return 0 if state is None else state.counter
 
-    def moved(self, channel: bytes, counter: int) -> bool:
+    def has_advanced(self, channel: bytes, counter: int) -> bool:
         """Return whether the channel's last notification had a greater counter than `counter`."""
         state = self._channels.get(channel)
         return state is not None and state.counter > counter
 
-    def subscription(self, channel: bytes) -> int:
+    def get_subscription(self, channel: bytes) -> int:
         """Return the number of the channel's active subscription, which receives every append; 0 without one.
 
         If the number is the same before a read and now, the notification of every append since that read has arrived,
         or it is on the way and will end the wait.
         """
         state = self._channels.get(channel)
-        return 0 if state is None else state.confirmed
+        return 0 if state is None else state.subscription_number
 
-    def unchanged(self, channel: bytes, end: int, subscription: int) -> bool:
+    def is_unchanged(self, channel: bytes, end: int, subscription: int) -> bool:
         """Return whether `subscription` is still active, and has reported no log end offset greater than `end`."""
         state = self._channels.get(channel)
         if state is None or subscription <= 0:
             return False
-        return subscription == state.confirmed and state.end <= end
+        return subscription == state.subscription_number and state.end <= end
 
     async def listen(self, channel: bytes, callback: Callable[[bytes], None]) -> None:
         """Call `callback` with every message of `channel` until this is closed; b"" means that some may be missing."""
@@ -228,14 +228,14 @@ class Notifications:
 
     # --- for writers ---------------------------------------------------------------------------------------------
 
-    def announce(self, channel: bytes, end: int, counter: int) -> None:
+    def notify_locally(self, channel: bytes, end: int, counter: int) -> None:
         """Wake the waiters of this process at once, without Redis, after it has made a change itself.
 
         The reply of an append may arrive after the notification of a later one. While a subscription is active, an
         older counter is therefore ignored.
         """
         state = self._channels.get(channel)
-        if state is not None and (counter > state.counter or not state.confirmed):
+        if state is not None and (counter > state.counter or not state.subscription_number):
             self._record_and_wake(state, end, counter)
 
     def advance(self, channel: bytes, end: int, counter: int) -> None:
@@ -257,7 +257,7 @@ class Notifications:
             if digits.isdigit() and self._is_from_own_database(digits):
                 end = int(prefix) if prefix.isdigit() else NO_END
                 counter = int(digits)
-                if counter == 0 and state.confirmed:
+                if counter == 0 and state.subscription_number:
                     # The partition or group was deleted. If it was empty, no counter shows that. A new subscription
                     # number keeps readers from using the state that they have read before.
                     self._mark_subscribed(state)
@@ -294,7 +294,7 @@ class Notifications:
     def _mark_subscribed(self, channel: Channel) -> None:
         """Give a channel a new subscription number: its subscription is active from now on."""
         self._subscription_count += 1
-        channel.confirmed = self._subscription_count
+        channel.subscription_number = self._subscription_count
 
     def _record_and_wake(self, channel: Channel, end: int, counter: int) -> None:
         """Store a notification as the channel's last one, and pass its counter to all waiters."""
@@ -302,4 +302,4 @@ class Notifications:
         channel.counter = counter
         channel.notified_s = self._loop.time()
         for waiter in list(channel.waiters):
-            waiter.announced(channel.name, counter)
+            waiter.note_counter(channel.name, counter)

@@ -44,7 +44,7 @@ def _read_file(path: Path) -> str:
 
 
 @cache
-def contract(path: Path) -> dict[str, list[str]]:
+def read_contract(path: Path) -> dict[str, list[str]]:
     """Return the words in the header of a Lua file by their label, such as `{"KEYS": ["log", "state"]}`."""
     words: dict[str, list[str]] = {}
     for label, line in HEADER.findall(_read_file(path)):
@@ -53,12 +53,12 @@ def contract(path: Path) -> dict[str, list[str]]:
 
 
 @cache
-def libraries(path: Path) -> tuple[Path, ...]:
+def list_libraries(path: Path) -> tuple[Path, ...]:
     """Return the files in lua/lib/ that a Lua file needs. Each comes after the files that it uses itself."""
     ordered: dict[Path, None] = {}  # a set that keeps its order
-    for name in contract(path).get("USES", []):
+    for name in read_contract(path).get("USES", []):
         library = LUA / "lib" / f"{name}.lua"
-        ordered |= dict.fromkeys([*libraries(library), library])
+        ordered |= dict.fromkeys([*list_libraries(library), library])
     return tuple(ordered)
 
 
@@ -66,8 +66,8 @@ def libraries(path: Path) -> tuple[Path, ...]:
 def script(name: str) -> Script:
     """Return the script in `lua/<name>.lua`, preceded by its libraries and by the variables of its header."""
     path = LUA / f"{name}.lua"
-    library_sources = [_read_file(library) for library in libraries(path)]
-    source = "\n".join([*library_sources, *_declare_variables(contract(path)), _read_file(path)]).encode()
+    library_sources = [_read_file(library) for library in list_libraries(path)]
+    source = "\n".join([*library_sources, *_declare_variables(read_contract(path)), _read_file(path)]).encode()
     return Script(name, source, hashlib.sha1(source).hexdigest().encode())
 
 

@@ -41,7 +41,7 @@ class Address(NamedTuple):
         return f"{self.host}:{self.port}" if self.port else self.host
 
 
-def read_address(address: str) -> Address:
+def parse_address(address: str) -> Address:
     """Parse `host:port` or `[v6]:port`."""
     host, _, port = address.rpartition(":")
     return Address(host.strip("[]"), int(port))

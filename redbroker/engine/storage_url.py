@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from redbroker.base.text_files import without_quotes
+from redbroker.base.text_files import strip_quotes
 
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
@@ -48,11 +48,11 @@ def embedded_directory(url: str) -> Path:
     folder = Path(path).expanduser().absolute()
     if folder.exists():
         return folder
-    cleaned_path = os.path.expandvars(without_quotes(path.strip()))
+    cleaned_path = os.path.expandvars(strip_quotes(path.strip()))
     return Path(cleaned_path).expanduser().absolute()
 
 
-async def free_disk_bytes(url: str) -> int | None:
+async def read_free_disk_bytes(url: str) -> int | None:
     """Return the free space on the disk of the embedded server; None for other servers, or if its folder is gone."""
     with suppress(OSError):
         if is_embedded(url):
@@ -61,7 +61,7 @@ async def free_disk_bytes(url: str) -> int | None:
     return None
 
 
-def storage_name(url: str) -> str:
+def format_storage_name(url: str) -> str:
     """Return the URL for messages: without passwords, or with the folder of the embedded server."""
     return f"{EMBEDDED}{embedded_directory(url)}" if is_embedded(url) else redact_url(url)
 

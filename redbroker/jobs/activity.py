@@ -44,7 +44,7 @@ class Period(NamedTuple):
 
 
 class Running(NamedTuple):
-    """What a member runs: its host and process id, and for how many seconds each job runs, by `record_key`."""
+    """What a member runs: its host and process id, and for how many seconds each job runs, by `build_record_key`."""
 
     process: str
     jobs: dict[str, float]
@@ -70,12 +70,12 @@ class FunctionTotals:
         self.longest_s = max(period.longest_s, self.longest_s)
 
 
-def record_key(topic: Topic, partition: int, offset: int) -> str:
+def build_record_key(topic: Topic, partition: int, offset: int) -> str:
     """Return the key of a job in these reports. It has the topic's id, so a topic that is created again has others."""
     return f"{topic.hex.decode()[:12]}:{partition}@{offset}"
 
 
-async def functions_of(engine: Engine, queue: str) -> list[dict[str, Any]]:
+async def load_function_stats(engine: Engine, queue: str) -> list[dict[str, Any]]:
     """Load the reports of all processes, and return a row for each function with its attempts of the last hour.
 
     `per_minute` is the rate of the last five to ten minutes.
@@ -111,7 +111,7 @@ async def functions_of(engine: Engine, queue: str) -> list[dict[str, Any]]:
     ]
 
 
-async def running_of(engine: Engine, queue: str, members: Iterable[str]) -> dict[str, Running]:
+async def load_running_jobs(engine: Engine, queue: str, members: Iterable[str]) -> dict[str, Running]:
     """Load which jobs these members have last reported as running, by member id.
 
     Name only members that hold locks: others may be dead, and their reports out of date.

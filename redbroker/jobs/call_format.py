@@ -13,7 +13,7 @@ from redbroker.jobs.store import Calls
 CALLS_MAX = 200
 JSON_BYTES_MAX = 4 << 20
 """The most calls, and the most bytes of JSON, in one request."""
-CONSUMING = ("read", "find", "scheduled", "cancel", "cancel_unique")
+CONSUMING_CALLS = ("read", "find", "scheduled", "cancel", "cancel_unique")
 """The calls that count for the quota to consume."""
 CONFIG = ConfigDict(val_json_bytes="base64", ser_json_bytes="base64", extra="forbid")
 
@@ -30,7 +30,7 @@ class Format(NamedTuple):
 
 
 @functools.cache
-def format_of(call: str) -> Format:
+def get_call_format(call: str) -> Format:
     """Return the format of the method of `Calls` with this name, built from its annotations."""
     method = getattr(Calls, call)
     types = get_type_hints(method, include_extras=True)

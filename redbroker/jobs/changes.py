@@ -16,26 +16,26 @@ from collections.abc import AsyncIterator, Collection, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.types import ConsumerRecord
 from redbroker.engine.loads import check_loads
 from redbroker.engine.log.log import Read
-from redbroker.engine.shares.delayed import NEXT_BYTES, DelayedRecord, Place, new_id, own_key
+from redbroker.engine.shares.delayed import NEXT_BYTES, DelayedRecord, RecordLocation, make_lookup_key, new_id
 from redbroker.engine.shares.results import TTL_MS
 from redbroker.jobs.batches import decode_job_batches
 from redbroker.jobs.origin import Origin, encode_no_result
 from redbroker.jobs.records import (
-    ID,
+    GENERATED_ID,
+    ID_HEADER,
     NO_OFFSET,
-    OWN_ID,
     UNIQUE_PARTITION,
-    level_names,
+    list_priority_topics,
     read_job_id,
-    result_ms,
-    unique_of,
+    read_result_keep_ms,
+    read_unique_key,
     wants_result,
 )
-from redbroker.jobs.repeated import repeated
+from redbroker.jobs.repeated import call_with_retries
 from redbroker.wire.records import build_batch, iter_records, read_header, read_payload
 
 if TYPE_CHECKING:
@@ -44,12 +44,12 @@ if TYPE_CHECKING:
     from redbroker.engine.shares.results import Results, StoredJob
     from redbroker.engine.shares.shares import Outcome
 
-STORE_S = 60.0
+STORE_TIMEOUT_S = 60.0
 """Calls that fail are not repeated for longer. After two minutes, a job could be stored twice."""
 RECORD_NAME = re.compile(r"(.+):(\d{1,9}):(\d{1,18})", re.ASCII)
 """The topic, partition and offset in a name such as `mails:0:42`."""
 ANY_ID = ""
-"""The id in the `Place` of a job that is named by its record."""
+"""The id in the `RecordLocation` of a job that is named by its record."""
 CHUNK_SIZE = 200
 CLIENT_BYTES_MAX = 300_000
 """The batches of the SDK are smaller, unless they have one large job."""
@@ -73,9 +73,9 @@ class FoundJob(NamedTuple):
     @property
     def delayed_key(self) -> str:
         """Its key among the delayed records: its unique key, or else one from its id if it has `result=`; or empty."""
-        if unique := unique_of(self.record):
+        if unique := read_unique_key(self.record):
             return unique
-        return own_key(read_job_id(self.record)) if wants_result(self.record) else ""
+        return make_lookup_key(read_job_id(self.record)) if wants_result(self.record) else ""
 
 
 class QueueChanges:
@@ -85,7 +85,9 @@ class QueueChanges:
     results     the results as one client of a worker may see them. Default: those of the engine
     """
 
-    def __init__(self, engine: Engine, queue: str, timeout_s: float = STORE_S, results: Results | None = None) -> None:
+    def __init__(
+        self, engine: Engine, queue: str, timeout_s: float = STORE_TIMEOUT_S, results: Results | None = None
+    ) -> None:
         self._engine = engine
         self._queue = queue
         self._timeout_s = timeout_s
@@ -95,9 +97,9 @@ class QueueChanges:
     def topics(self) -> list[Topic]:
         """The existing topics of the queue's priorities, the highest first."""
         topics = []
-        for name in level_names(self._queue):
+        for name in list_priority_topics(self._queue):
             topic = self._engine.topics.get(name)
-            if topic is not None and self._engine.topics.configs.is_level(topic.name, self._queue):
+            if topic is not None and self._engine.topics.configs.is_priority_topic(topic.name, self._queue):
                 topics.append(topic)
         return topics
 
@@ -119,10 +121,14 @@ class QueueChanges:
         """Cancel one job: through its state if it has `result=`, else among the delayed records, else in the log."""
         record = job.record
         job_id = read_job_id(record)
-        if wants_result(record) and OWN_ID.fullmatch(job_id) and self.belongs_to_queue(await self._load_state(job_id)):
+        if (
+            wants_result(record)
+            and GENERATED_ID.fullmatch(job_id)
+            and self.belongs_to_queue(await self._load_state(job_id))
+        ):
             await self._results.note(job_id, queue=self._queue)  # its sender may not have stored its state yet
-            place = Place(job.topic, record.partition, job_id, record.offset, unique_of(record))
-            was_cancelled = await self.cancel_by_id(job_id, result_ms(record), place)
+            place = RecordLocation(job.topic, record.partition, job_id, record.offset, read_unique_key(record))
+            was_cancelled = await self.cancel_by_id(job_id, read_result_keep_ms(record), place)
             return "done" if was_cancelled else "finished"
         is_in_log = record.offset >= 0
         may_be_delayed = job.delayed_key or not is_in_log
@@ -151,14 +157,16 @@ class QueueChanges:
         delayed = self._engine.delayed
         has_cancelled = False
         for topic in topics:
-            job_id = await repeated(partial(delayed.holder, topic, UNIQUE_PARTITION, unique), self._timeout_s)
+            job_id = await call_with_retries(
+                partial(delayed.find_id_by_unique_key, topic, UNIQUE_PARTITION, unique), self._timeout_s
+            )
             if job_id:
                 has_cancelled |= await self._cancel_unstarted(topic, UNIQUE_PARTITION, unique, job_id)
             unschedule = partial(delayed.unschedule, topic, unique, id=new_id())
-            has_cancelled |= await repeated(unschedule, self._timeout_s)
+            has_cancelled |= await call_with_retries(unschedule, self._timeout_s)
         return has_cancelled
 
-    async def cancel_by_id(self, job_id: str, keep_ms: int, place: Place | None) -> bool:
+    async def cancel_by_id(self, job_id: str, keep_ms: int, place: RecordLocation | None) -> bool:
         """Cancel a job with `result=`, or notify the process that runs it. Return False if it has ended.
 
         First its state is marked as cancelled. Then, if its `place` is known, the job is removed from there. The mark
@@ -174,7 +182,7 @@ class QueueChanges:
         topic, partition, _, offset, unique = place
         is_in_log = offset >= 0
         may_be_delayed = unique or not is_in_log
-        if may_be_delayed and await self._cancel_unstarted(topic, partition, unique or own_key(job_id), job_id):
+        if may_be_delayed and await self._cancel_unstarted(topic, partition, unique or make_lookup_key(job_id), job_id):
             return True
         if is_in_log and await self._skip_record(topic, partition, offset, job_id):
             await results.store(job_id, cancelled_error, max(keep_ms, TTL_MS), cancelled=True, queue=self._queue)
@@ -186,7 +194,7 @@ class QueueChanges:
         Repeat it until that is 0. Schedules stay.
         """
         check_loads()
-        jobs = await self._engine.delayed.next(topic, partition, CHUNK_SIZE, max_bytes=NEXT_BYTES)
+        jobs = await self._engine.delayed.list_waiting(topic, partition, CHUNK_SIZE, max_bytes=NEXT_BYTES)
         await asyncio.gather(*(self._cancel_unstarted(topic, partition, job.key, job.id) for job in jobs))
         return len(jobs)
 
@@ -197,7 +205,7 @@ class QueueChanges:
         skipped. If it has `result=`, the cancellation is stored as its result.
         """
         cancel = partial(self._engine.delayed.cancel, topic, partition, self._queue, key, id=new_id(), only=job_id)
-        cancelled = await repeated(cancel, self._timeout_s)
+        cancelled = await call_with_retries(cancel, self._timeout_s)
         if cancelled is None:
             return False
 
@@ -205,7 +213,7 @@ class QueueChanges:
             is_in_log = cancelled.offset >= 0
             is_unreachable = not is_in_log or await self._skip_record(topic, partition, cancelled.offset, job_id)
             # Without a unique key, a process that gets the record looks only at the mark in the job's state.
-            needs_mark = is_in_log and key == own_key(job_id)
+            needs_mark = is_in_log and key == make_lookup_key(job_id)
             if needs_mark and not is_unreachable:  # storing a result would let the mark expire
                 return
             if cancelled.batch and not any(map(wants_result, iter_records(cancelled.batch))):
@@ -213,7 +221,7 @@ class QueueChanges:
             state = await self._load_state(job_id)
             if not self.belongs_to_queue(state):
                 return
-            keep_ms = TTL_MS if state is None else Origin.of(state).keep_ms
+            keep_ms = TTL_MS if state is None else Origin.from_state(state).keep_ms
             if needs_mark:
                 keep_ms = max(keep_ms, TTL_MS)
             error = encode_no_result(job_id, self._queue, "cancelled")
@@ -221,7 +229,7 @@ class QueueChanges:
 
         # The job is cancelled already. If the rest fails, the counts become correct, and its sender learns it, later.
         with contextlib.suppress(KafkaError):
-            await repeated(skip_and_store_result, self._timeout_s)
+            await call_with_retries(skip_and_store_result, self._timeout_s)
         return True
 
     async def _skip_record(self, topic: Topic, partition: int, offset: int, job_id: str) -> bool:
@@ -259,10 +267,10 @@ class QueueChanges:
         now_ms = await delayed.now_ms(job.topic)
         batch = replace_timestamp(job.batch, min(record.timestamp_ms, now_ms))
         due_ms = 0  # at once
-        await delayed.advance(job.topic, record.partition, DelayedRecord(due_ms, job_id, job.delayed_key, batch))
+        await delayed.make_due_now(job.topic, record.partition, DelayedRecord(due_ms, job_id, job.delayed_key, batch))
         state = await self._load_state(job_id)
         if state is not None and state.sent and self.belongs_to_queue(state):
-            origin = dataclasses.replace(Origin.of(state), due_ms=due_ms)
+            origin = dataclasses.replace(Origin.from_state(state), due_ms=due_ms)
             await self._results.note(job_id, self._queue, sent=origin.pack())
         return "done"
 
@@ -275,45 +283,45 @@ class QueueChanges:
             if job := await self._load_unfinished(place):
                 yield job
 
-    async def _find_places(self, name: str) -> list[Place]:
+    async def _find_places(self, name: str) -> list[RecordLocation]:
         """Return all positions where a job can be, if `name` is its unique key, the name of its record, or its id."""
         topics = {topic.name: topic for topic in self.topics}
         places = []
         for topic in topics.values():
-            job_id = await self._engine.delayed.holder(topic, UNIQUE_PARTITION, name)
+            job_id = await self._engine.delayed.find_id_by_unique_key(topic, UNIQUE_PARTITION, name)
             if job_id:
-                places.append(Place(topic, UNIQUE_PARTITION, job_id, unique=name))
+                places.append(RecordLocation(topic, UNIQUE_PARTITION, job_id, unique=name))
         if match := RECORD_NAME.fullmatch(name):
             topic_name, partition, offset = match.groups()
             if topic_name in topics and int(partition) < topics[topic_name].partitions:
-                places.append(Place(topics[topic_name], int(partition), ANY_ID, int(offset)))
-        if OWN_ID.fullmatch(name):
+                places.append(RecordLocation(topics[topic_name], int(partition), ANY_ID, int(offset)))
+        if GENERATED_ID.fullmatch(name):
             places += await self._find_places_by_id(name, topics)
         return places
 
-    async def _find_places_by_id(self, job_id: str, topics: dict[str, Topic]) -> list[Place]:
+    async def _find_places_by_id(self, job_id: str, topics: dict[str, Topic]) -> list[RecordLocation]:
         """Return the position in the state of a job. Without one, return all partitions: it may be delayed in any."""
         state = await self._load_state(job_id)
-        origin = Origin() if state is None else Origin.of(state)
+        origin = Origin() if state is None else Origin.from_state(state)
         origin_topic = topics.get(origin.topic)
         if origin_topic is not None and str(origin_topic.id) == origin.topic_id:
-            return [Place(origin_topic, origin.partition, job_id, origin.offset, origin.unique)]
+            return [RecordLocation(origin_topic, origin.partition, job_id, origin.offset, origin.unique)]
         places = []
         for topic in topics.values():
-            places += [Place(topic, partition, job_id) for partition in range(topic.partitions)]
+            places += [RecordLocation(topic, partition, job_id) for partition in range(topic.partitions)]
         return places
 
-    async def _load_unfinished(self, place: Place) -> FoundJob | None:
+    async def _load_unfinished(self, place: RecordLocation) -> FoundJob | None:
         """Return the job at a position, or None if there is none or it is finished.
 
         It looks among the delayed jobs first, because a job moves from there to the log.
         """
         topic, partition, job_id, offset, _ = place
-        batch = await self._engine.delayed.waiting_batch(place) if offset < 0 else None
+        batch = await self._engine.delayed.load_waiting_batch(place) if offset < 0 else None
         if batch:
             _, timestamp_ms, key, value, headers = next(iter_records(batch))
-            other_headers = [header for header in headers if header[0] != ID]
-            headers = [*other_headers, (ID, job_id.encode())]
+            other_headers = [header for header in headers if header[0] != ID_HEADER]
+            headers = [*other_headers, (ID_HEADER, job_id.encode())]
             record = ConsumerRecord(
                 topic.name, partition, NO_OFFSET, timestamp_ms, key=key, value=value, headers=headers
             )
@@ -333,7 +341,7 @@ class QueueChanges:
         [result_or_error] = await self._engine.log.read([read], max_bytes=one_batch_bytes)
         if isinstance(result_or_error, KafkaError) and result_or_error.code is ErrorCode.OFFSET_OUT_OF_RANGE:
             return None
-        result = raised(result_or_error)
+        result = value_or_raise(result_or_error)
         batches = result.batches[:1]
         is_for_client = self._results is not self._engine.results
         if batches and is_for_client:  # one request of a client can have many such calls
@@ -342,7 +350,7 @@ class QueueChanges:
             except KafkaError:
                 return None  # the mark in its result stops the job when it begins
         for _, jobs in decode_job_batches(self._engine, read, batches):
-            for record in raised(jobs):
+            for record in value_or_raise(jobs):
                 if record.offset == offset:
                     return FoundJob(topic, record, result.leader_epoch)
         return None
@@ -350,7 +358,9 @@ class QueueChanges:
     async def _change_record(self, action: Literal["cancel", "run"], job: FoundJob) -> Outcome:
         """Cancel a job in the log that no process has locked, or end its backoff."""
         share = self._engine.shares.of(job.topic, job.record.partition, self._queue)
-        return await repeated(partial(share.change, action, job.record.offset, job.leader_epoch), self._timeout_s)
+        return await call_with_retries(
+            partial(share.change, action, job.record.offset, job.leader_epoch), self._timeout_s
+        )
 
 
 def summarize_outcomes(outcomes: Collection[Outcome]) -> Changed:

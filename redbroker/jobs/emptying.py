@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from redbroker.base.errors import raised
+from redbroker.base.errors import value_or_raise
 from redbroker.engine.loads import check_loads
 from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.shares import AT_ONCE, Acknowledgement, ShareLimits
-from redbroker.engine.shares.spans import divide
+from redbroker.engine.shares.spans import split_ranges
 from redbroker.jobs.removed import end_results, iter_offsets, load_result_ids
 
 if TYPE_CHECKING:
@@ -33,10 +33,10 @@ async def skip_waiting(engine: Engine, topic: Topic, partition: int, queue: str)
     share = engine.shares.of(topic, partition, queue)
     member_id = new_id()
     [bounds_or_error] = await engine.log.bounds([(topic, partition)])
-    bounds = raised(bounds_or_error)
+    bounds = value_or_raise(bounds_or_error)
     state = await share.describe()
     chunk_end = max(bounds.log_start_offset, state.next_offset)
-    in_flight_ranges = await share.all_held()
+    in_flight_ranges = await share.load_all_held_offsets()
     removed_count = 0
     while chunk_end < bounds.high_watermark:
         check_loads()
@@ -58,7 +58,7 @@ async def _accept_chunk(
     topic, partition = share.topic_partition
     acquired = await share.acquire(member_id, LIMITS, end=chunk_end, most=CHUNK_OFFSETS, begin=0, new_first=True)
     locked_ranges = sorted(locked for locked in acquired.ranges if not locked.dead)
-    old_ranges, later_ranges = divide(locked_ranges, [(0, log_end)])
+    old_ranges, later_ranges = split_ranges(locked_ranges, [(0, log_end)])
     if later_ranges:  # retries of jobs that were sent meanwhile
         returns = [Acknowledgement("return", later.first_offset, later.last_offset) for later in later_ranges]
         await share.acknowledge(member_id, LIMITS, returns)
@@ -68,7 +68,7 @@ async def _accept_chunk(
         await end_results(engine, queue, job_ids, "cancelled")
         await share.acknowledge(member_id, LIMITS, [Acknowledgement("accept", first, last) for first, last in spans])
     # Count the records, because the markers of transactions have offsets, too.
-    counts = await engine.status.count([(topic, partition, first, last + 1) for first, last in spans])
+    counts = await engine.status.count_records([(topic, partition, first, last + 1) for first, last in spans])
     job_count = 0
     for (first, last), count in zip(spans, counts, strict=True):
         job_count += count.records if count else last - first + 1

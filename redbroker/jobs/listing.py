@@ -23,17 +23,25 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pydantic_core import from_json, to_json
 
-from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
-from redbroker.base.types import ConsumerRecord, record_name, split_into_chunks
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, value_or_raise
+from redbroker.base.types import ConsumerRecord, format_record_position, split_into_chunks
 from redbroker.engine.loads import counting_loads
 from redbroker.engine.log.log import Read
-from redbroker.engine.shares.delayed import APPENDED, Place
+from redbroker.engine.shares.delayed import APPENDED, RecordLocation
 from redbroker.engine.shares.shares import HeldRange
 from redbroker.engine.shares.spans import is_hidden
-from redbroker.jobs.activity import record_key, running_of
+from redbroker.jobs.activity import build_record_key, load_running_jobs
 from redbroker.jobs.batches import BYTES_MAX, decode_job_batches
 from redbroker.jobs.changes import RECORD_NAME, QueueChanges
-from redbroker.jobs.records import ID, NO_OFFSET, OWN_ID, PRIORITIES, level_names, read_job_id, unique_of
+from redbroker.jobs.records import (
+    GENERATED_ID,
+    ID_HEADER,
+    NO_OFFSET,
+    PRIORITIES,
+    list_priority_topics,
+    read_job_id,
+    read_unique_key,
+)
 from redbroker.wire.records import iter_records
 
 if TYPE_CHECKING:
@@ -63,7 +71,7 @@ Row = dict[str, Any]
 class Entry(NamedTuple):
     """A job in the list; or, without `row`, a position up to which no job was found. The list continues at `cursor`.
 
-    `key` is the job's `record_key`, and `member` the id of the member that runs it. Both can be empty.
+    `key` is the job's `build_record_key`, and `member` the id of the member that runs it. Both can be empty.
     """
 
     cursor: str
@@ -127,7 +135,7 @@ class Listing:
         self._queue = queue
         self._state = state
         self._limit = limit
-        self._priority_topics = level_names(queue)
+        self._priority_topics = list_priority_topics(queue)
         self._partitions: list[tuple[Topic, int]] = []
         for topic in QueueChanges(engine, queue).topics:
             self._partitions += [(topic, partition) for partition in range(topic.partitions)]
@@ -182,7 +190,7 @@ class Listing:
         offset = max(offset, progress.first_offset)
         if in_flight_counts[self._state]:
             now_ms = await self._engine.delayed.now_ms(topic)
-            while ranges := await share.held(offset, RANGES_AT_ONCE):
+            while ranges := await share.load_held_ranges(offset, RANGES_AT_ONCE):
                 for held in ranges:
                     if classify_in_flight(held, now_ms) == self._state:
                         first_offset = max(offset, held.first_offset)
@@ -191,10 +199,10 @@ class Listing:
                 if len(ranges) < RANGES_AT_ONCE:
                     break
                 offset = ranges[-1].last_offset + 1
-                yield Entry(record_name(topic.name, partition, offset))
+                yield Entry(format_record_position(topic.name, partition, offset))
         if self._state == "waiting":
             [bounds_or_error] = await self._engine.log.bounds([(topic, partition)])
-            bounds = raised(bounds_or_error)
+            bounds = value_or_raise(bounds_or_error)
             first_offset = max(offset, progress.next_offset, bounds.log_start_offset)
             async for entry in self._iter_range(
                 share, first_offset, bounds.high_watermark, NEVER_LOCKED, has_cancelled=progress.cancelled > 0
@@ -216,20 +224,20 @@ class Listing:
             if decoded is None:
                 return
             chunk_end = min(end_offset, decoded.offsets.stop)
-            cancelled_offsets = await share.cancelled(offset, chunk_end - 1) if has_cancelled else ()
+            cancelled_offsets = await share.load_cancelled(offset, chunk_end - 1) if has_cancelled else ()
             start_index = bisect_left(decoded.records, offset, key=get_offset)
             end_index = bisect_left(decoded.records, chunk_end, key=get_offset)
             chunk = decoded.records[start_index:end_index]
             records = [record for record in chunk if record.offset not in cancelled_offsets]
             for record in records:
                 yield Entry(
-                    cursor=record_name(topic.name, partition, record.offset + 1),
+                    cursor=format_record_position(topic.name, partition, record.offset + 1),
                     row=self._build_row(record, held.attempts, due_ms),
-                    key=record_key(topic, partition, record.offset),
+                    key=build_record_key(topic, partition, record.offset),
                     member=member_id or "",
                 )
             if not records:
-                yield Entry(record_name(topic.name, partition, chunk_end))
+                yield Entry(format_record_position(topic.name, partition, chunk_end))
             offset = chunk_end
 
     async def _load_records(self, share: SharePartition, offset: int) -> DecodedRange | None:
@@ -246,7 +254,7 @@ class Listing:
         [result_or_error] = await self._engine.log.read([read], max_bytes=READ_BYTES)
         if isinstance(result_or_error, KafkaError) and result_or_error.code is ErrorCode.OFFSET_OUT_OF_RANGE:
             return None
-        result = raised(result_or_error)
+        result = value_or_raise(result_or_error)
         if not result.batches:
             return None
         records_by_offset = dict[int, ConsumerRecord]()
@@ -280,7 +288,7 @@ class Listing:
         jobs = await self._find_first_delayed(after_ms, after_id, until_ms)
         for job in jobs:  # one by one, because jobs can be large
             topic, partition = self._partitions[job.partition_index]
-            batch = await delayed.waiting_batch(Place(topic, partition, job.id))
+            batch = await delayed.load_waiting_batch(RecordLocation(topic, partition, job.id))
             row = None
             if batch:  # otherwise, it was appended or cancelled meanwhile
                 for _, timestamp_ms, key, value, headers in iter_records(batch):
@@ -301,7 +309,9 @@ class Listing:
         count = self._limit + 1
         jobs = list[DelayedJob]()
         for indexes in split_into_chunks(list(range(len(self._partitions))), PARTITIONS_AT_ONCE):
-            reads = [delayed.after(*self._partitions[index], after_ms, after_id, count) for index in indexes]
+            reads = [
+                delayed.list_waiting_after(*self._partitions[index], after_ms, after_id, count) for index in indexes
+            ]
             results = await asyncio.gather(*reads)
             for index, times_and_ids in zip(indexes, results, strict=True):
                 jobs += [DelayedJob(due_ms, job_id, index) for due_ms, job_id in times_and_ids if due_ms <= until_ms]
@@ -311,14 +321,14 @@ class Listing:
     def _build_row(self, record: ConsumerRecord, attempt: int, due_ms: int, delayed_id: str = "") -> Row:
         """Return the row of a job. `due_ms` is 0 if it has no such time. A job beside the log has a `delayed_id`."""
         function, arguments = describe_call(record.value)
-        position = record_name(record.topic, record.partition, record.offset) if record.offset >= 0 else None
+        position = format_record_position(record.topic, record.partition, record.offset) if record.offset >= 0 else None
         name = position or delayed_id
-        has_id_header = any(header_name == ID for header_name, _ in record.headers)
+        has_id_header = any(header_name == ID_HEADER for header_name, _ in record.headers)
         job_id = read_job_id(record) if has_id_header else name
         return {
             "name": name,
-            "id": job_id if OWN_ID.fullmatch(job_id) else name,
-            "unique": unique_of(record)[:ARGUMENTS_CHARACTERS_MAX] or None,
+            "id": job_id if GENERATED_ID.fullmatch(job_id) else name,
+            "unique": read_unique_key(record)[:ARGUMENTS_CHARACTERS_MAX] or None,
             "function": function,
             "arguments": arguments,
             "priority": PRIORITIES[self._priority_topics.index(record.topic)],
@@ -366,7 +376,7 @@ async def add_activity(engine: Engine, queue: str, jobs: list[Entry]) -> list[Ro
     """Fill in `error`, `process` and `running_s` from the reports of the processes, and return the rows of the jobs."""
     errors = await engine.activity.read(queue, "errors", [job.key for job in jobs if job.key])
     member_ids = {job.member for job in jobs if job.member}
-    running = await running_of(engine, queue, member_ids)
+    running = await load_running_jobs(engine, queue, member_ids)
     group = await engine.groups.get(queue) if member_ids else None
     rows = []
     for _, row, key, member_id in jobs:

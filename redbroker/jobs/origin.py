@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass, replace
 
 import orjson
 
-from redbroker.engine.shares.delayed import Place
+from redbroker.engine.shares.delayed import RecordLocation
 from redbroker.engine.shares.results import TTL_MS, StoredJob
 
 REASONS = {
@@ -43,7 +43,7 @@ class Origin:
     unique: str = ""
     call: str = ""  # the value of the job, for the results of Django's tasks
 
-    def at(self, place: Place) -> Origin:
+    def with_location(self, place: RecordLocation) -> Origin:
         """Return a copy with the topic, partition, offset and unique key of `place`."""
         topic, partition, _, offset, unique = place
         return replace(
@@ -58,7 +58,7 @@ class Origin:
         return orjson.dumps(fields)
 
     @classmethod
-    def of(cls, job: StoredJob) -> Origin:
+    def from_state(cls, job: StoredJob) -> Origin:
         """Parse the origin in the state of a job, ignoring the fields of later versions. Without one, use defaults."""
         stored_fields = orjson.loads(job.sent or b"{}")
         return cls(**{name: stored_fields[name] for name in cls.__dataclass_fields__ if name in stored_fields})

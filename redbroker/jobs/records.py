@@ -7,20 +7,20 @@ from typing import Literal
 
 from pydantic_core import from_json
 
-from redbroker.base.durations import MAX_MS
-from redbroker.base.types import ConsumerRecord, record_name
+from redbroker.base.durations import JOB_WAIT_MS_MAX
+from redbroker.base.types import ConsumerRecord, format_record_position
 from redbroker.engine.shares.delayed import ID_CHARACTERS
 from redbroker.engine.shares.results import TTL_MS, digest
 from redbroker.wire.records import Record
 
-ID = "job-id"
+ID_HEADER = "job-id"
 """The header with the id of a job that got one before it was in the log."""
-RESULT = "job-result"
+RESULT_HEADER = "job-result"
 """The header of a job with `result=`. It says for how many ms the result is stored, and is empty for the default."""
-UNIQUE = "job-unique"
+UNIQUE_HEADER = "job-unique"
 """The header with the argument `unique=`."""
-HEADERS = (ID, RESULT, UNIQUE)
-OWN_ID = re.compile(f"[0-9a-f]{{{ID_CHARACTERS}}}")
+RESERVED_HEADERS = (ID_HEADER, RESULT_HEADER, UNIQUE_HEADER)
+GENERATED_ID = re.compile(f"[0-9a-f]{{{ID_CHARACTERS}}}")
 """The form of the ids that the SDK generates."""
 NO_OFFSET = -1
 """The offset of a job that is not in the log, or not known to be."""
@@ -31,7 +31,7 @@ Priority = Literal["high", "normal", "low"]
 PRIORITIES: tuple[Priority, ...] = ("high", "normal", "low")
 
 
-def level_names(queue: str) -> list[str]:
+def list_priority_topics(queue: str) -> list[str]:
     """Return the names of the topics for the priorities of a queue, the highest first."""
     return [queue if priority == "normal" else f"{queue}.{priority}" for priority in PRIORITIES]
 
@@ -39,46 +39,46 @@ def level_names(queue: str) -> list[str]:
 def read_job_id(record: ConsumerRecord) -> str:
     """Return the id of a job: that in its header, or else the name of its record, such as `mails:0:42`."""
     for name, value in record.headers:
-        if name == ID and value is not None:
+        if name == ID_HEADER and value is not None:
             return value.decode(errors="replace")
-    return record_name(record.topic, record.partition, record.offset)
+    return format_record_position(record.topic, record.partition, record.offset)
 
 
-def state_id(job_id: str) -> str:
+def to_state_id(job_id: str) -> str:
     """Return the id under which the state of a job is stored.
 
     That is the job's id if the SDK could have generated it. Another producer's id is hashed, so no app can ask for it.
     """
-    return job_id if OWN_ID.fullmatch(job_id) else digest("header " + job_id)
+    return job_id if GENERATED_ID.fullmatch(job_id) else digest("header " + job_id)
 
 
 def wants_result(record: ConsumerRecord | Record) -> bool:
     """Return whether a job was sent with `result=`."""
-    return any(name == RESULT for name, _ in record.headers)
+    return any(name == RESULT_HEADER for name, _ in record.headers)
 
 
-def result_ms(record: ConsumerRecord | Record) -> int:
+def read_result_keep_ms(record: ConsumerRecord | Record) -> int:
     """Return for how long the result of a job is stored. If its header is empty or invalid, return the default."""
-    header = next((value for name, value in record.headers if name == RESULT), None)
+    header = next((value for name, value in record.headers if name == RESULT_HEADER), None)
     if not header or not header.isdigit() or len(header) >= 20:
         return TTL_MS
-    return min(MAX_MS, int(header) or TTL_MS)
+    return min(JOB_WAIT_MS_MAX, int(header) or TTL_MS)
 
 
 def is_unique(record: ConsumerRecord) -> bool:
     """Return whether a job was sent with `unique=`."""
-    return any(name == UNIQUE for name, _ in record.headers)
+    return any(name == UNIQUE_HEADER for name, _ in record.headers)
 
 
-def unique_of(record: ConsumerRecord | Record) -> str:
+def read_unique_key(record: ConsumerRecord | Record) -> str:
     """Return the unique key of a job, or an empty string if it has none."""
     for name, value in record.headers:
-        if name == UNIQUE:
+        if name == UNIQUE_HEADER:
             return bytes(value or b"").decode(errors="replace")
     return ""
 
 
-def function_of(value: bytes | None) -> str:
+def parse_function_name(value: bytes | None) -> str:
     """Return the name of the function that a job with this value calls. Raises ValueError if it is no such call."""
     try:
         name = from_json(value or b"")["function"]

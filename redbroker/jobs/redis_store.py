@@ -9,20 +9,20 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from redbroker.base.earlier_names import logger_name
-from redbroker.base.errors import raised
-from redbroker.engine.log.log import Read, values
-from redbroker.engine.shares.delayed import Place, Schedule, new_id
+from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.errors import value_or_raise
+from redbroker.engine.log.log import Read, gather_results
+from redbroker.engine.shares.delayed import RecordLocation, Schedule, new_id
 from redbroker.engine.shares.reader import ShareReader, ShareRules
 from redbroker.engine.shares.results import second_id
 from redbroker.engine.shares.shares import EXHAUSTED, REJECTED, Acknowledgement, AcquiredRange, ShareLimits
 from redbroker.jobs.batches import BYTES_MAX, HEADERS_MAX
-from redbroker.jobs.changes import STORE_S, QueueChanges, replace_timestamp
+from redbroker.jobs.changes import STORE_TIMEOUT_S, QueueChanges, replace_timestamp
 from redbroker.jobs.origin import Origin, encode_no_result
-from redbroker.jobs.records import NO_OFFSET, function_of, level_names, wants_result
-from redbroker.jobs.repeated import repeated
+from redbroker.jobs.records import NO_OFFSET, list_priority_topics, parse_function_name, wants_result
+from redbroker.jobs.repeated import call_with_retries
 from redbroker.jobs.store import KEEP_LOCK
-from redbroker.jobs.timetable import next_ms, times_of
+from redbroker.jobs.timetable import find_next_time_ms, split_timetable
 from redbroker.wire.record_set import count_headers
 from redbroker.wire.records import HEADER_BYTES, iter_records, read_header
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from redbroker.jobs.store import Ending, OnDead, Wait
     from redbroker.machines.share_group import ShareHeartbeat
 
-log = logging.getLogger(logger_name("redbroker.app.jobs.scheduler"))
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.jobs.scheduler"))
 
 SCHEDULES_POLL_S = 60.0
 """How often schedules are read without a notification, because pub/sub may lose messages."""
@@ -49,9 +49,11 @@ class RedisStore:
     results     the results as one client of a worker may see them. Default: those of the engine
     """
 
-    is_plain = False
+    has_only_kafka_apis = False
 
-    def __init__(self, engine: Engine, queue: str, timeout_s: float = STORE_S, results: Results | None = None) -> None:
+    def __init__(
+        self, engine: Engine, queue: str, timeout_s: float = STORE_TIMEOUT_S, results: Results | None = None
+    ) -> None:
         self._engine = engine
         self._queue = queue
         self._timeout_s = timeout_s
@@ -61,11 +63,11 @@ class RedisStore:
 
     async def create(self, priorities: bool) -> None:
         """Create the share group, unless there is a group with its name."""
-        topics = level_names(self._queue) if priorities else [self._queue]
+        topics = list_priority_topics(self._queue) if priorities else [self._queue]
         await self._engine.share_offsets.create(self._queue, topics)
 
     async def load_configs(self) -> Mapping[str, str]:
-        return self._engine.topics.configs.of_group(self._queue)
+        return self._engine.topics.configs.get_group_configs(self._queue)
 
     async def set_configs(self, configs: Mapping[str, str]) -> None:
         await self._engine.topics.configs.change_group(self._queue, configs)
@@ -96,7 +98,7 @@ class RedisStore:
         other_job = await self._load_other_job(id, stored_id)
         if other_job and other_job.has_ended and self._changes.belongs_to_queue(other_job):
             if other_job.cancel:  # finish that first: the process that cancels the job needs the key to find it
-                keep_ms = Origin.of(other_job).keep_ms
+                keep_ms = Origin.from_state(other_job).keep_ms
                 await self.cancel(topic, number, stored_id, offset=NO_OFFSET, unique=unique, keep_ms=keep_ms)
             stored_id = await store_job(ended=stored_id)
             other_job = await self._load_other_job(id, stored_id)
@@ -129,7 +131,7 @@ class RedisStore:
         """Store the first state of a job with `result=`. With `durable`, wait for as many copies as its topic has."""
         origin = Origin(function, keep_ms, due_ms, call=data.decode(errors="replace"))
         if topic is not None:
-            origin = origin.at(Place(topic, number, id, offset, unique))
+            origin = origin.with_location(RecordLocation(topic, number, id, offset, unique))
         await self._results.register(id, self._queue, origin.pack(), delay_ms, topic=origin.topic if durable else "")
 
     async def read(self, id: str) -> StoredJob | None:
@@ -146,7 +148,7 @@ class RedisStore:
 
         `is_known` says that the job was sent with `result=`, so that need not be checked.
         """
-        place = Place(topic, number, id, offset, unique)
+        place = RecordLocation(topic, number, id, offset, unique)
         status, offset = await self._delayed.find(place, self._queue)
         if status not in ("waiting", "unfinished"):
             return status
@@ -154,15 +156,15 @@ class RedisStore:
             return ""
         return "unwanted"
 
-    async def _stores_result(self, place: Place, offset: int) -> bool:
+    async def _stores_result(self, place: RecordLocation, offset: int) -> bool:
         """Return whether a job with a unique key was sent with `result=`. If that is unclear, return True."""
         if offset < 0:
-            batch = await self._delayed.waiting_batch(place)
+            batch = await self._delayed.load_waiting_batch(place)
         else:
             one_batch_bytes = 1  # a read returns its first batch, however large it is
-            read = Read(place.topic, place.number, offset, one_batch_bytes)
+            read = Read(place.topic, place.partition, offset, one_batch_bytes)
             [result] = await self._engine.log.read([read], max_bytes=one_batch_bytes)
-            batches = raised(result).batches
+            batches = value_or_raise(result).batches
             batch = batches[0].batch if batches else None
         if batch is None:
             return True  # it has just ended or moved
@@ -174,7 +176,7 @@ class RedisStore:
 
     async def cancel(self, topic: Topic | None, number: int, id: str, offset: int, unique: str, keep_ms: int) -> bool:
         """Cancel a job with `result=`, or notify the process that runs it. Return False if it has ended."""
-        place = None if topic is None else Place(topic, number, id, offset, unique)
+        place = None if topic is None else RecordLocation(topic, number, id, offset, unique)
         return await self._changes.cancel_by_id(id, keep_ms, place)
 
     async def cancel_unique(self, topic: Topic, unique: str) -> bool:
@@ -195,8 +197,8 @@ class RedisStore:
         delayed = self._delayed
         other_topics = [other for other in self._changes.topics if other.name != topic.name]
         replaced = await delayed.find_schedule(topic, name)
-        every, tz = times_of(text)
-        due_ms = next_ms(every, tz, await delayed.now_ms(topic))
+        every, tz = split_timetable(text)
+        due_ms = find_next_time_ms(every, tz, await delayed.now_ms(topic))
         earlier_schedules = [replaced]
         for other in other_topics:
             earlier = await delayed.find_schedule(other, name)
@@ -205,18 +207,20 @@ class RedisStore:
             earlier.next_ms for earlier in earlier_schedules if earlier is not None and earlier.text == text
         ]
         if kept_times_ms:
-            second_due_ms = next_ms(every, tz, due_ms)
+            second_due_ms = find_next_time_ms(every, tz, due_ms)
             due_ms = min(max(kept_times_ms), second_due_ms)
         if not await delayed.schedule(topic, name, Schedule(text, due_ms, data), replaced):
             return False
         has_deleted = False
         for other in other_topics:
-            has_deleted |= await repeated(partial(delayed.unschedule, other, name, id=new_id()), self._timeout_s)
+            has_deleted |= await call_with_retries(
+                partial(delayed.unschedule, other, name, id=new_id()), self._timeout_s
+            )
         return not has_deleted
 
     async def scheduled(self, topic: Topic) -> dict[str, str]:
         """Return the names of the schedules that are due first, each with its function or an empty string."""
-        schedules = await self._delayed.next_schedules(topic)
+        schedules = await self._delayed.load_next_schedules(topic)
         functions = dict[str, str]()
         for name, schedule in schedules.items():
             functions[name] = ""
@@ -224,7 +228,7 @@ class RedisStore:
             with contextlib.suppress(ValueError):
                 if len(schedule.batch) <= BYTES_MAX:
                     record = next(iter_records(schedule.batch))
-                    functions[name] = function_of(record.value)
+                    functions[name] = parse_function_name(record.value)
         return functions
 
     async def send_due(self, topic: Topic, sent: list[str]) -> tuple[list[str], int | None]:
@@ -232,19 +236,19 @@ class RedisStore:
 
         Return their names, and the milliseconds until the next schedule is due, or None if there is none.
         """
-        now_ms, wait_ms, due_schedules = await self._delayed.due_schedules(topic)
+        now_ms, wait_ms, due_schedules = await self._delayed.load_due_schedules(topic)
         if due_schedules.keys() - set(sent):
             sends = (
                 self._send_scheduled_job(topic, name, schedule, now_ms) for name, schedule in due_schedules.items()
             )
-            for result in await values(sends):
-                raised(result)
+            for result in await gather_results(sends):
+                value_or_raise(result)
         return list(due_schedules), wait_ms
 
     async def _send_scheduled_job(self, topic: Topic, name: str, schedule: Schedule, now_ms: int) -> None:
         """Send the job of a schedule and set its next time, unless another process does. Postpone an invalid one."""
         try:
-            due_ms = next_ms(*times_of(schedule.text), now_ms)
+            due_ms = find_next_time_ms(*split_timetable(schedule.text), now_ms)
         except ValueError as error:  # stored by another version
             log.error("%s: the schedule %r cannot be used: %s", topic.name, name, error)
             await self._delayed.schedule(topic, name, schedule._replace(next_ms=now_ms + UNUSABLE_RETRY_MS), schedule)
@@ -317,7 +321,7 @@ class RedisStore:
         """Finish jobs whose dead letters are stored. If `exhausted`, they had all attempts; else they were rejected."""
         owner = EXHAUSTED if exhausted else REJECTED
         dead_range = AcquiredRange(first, last, attempts=0, expired=False, owner=owner)
-        await self._engine.shares.of(topic, number, self._queue).copied([dead_range])
+        await self._engine.shares.of(topic, number, self._queue).finish_copied([dead_range])
 
     async def report(self, part: Part, texts: dict[str, bytes]) -> None:
         """Store one part of the activity that operators see, by name. An empty value deletes its name."""

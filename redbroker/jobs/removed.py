@@ -17,7 +17,7 @@ from redbroker.engine.shares.results import TTL_MS
 from redbroker.engine.shares.shares import AT_ONCE
 from redbroker.jobs.batches import decode_job_batches
 from redbroker.jobs.origin import Origin, encode_no_result
-from redbroker.jobs.records import OWN_ID, read_job_id, wants_result
+from redbroker.jobs.records import GENERATED_ID, read_job_id, wants_result
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -67,7 +67,7 @@ def _iter_result_ids(jobs: Iterable[ConsumerRecord], offsets: set[int]) -> Itera
     for job in jobs:
         if job.offset in offsets and wants_result(job):
             job_id = read_job_id(job)
-            if OWN_ID.fullmatch(job_id):
+            if GENERATED_ID.fullmatch(job_id):
                 yield job.offset, job_id
 
 
@@ -77,7 +77,7 @@ def iter_offsets(ranges: Iterable[tuple[int, int]]) -> Iterator[int]:
         yield from range(first_offset, last_offset + 1)
 
 
-async def unfinished_ids(engine: Engine, topic: Topic, queue: str) -> list[str]:
+async def load_unfinished_ids(engine: Engine, topic: Topic, queue: str) -> list[str]:
     """Return the ids of a limited number of unfinished jobs, for `end_results` when their topic is deleted.
 
     From each partition, these are the first jobs with `result=` in its log, and its first delayed jobs.
@@ -92,9 +92,9 @@ async def unfinished_ids(engine: Engine, topic: Topic, queue: str) -> list[str]:
     with counting_loads(check_size) as loads:
         for partition in range(topic.partitions):
             share = engine.shares.of(topic, partition, queue)
-            log_state = await engine.log.partitions.confirmed_state(share.partition)
+            log_state = await engine.log.partitions.load_confirmed_state(share.partition)
             log_start = log_state.log_start_offset
-            in_flight = await share.held(log_start, jobs_per_partition)
+            in_flight = await share.load_held_ranges(log_start, jobs_per_partition)
             ranges = [(max(log_start, held.first_offset), held.last_offset) for held in in_flight]
             progress = await share.describe()
             first_new_offset = max(log_start, progress.next_offset)
@@ -103,7 +103,9 @@ async def unfinished_ids(engine: Engine, topic: Topic, queue: str) -> list[str]:
             job_ids += await load_result_ids(engine, topic, partition, offsets)
             after_ms = 0  # with this time and id, the list begins at the first delayed job
             after_id = ""
-            delayed_jobs = await engine.delayed.after(topic, partition, after_ms, after_id, jobs_per_partition)
+            delayed_jobs = await engine.delayed.list_waiting_after(
+                topic, partition, after_ms, after_id, jobs_per_partition
+            )
             job_ids += [job_id for _, job_id in delayed_jobs]
     return job_ids
 
@@ -124,9 +126,9 @@ async def end_results(engine: Engine, queue: str, ids: Iterable[str], reason: st
             value = b""  # this keeps its result, and only sets the expiry
         else:
             return
-        keep_ms = max(TTL_MS, Origin.of(job).keep_ms)
+        keep_ms = max(TTL_MS, Origin.from_state(job).keep_ms)
         await engine.results.store(job_id, value, keep_ms, cancelled=reason == "cancelled", queue=queue)
 
-    valid_ids = [job_id for job_id in dict.fromkeys(ids) if OWN_ID.fullmatch(job_id)]
+    valid_ids = [job_id for job_id in dict.fromkeys(ids) if GENERATED_ID.fullmatch(job_id)]
     for chunk in split_into_chunks(valid_ids, AT_ONCE):
         await asyncio.gather(*map(end_result, chunk))

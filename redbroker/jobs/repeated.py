@@ -15,7 +15,7 @@ BACKOFF_S = 0.05
 BACKOFF_S_MAX = 1.0
 
 
-async def repeated(
+async def call_with_retries(
     call: Callable[[], Awaitable[T]], timeout_s: float = math.inf, setting: str = "delivery_timeout_ms"
 ) -> T:
     """Await an idempotent call, repeat it after each retriable KafkaError, and return its result.

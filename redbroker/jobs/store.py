@@ -15,7 +15,7 @@ from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.activity import Part
 from redbroker.engine.shares.delayed import APPENDED, ID_CHARACTERS, UNIQUE_KEY_BYTES_MAX
 from redbroker.engine.shares.results import StoredJob
-from redbroker.engine.shares.shares import TOGETHER_MAX, Acknowledgement, AcquiredRange, ShareLimits
+from redbroker.engine.shares.shares import ACKNOWLEDGEMENTS_PER_CALL_MAX, Acknowledgement, AcquiredRange, ShareLimits
 
 if TYPE_CHECKING:
     from redbroker.base.errors import KafkaError
@@ -28,7 +28,7 @@ SENT_MAX = 500
 KEEP_LOCK = -1
 """For `lock_ms` of `Calls.note`: do not change for how long the job counts as running."""
 Id = Annotated[str, Field(pattern=f"^[0-9a-f]{{{ID_CHARACTERS}}}$")]
-Text = Annotated[str, Field(max_length=UNIQUE_KEY_BYTES_MAX)]
+BoundedString = Annotated[str, Field(max_length=UNIQUE_KEY_BYTES_MAX)]
 Ms = Annotated[int, Field(ge=0, le=APPENDED // 2)]
 LockMs = Annotated[int, Field(ge=-1, le=APPENDED // 2)]
 Offset = Annotated[int, Field(ge=-1, le=2**53)]
@@ -50,7 +50,15 @@ class Calls(Protocol):
         """Create the share group, unless there is a group with its name. With `priorities`, it has three topics."""
 
     async def add(
-        self, topic: Topic, number: int, id: Id, data: bytes, due_ms: Ms, delay_ms: Ms, unique: Text, findable: bool
+        self,
+        topic: Topic,
+        number: int,
+        id: Id,
+        data: bytes,
+        due_ms: Ms,
+        delay_ms: Ms,
+        unique: BoundedString,
+        findable: bool,
     ) -> str:
         """Store the batch `data` beside the log, until `due_ms`, or if that is 0, for `delay_ms`. Return `id`.
 
@@ -64,9 +72,9 @@ class Calls(Protocol):
         number: int,
         id: Id,
         offset: Offset,
-        unique: Text,
+        unique: BoundedString,
         *,
-        function: Text,
+        function: BoundedString,
         keep_ms: Ms,
         due_ms: Ms,
         delay_ms: Ms,
@@ -78,7 +86,7 @@ class Calls(Protocol):
         `durable` waits for as many copies as the topic has. `data` is the value of the job, or empty.
         """
 
-    async def schedule(self, topic: Topic, name: Text, text: Text, data: bytes) -> bool:
+    async def schedule(self, topic: Topic, name: BoundedString, text: BoundedString, data: bytes) -> bool:
         """Store a schedule that sends the batch `data` at the times `text`. It replaces any with its name.
 
         If this returns False, repeat the call: another process may have changed the schedule meanwhile.
@@ -98,26 +106,37 @@ class Calls(Protocol):
     async def read(self, id: Id) -> StoredJob | None:
         """Return all that is stored of a job, or None. A store with an empty queue name finds the jobs of any queue."""
 
-    async def find(self, topic: Topic, number: int, id: Id, offset: Offset, unique: Text, *, is_known: bool) -> str:
+    async def find(
+        self, topic: Topic, number: int, id: Id, offset: Offset, unique: BoundedString, *, is_known: bool
+    ) -> str:
         """Return why a job can get no result, as a key of `REASONS`, or an empty string if one can still come.
 
         `is_known` says that the job was sent with `result=`, so that need not be checked.
         """
 
-    async def cancel(self, topic: Topic | None, number: int, id: Id, offset: Offset, unique: Text, keep_ms: Ms) -> bool:
+    async def cancel(
+        self, topic: Topic | None, number: int, id: Id, offset: Offset, unique: BoundedString, keep_ms: Ms
+    ) -> bool:
         """Cancel a job with `result=`, or notify the process that runs it. Return False if it has ended."""
 
-    async def cancel_unique(self, topic: Topic, unique: Text) -> bool:
+    async def cancel_unique(self, topic: Topic, unique: BoundedString) -> bool:
         """Cancel the waiting job, or delete the schedule, with a unique key. Return whether there was one."""
 
-    async def begin_unique(self, topic: Topic, number: int, offset: Offset, id: Text, unique: Text) -> bool:
+    async def begin_unique(
+        self, topic: Topic, number: int, offset: Offset, id: BoundedString, unique: BoundedString
+    ) -> bool:
         """Mark a job with a unique key as begun, so that its key cannot cancel it. Return False if it was cancelled."""
 
     async def begin(self, id: str, attempt: Count, lock_ms: Ms, keep_ms: Ms) -> bool:
         """Store that an attempt at a job runs, for `lock_ms`. Return False if the job was cancelled."""
 
     async def note(
-        self, id: str, lock_ms: LockMs = KEEP_LOCK, delay_ms: Ms = 0, error: Text | None = None, data: bytes = b""
+        self,
+        id: str,
+        lock_ms: LockMs = KEEP_LOCK,
+        delay_ms: Ms = 0,
+        error: BoundedString | None = None,
+        data: bytes = b"",
     ) -> bool:
         """Update the state of a job, and return whether it should be cancelled.
 
@@ -125,7 +144,7 @@ class Calls(Protocol):
         last attempt, and `data` its progress.
         """
 
-    async def end(self, id: str, level: Text, keep_ms: Ms, data: bytes) -> None:
+    async def end(self, id: str, level: BoundedString, keep_ms: Ms, data: bytes) -> None:
         """Store the result `data` with as many copies as the topic `level` has. Without `data`, it was cancelled."""
 
     async def acknowledge(
@@ -134,7 +153,7 @@ class Calls(Protocol):
         number: int,
         member: Annotated[str, Field(max_length=36)],
         limits: tuple[Ms, Count],
-        endings: Annotated[list[Ending], Field(max_length=TOGETHER_MAX)],
+        endings: Annotated[list[Ending], Field(max_length=ACKNOWLEDGEMENTS_PER_CALL_MAX)],
     ) -> list[int]:
         """Apply a member's acknowledgements, and return the indexes of those whose jobs it has not locked.
 
@@ -144,7 +163,7 @@ class Calls(Protocol):
     async def copied(self, topic: Topic, number: int, first: Offset, last: Offset, exhausted: bool) -> None:
         """Finish jobs whose dead letters are stored. If `exhausted`, they had all attempts; else they were rejected."""
 
-    async def report(self, part: Part, texts: Annotated[dict[Text, bytes], Field(max_length=1_000)]) -> None:
+    async def report(self, part: Part, texts: Annotated[dict[BoundedString, bytes], Field(max_length=1_000)]) -> None:
         """Store one part of the activity that operators see, by name. An empty value deletes its name."""
 
 
@@ -190,7 +209,7 @@ class Reader(Protocol):
     async def wait(self, partitions: Partitions, timeout_s: float) -> object:
         """Wait until a `read` may return jobs, or until the timeout. Call it after a `read` without any."""
 
-    async def look(self, partitions: Partitions) -> None:
+    async def refresh_backlog(self, partitions: Partitions) -> None:
         """Update `unread` and `oldest_ms` without locking jobs."""
 
     async def close(self) -> None:
@@ -201,7 +220,7 @@ class QueueStore(Calls, Protocol):
     """All that an app needs for one queue besides its topics. The object is cheap, and has no state."""
 
     @property
-    def is_plain(self) -> bool:
+    def has_only_kafka_apis(self) -> bool:
         """Whether the brokers have only Kafka's share groups, not RedBroker's APIs. Known after `load_configs`."""
 
     async def load_configs(self) -> Mapping[str, str]:

@@ -6,9 +6,9 @@ next_ms("15m", "UTC", now_ms)                       0:00, 0:15, 0:30, …
 
 from __future__ import annotations
 
-from redbroker.base.arguments import zone
-from redbroker.base.durations import Duration, in_ms
-from redbroker.base.units import time_ms
+from redbroker.base.arguments import load_time_zone
+from redbroker.base.durations import Duration, to_ms
+from redbroker.base.units import parse_time_ms
 
 INTERVAL_MS_MIN = 1_000
 
@@ -18,32 +18,32 @@ def encode_timetable(every: Duration, tz: str) -> str:
 
     Raises ValueError if `every` or `tz` is wrong.
     """
-    is_cron = isinstance(every, str) and " " in every.strip() and time_ms(every) is None
-    times = str(every) if is_cron else f"{in_ms('every', every)}ms"
-    next_ms(times, tz, after_ms=0)  # raises if there is no such time
+    is_cron = isinstance(every, str) and " " in every.strip() and parse_time_ms(every) is None
+    times = str(every) if is_cron else f"{to_ms('every', every)}ms"
+    find_next_time_ms(times, tz, after_ms=0)  # raises if there is no such time
     return f"{tz} {times}"
 
 
-def times_of(timetable: str) -> tuple[str, str]:
+def split_timetable(timetable: str) -> tuple[str, str]:
     """Split the stored times of a schedule into `every` and `tz`."""
     tz, _, every = timetable.partition(" ")
     return every, tz
 
 
-def next_ms(every: str, tz: str, after_ms: int) -> int:
+def find_next_time_ms(every: str, tz: str, after_ms: int) -> int:
     """Return the first time of a schedule that is later than `after_ms`, in ms since 1970.
 
     `every` is an interval, or a cron line if it has spaces. Raises ValueError if it is wrong or has no such time.
     """
     if " " not in every:
-        interval_ms = in_ms("every", every, least_ms=INTERVAL_MS_MIN)
+        interval_ms = to_ms("every", every, least_ms=INTERVAL_MS_MIN)
         return (after_ms // interval_ms + 1) * interval_ms
     from cronsim import CronSimError
 
     from redbroker.jobs.local_times import find_next_time
 
     try:
-        return find_next_time(every, zone(tz), after_ms // 1000) * 1000
+        return find_next_time(every, load_time_zone(tz), after_ms // 1000) * 1000
     except (CronSimError, StopIteration) as error:
         reason = str(error) or "there is no such day"
         raise ValueError(

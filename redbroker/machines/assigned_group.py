@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
-from redbroker.base.later_fields import later_fields
+from redbroker.base.later_fields import extract_unknown_fields
 from redbroker.machines.assignors import Assignor, Partitions, Subscriber
 from redbroker.machines.group import GroupContext, Session
 from redbroker.machines.members import has_deadline_before
@@ -21,7 +21,7 @@ from redbroker.machines.reconciliation import (
     partitions_from_json,
     partitions_to_json,
 )
-from redbroker.machines.subscriptions import KnownTopic, resolve
+from redbroker.machines.subscriptions import KnownTopic, resolve_subscriptions
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ class AssignedGroup:
         """Always True: each member has an assignment at any time."""
         return True
 
-    def sessions(self) -> dict[str, Session]:
+    def build_sessions(self) -> dict[str, Session]:
         """Return the session of each member, by member id."""
         return {member.id: self.build_session(member) for member in self.members.values()}
 
@@ -88,7 +88,7 @@ class AssignedGroup:
         """Return the ids of the existing topics that a member subscribes to."""
         return frozenset(self.topics[name].id for name in self.subscribed_names(member) if name in self.topics)
 
-    def subscribed(self, topic: str) -> bool:
+    def is_subscribed(self, topic: str) -> bool:
         """Return whether any member subscribes to this topic."""
         return any(topic in self.subscribed_names(member) for member in self.members.values())
 
@@ -102,11 +102,11 @@ class AssignedGroup:
             deadlines_ms.append(self.target_ms + self.assignment_interval_ms)
         return min(deadlines_ms, default=None)
 
-    def not_before(self: G, due_ms: int) -> G:
+    def postpone_deadlines(self: G, due_ms: int) -> G:
         """Return the group with the members' earlier deadlines postponed to `due_ms`; the same object if none is."""
         if not has_deadline_before(self.members, due_ms):
             return self
-        members = {member_id: member.not_before(due_ms) for member_id, member in self.members.items()}
+        members = {member_id: member.postpone_deadlines(due_ms) for member_id, member in self.members.items()}
         return replace(self, members=members)
 
     def common_fields_to_json(self) -> dict[str, Any]:
@@ -135,7 +135,7 @@ def read_common_fields(value: Mapping[str, Any], field_names: Set[str]) -> dict[
     `field_names` are all fields that the class stores. Any others are kept in `extra`.
     """
     return {
-        "extra": later_fields(value, field_names),
+        "extra": extract_unknown_fields(value, field_names),
         "epoch": value["epoch"],
         "session_timeout_ms": value["session_timeout_ms"],
         "assignment_interval_ms": value.get("assignment_interval_ms", 0),
@@ -194,7 +194,7 @@ def update_topics(group: G, context: GroupContext, *, bump_epoch: bool = False) 
     for member in group.members.values():
         names.update(member.topics)
     search_keys = (member.search_key for member in group.members.values())
-    topics, matches = resolve(names, search_keys, context.catalogue, context.visible, group.matches)
+    topics, matches = resolve_subscriptions(names, search_keys, context.catalogue, context.visible, group.matches)
     if not bump_epoch and topics == group.topics and matches == group.matches:
         return group
     return replace(group, epoch=group.epoch + 1, topics=topics, matches=matches)

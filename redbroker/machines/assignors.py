@@ -23,7 +23,7 @@ from typing import NamedTuple
 Partition = tuple[str, int]
 """(topic id as 32 hex digits, partition)"""
 Partitions = frozenset[Partition]
-NONE: Partitions = frozenset()
+NO_PARTITIONS: Partitions = frozenset()
 
 
 class Subscriber(NamedTuple):
@@ -59,7 +59,7 @@ def uniform(
     owned: dict[str, set[Partition]] = {}
     for member in sorted(subscribers):
         topics = subscribers[member].topics
-        still_free = free.intersection(current.get(member, NONE))
+        still_free = free.intersection(current.get(member, NO_PARTITIONS))
         owned[member] = {(topic, index) for topic, index in still_free if topic in topics}
         free -= owned[member]
     if have_equal_subscriptions(subscribers):

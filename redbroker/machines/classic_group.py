@@ -596,7 +596,7 @@ class _Transition:
             protocol=self.protocol,
             leader=self.leader or "",
             skip_assignment=False,
-            members=tuple((member.id, member.instance_id, member.metadata(self.protocol)) for member in members),
+            members=tuple((member.id, member.instance_id, member.get_metadata(self.protocol)) for member in members),
         )
 
     # --- SyncGroup, Heartbeat, LeaveGroup, Expire ----------------------------------------------------------------

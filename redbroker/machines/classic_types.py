@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from redbroker.base.errors import ErrorCode
-from redbroker.base.later_fields import later_fields
+from redbroker.base.later_fields import extract_unknown_fields
 from redbroker.machines.group import LaterValue, Session
 
 EMPTY = "Empty"
@@ -155,7 +155,7 @@ class Member:
         timeout_ms = NEW_MEMBER_JOIN_MS if self.new else self.session_timeout_ms
         return Session(timeout_ms, instance_id=self.instance_id, expires=self.expires, classic=True)
 
-    def metadata(self, protocol: str | None) -> bytes:
+    def get_metadata(self, protocol: str | None) -> bytes:
         """Return the metadata that the member has sent for this protocol, or b"" if it does not support it."""
         for name, metadata in self.protocols:
             if name == protocol:
@@ -191,7 +191,7 @@ class Member:
             protocols=protocols,
             assignment=b64decode(value["assignment"]),
             **flags,
-            extra=later_fields(value, MEMBER_FIELDS),
+            extra=extract_unknown_fields(value, MEMBER_FIELDS),
         )
 
 
@@ -249,7 +249,7 @@ class ClassicGroup:
             deadlines_ms.append(self.deadline_ms)
         return min(deadlines_ms, default=None)
 
-    def not_before(self, due_ms: int) -> ClassicGroup:
+    def postpone_deadlines(self, due_ms: int) -> ClassicGroup:
         """Return the group with earlier deadlines postponed to `due_ms`.
 
         The initial rebalance delay (`remaining_ms` is set) is not postponed, because its end removes no member.
@@ -268,7 +268,7 @@ class ClassicGroup:
         """Whether the members' assignments are complete."""
         return self.state not in (PREPARING, COMPLETING)
 
-    def sessions(self) -> Mapping[str, Session]:
+    def build_sessions(self) -> Mapping[str, Session]:
         """Return the session of each member, by member id."""
         return {member_id: member.session for member_id, member in self.members.items()}
 
@@ -298,7 +298,7 @@ class ClassicGroup:
             raise LaterValue(f"the state {value['phase']}")
         members = {member_id: Member.from_json(member_id, stored) for member_id, stored in value["members"].items()}
         fields = {name: value[name] for name in VERBATIM_FIELDS if name in value}
-        extra = later_fields(value, GROUP_FIELDS)
+        extra = extract_unknown_fields(value, GROUP_FIELDS)
         return cls(value["phase"], members=members, expected=int(value["grown"]), extra=extra, **fields)
 
 

@@ -36,7 +36,7 @@ from redbroker.machines.assigned_group import (
     update_topics,
     with_member,
 )
-from redbroker.machines.assignors import ASSIGNORS, DEFAULT_ASSIGNOR, NONE, Partitions, choose_assignor
+from redbroker.machines.assignors import ASSIGNORS, DEFAULT_ASSIGNOR, NO_PARTITIONS, Partitions, choose_assignor
 from redbroker.machines.group import CONSUMER_PROTOCOL, Expire, GroupContext, Refresh, Session, Step, Tick
 from redbroker.machines.members import check_deadlines, find_member, find_static_member
 from redbroker.machines.reconciliation import (
@@ -50,7 +50,7 @@ from redbroker.machines.reconciliation import (
     advance,
     revoke_unsubscribed,
 )
-from redbroker.machines.subscriptions import matcher
+from redbroker.machines.subscriptions import compile_pattern
 
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
@@ -79,7 +79,7 @@ class ConsumerHeartbeat:
     principal: str = ""
 
     @property
-    def plain(self) -> bool:
+    def only_renews_session(self) -> bool:
         """Whether it reports and changes nothing, and so only renews the session."""
         fields = (self.rack_id, self.topics, self.pattern, self.assignor, self.owned)
         return self.rebalance_timeout_ms == UNCHANGED_TIMEOUT and all(value is None for value in fields)
@@ -144,10 +144,10 @@ class ConsumerGroup(AssignedGroup):
             return True
         if member.state != UNRELEASED:
             return False
-        awaited = self.target.get(member.id, NONE) - member.assigned
+        awaited = self.target.get(member.id, NO_PARTITIONS) - member.assigned
         return awaited.isdisjoint(find_held_by_others(self, member.id))
 
-    def owners(self) -> dict[str, str]:
+    def describe_owners(self) -> dict[str, str]:
         """Return the owner of each held partition, as `topic:partition` -> `member_id epoch client_id client_host`.
 
         The epoch is that in which the member got the partition. Commits with an older member epoch are checked by it.
@@ -317,7 +317,7 @@ def reconcile(
         updated = revoke_unsubscribed(updated, group.subscribed_ids(updated), now_ms)
     group = update_target(group, now_ms, at_once=resubscribed and bool(member.assigned))
     if not updated.reconciled(group.target_epoch):
-        target = group.target.get(updated.id, NONE)
+        target = group.target.get(updated.id, NO_PARTITIONS)
         if group.needs_assignment:  # the target is outdated, and may have topics that the member has unsubscribed from
             subscribed_ids = group.subscribed_ids(updated)
             target = frozenset((topic_id, index) for topic_id, index in target if topic_id in subscribed_ids)
@@ -340,7 +340,7 @@ def update_member(member: Member, event: ConsumerHeartbeat) -> Member:
             f"{event.assignor[:100]!r} is not an assignor. Use one of: {', '.join(ASSIGNORS)}.",
         )
     if event.pattern:
-        matcher(event.pattern)  # raises if it is invalid
+        compile_pattern(event.pattern)  # raises if it is invalid
     keeps_timeout = event.rebalance_timeout_ms == UNCHANGED_TIMEOUT
     return replace(
         member,
@@ -363,7 +363,7 @@ def leave(group: ConsumerGroup, event: ConsumerHeartbeat) -> Step:
     member = find_member(group.members, event.member_id, event.instance_id)
     response = HeartbeatResponse(member.id, event.member_epoch)
     if event.member_epoch == LEAVE_STATIC and member.instance_id is not None:
-        absent_member = replace(member, epoch=LEAVE_STATIC, revoking=NONE, revoke_by_ms=None, state=STABLE)
+        absent_member = replace(member, epoch=LEAVE_STATIC, revoking=NO_PARTITIONS, revoke_by_ms=None, state=STABLE)
         return Step(with_member(group, absent_member), response)
     return Step(remove_members(group, (member.id,)), response)
 
@@ -402,4 +402,4 @@ def update_target(group: ConsumerGroup, now_ms: int, *, at_once: bool = False) -
 
 def find_held_by_others(group: ConsumerGroup, member_id: str) -> Partitions:
     """Return the partitions that all other members have or are still revoking."""
-    return NONE.union(*(member.held for member in group.members.values() if member.id != member_id))
+    return NO_PARTITIONS.union(*(member.held for member in group.members.values() if member.id != member_id))

@@ -115,14 +115,14 @@ class Group(Protocol):
     def owners_known(self) -> bool:
         """Whether the members' assignments are complete. They are not while a classic group rebalances."""
 
-    def sessions(self) -> Mapping[str, Session]:
+    def build_sessions(self) -> Mapping[str, Session]:
         """Return the session of each member, by member id."""
 
     @property
     def next_deadline_ms(self) -> int | None:
         """The earliest time at which `Tick` would change something."""
 
-    def not_before(self, due_ms: int) -> Group:
+    def postpone_deadlines(self, due_ms: int) -> Group:
         """Return the group with earlier deadlines postponed to `due_ms`, because members could not have met them."""
 
     def to_json(self) -> dict[str, Any]:

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from redbroker.base.errors import ErrorCode, KafkaError, known_later
+from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error
 from redbroker.machines.classic_types import Heartbeat, JoinGroup, LeaveGroup, SyncGroup
 from redbroker.machines.group import Expire, Refresh, Session, Step, Tick
 
@@ -29,11 +29,11 @@ class LaterGroup:
     next_deadline_ms: None = None
     owners_known: bool = False
 
-    def sessions(self) -> Mapping[str, Session]:
+    def build_sessions(self) -> Mapping[str, Session]:
         """Return no sessions: this version cannot know them. Those in Redis stay there."""
         return {}
 
-    def not_before(self, due_ms: int) -> LaterGroup:
+    def postpone_deadlines(self, due_ms: int) -> LaterGroup:
         """Return the group unchanged, because its deadlines are unknown."""
         return self
 
@@ -44,10 +44,10 @@ class LaterGroup:
     @property
     def error(self) -> KafkaError:
         """The error for a request that reads, changes or deletes this group."""
-        return known_later(f"The group has {self.unknown}")
+        return make_later_version_error(f"The group has {self.unknown}")
 
 
-def of_type(name: str) -> LaterGroup:
+def build_unknown_type_group(name: str) -> LaterGroup:
     """Return a stand-in for a group whose type this version does not know."""
     return LaterGroup(name, f"the type {name}", other_type=True)
 

@@ -26,7 +26,7 @@ class AnyMember(Protocol):
     @property
     def deadlines(self) -> Sequence[int]: ...
 
-    def not_before(self, due_ms: int) -> Self: ...
+    def postpone_deadlines(self, due_ms: int) -> Self: ...
 
 
 M = TypeVar("M", bound=AnyMember)
@@ -81,7 +81,7 @@ def check_deadlines(members: Mapping[str, M], now_ms: int) -> tuple[set[str], di
             continue
         overdue_ms = now_ms - min(member.deadlines)
         if overdue_ms > OVERDUE_MS:
-            postponed_members[member.id] = member.not_before(now_ms + member.rebalance_timeout_ms)
+            postponed_members[member.id] = member.postpone_deadlines(now_ms + member.rebalance_timeout_ms)
         elif overdue_ms >= 0:
             missed_ids.add(member.id)
     return missed_ids, postponed_members

@@ -18,14 +18,14 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines import classic_group, classic_members, consumer_group
-from redbroker.machines.assignors import NONE, Partitions
+from redbroker.machines.assignors import NO_PARTITIONS, Partitions
 from redbroker.machines.classic_group import EMPTY, PREPARING, ClassicGroup
 from redbroker.machines.classic_group import Member as ClassicMember
 from redbroker.machines.classic_members import update_rejoin_deadline
 from redbroker.machines.consumer_group import ConsumerGroup
 from redbroker.machines.group import CONSUMER_PROTOCOL, GroupContext, Step
 from redbroker.machines.reconciliation import JOIN, ClassicClient, Member
-from redbroker.machines.subscriptions import convert_to_topic_ids, resolve
+from redbroker.machines.subscriptions import convert_to_topic_ids, resolve_subscriptions
 
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
@@ -86,7 +86,7 @@ def to_consumer(group: ClassicGroup, settings: Settings, context: GroupContext) 
     topic_names: set[str] = set()
     for member in members.values():
         topic_names.update(member.topics)
-    topics, _ = resolve(topic_names, search_keys=(), catalogue=context.catalogue)
+    topics, _ = resolve_subscriptions(topic_names, search_keys=(), catalogue=context.catalogue)
     return ConsumerGroup(
         epoch=group.generation,
         members=members,
@@ -103,9 +103,9 @@ def convert_classic_members(group: ClassicGroup, context: GroupContext) -> dict[
     If several members were assigned the same partition, the first one keeps it.
     """
     members: dict[str, Member] = {}
-    taken: Partitions = NONE
+    taken: Partitions = NO_PARTITIONS
     for member in group.members.values():
-        metadata = member.metadata(group.protocol)
+        metadata = member.get_metadata(group.protocol)
         if not metadata:
             _, metadata = member.protocols[0]
         subscription = context.read_subscription(metadata)
@@ -158,7 +158,7 @@ def concerns_others(before: ConsumerGroup | None, after: ConsumerGroup | None) -
 
 def collect_held_partitions(group: ConsumerGroup) -> Partitions:
     """Return the partitions that members may be reading: those that they have or are still revoking."""
-    return NONE.union(*(member.held for member in group.members.values()))
+    return NO_PARTITIONS.union(*(member.held for member in group.members.values()))
 
 
 def to_classic(group: ConsumerGroup, now_ms: int) -> ClassicGroup:

@@ -16,8 +16,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from redbroker.base.later_fields import later_fields
-from redbroker.machines.assignors import NONE, Partition, Partitions
+from redbroker.base.later_fields import extract_unknown_fields
+from redbroker.machines.assignors import NO_PARTITIONS, Partition, Partitions
 from redbroker.machines.group import LaterValue
 from redbroker.machines.subscriptions import PRINCIPAL_END
 
@@ -68,8 +68,8 @@ class Member:
     epoch: int = 0
     previous_epoch: int = 0
     state: str = STABLE
-    assigned: Partitions = NONE
-    revoking: Partitions = NONE
+    assigned: Partitions = NO_PARTITIONS
+    revoking: Partitions = NO_PARTITIONS
     since: int = 0
     later: Mapping[Partition, int] = field(default_factory=dict)
     revoke_by_ms: int | None = None
@@ -116,7 +116,7 @@ class Member:
         deadlines_ms = [self.classic.rejoin_by_ms, self.classic.sync_by_ms] if self.classic else [self.revoke_by_ms]
         return [deadline_ms for deadline_ms in deadlines_ms if deadline_ms is not None]
 
-    def not_before(self, due_ms: int) -> Member:
+    def postpone_deadlines(self, due_ms: int) -> Member:
         """Return the member with earlier deadlines postponed to `due_ms`."""
 
         def postpone(deadline_ms: int | None) -> int | None:
@@ -198,7 +198,7 @@ def assign_free_partitions(member: Member, target: Partitions, target_epoch: int
         epoch=target_epoch,
         previous_epoch=member.previous_epoch if target_epoch == member.epoch else member.epoch,
         assigned=assigned,
-        revoking=NONE,
+        revoking=NO_PARTITIONS,
         since=since,
         later=later,
         revoke_by_ms=None,
@@ -297,7 +297,7 @@ def classic_client_from_json(stored: Mapping[str, Any]) -> ClassicClient:
         protocols=tuple((name, metadata.encode("latin-1")) for name, metadata, *_ in stored["protocols"]),
         rejoin_by_ms=stored.get("rejoin_by_ms"),
         sync_by_ms=stored.get("sync_by_ms"),
-        extra=later_fields(stored, CLASSIC_FIELDS),
+        extra=extract_unknown_fields(stored, CLASSIC_FIELDS),
     )
 
 
@@ -305,7 +305,7 @@ def member_from_json(member_id: str, value: dict[str, Any]) -> Member:
     """Build a member from the value that `member_to_json` has returned. Raises LaterValue for an unknown state."""
     if value.get("state", STABLE) not in STATES:
         raise LaterValue(f"the member state {value['state']}")
-    extra = later_fields(value, DEFAULTS.keys())
+    extra = extract_unknown_fields(value, DEFAULTS.keys())
     fields = {"since": value.get("epoch", 0), **value}  # older versions wrote no `since`
     for name in extra:
         del fields[name]

@@ -13,7 +13,7 @@ import math
 from collections.abc import Mapping, Sequence
 
 from redbroker.machines.assignors import (
-    NONE,
+    NO_PARTITIONS,
     Partition,
     Partitions,
     Subscriber,
@@ -57,7 +57,7 @@ def spread(
     first in `members`.
     """
     readers_per_partition = math.ceil(len(members) / len(partitions))
-    previous = {member: current.get(member, NONE).intersection(partitions) for member in members}
+    previous = {member: current.get(member, NO_PARTITIONS).intersection(partitions) for member in members}
     most_first = sorted(members, key=lambda member: -len(previous[member]))
     # How many more partitions each member gets. A member that has all of them is removed.
     open_slots = divide_evenly(readers_per_partition * len(partitions), most_first)

@@ -32,7 +32,7 @@ from redbroker.machines.assigned_group import (
     update_topics,
     with_member,
 )
-from redbroker.machines.assignors import NONE
+from redbroker.machines.assignors import NO_PARTITIONS
 from redbroker.machines.group import Expire, GroupContext, Refresh, Step, Tick
 from redbroker.machines.reconciliation import LEAVE, Member
 from redbroker.machines.share_assignor import simple
@@ -60,7 +60,7 @@ class ShareHeartbeat:
     client_host: str = ""
 
     @property
-    def plain(self) -> bool:
+    def only_renews_session(self) -> bool:
         """Whether it changes nothing, and so only renews the session."""
         return self.rack_id is None and self.topics is None
 
@@ -222,7 +222,7 @@ def apply_heartbeat(
     group = update_target(group, now_ms)
     if resubscribed or updated.epoch != group.target_epoch:
         subscribed_ids = group.subscribed_ids(updated)
-        target = group.target.get(member.id, NONE)
+        target = group.target.get(member.id, NO_PARTITIONS)
         updated = replace(
             updated,
             assigned=frozenset((topic_id, index) for topic_id, index in target if topic_id in subscribed_ids),

@@ -54,7 +54,7 @@ class KnownTopic(NamedTuple):
 
 
 @lru_cache(maxsize=256)
-def matcher(pattern: str) -> Callable[[str], Any]:
+def compile_pattern(pattern: str) -> Callable[[str], Any]:
     """Compile an RE2 pattern, and return a function that matches a whole string against it.
 
     Raises INVALID_REGULAR_EXPRESSION if the pattern is invalid or too long.
@@ -112,7 +112,7 @@ class TopicMatcher:
             else:
                 matching_names = []
                 unchecked_names = cache.names
-            matching_names.extend(filter(matcher(pattern), unchecked_names))
+            matching_names.extend(filter(compile_pattern(pattern), unchecked_names))
             cache.matches[pattern] = tuple(sorted(matching_names))
         return {pattern: cache.matches[pattern] for pattern in patterns}
 
@@ -120,7 +120,7 @@ class TopicMatcher:
 TOPIC_MATCHER = TopicMatcher()
 
 
-def resolve(
+def resolve_subscriptions(
     names: Iterable[str],
     search_keys: Iterable[str],
     catalogue: Catalogue,

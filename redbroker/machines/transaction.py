@@ -25,8 +25,8 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
 
-from redbroker.base.errors import ErrorCode, KafkaError, known_later
-from redbroker.base.later_fields import later_fields
+from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error
+from redbroker.base.later_fields import extract_unknown_fields
 
 EMPTY = "Empty"
 ONGOING = "Ongoing"
@@ -45,7 +45,7 @@ GROUPS_MAX = 1_000
 """Most groups in one transaction."""
 COMMITTED_MAX = 16
 """How many committed transactions are remembered, in case Redis loses a marker."""
-ENDED = frozenset(
+TRANSACTION_OVER_ERRORS = frozenset(
     {
         ErrorCode.INVALID_PRODUCER_EPOCH,
         ErrorCode.INVALID_PRODUCER_ID_MAPPING,
@@ -99,10 +99,10 @@ class Transaction(NamedTuple):
     @property
     def is_known(self) -> bool:
         """Whether this version knows the state. If not, only a later one may change the transaction."""
-        return self.state == ONGOING or self.ending or self.state in CLOSED
+        return self.state == ONGOING or self.is_ending or self.state in CLOSED
 
     @property
-    def ending(self) -> bool:
+    def is_ending(self) -> bool:
         """Whether the outcome is decided, but markers may be missing."""
         return self.state in ENDING
 
@@ -154,7 +154,7 @@ class Transaction(NamedTuple):
             partitions=frozenset(partitions),
             groups=frozenset(value["groups"]),
             committed=tuple(value["committed"]),
-            extra=later_fields(value, FIELDS),
+            extra=extract_unknown_fields(value, FIELDS),
         )
 
 
@@ -264,7 +264,7 @@ def step(transaction: Transaction | None, event: Event, now_ms: int) -> Step:
     if isinstance(event, Abort):
         return _abort(transaction, event)
     if isinstance(event, Finish):
-        is_ending = transaction is not None and transaction.ending
+        is_ending = transaction is not None and transaction.is_ending
         return Step(transaction, UNFINISHED if is_ending else None)
     if transaction is None:
         return Step(transaction, UNKNOWN_ID)
@@ -291,7 +291,7 @@ NOT_ADDED = KafkaError(
 TOO_MANY_GROUPS = KafkaError(
     ErrorCode.POLICY_VIOLATION, f"One transaction can contain the offsets of {GROUPS_MAX} groups at most."
 )
-LATER_STATE = known_later("The transaction has an unknown state", ErrorCode.COORDINATOR_NOT_AVAILABLE)
+LATER_STATE = make_later_version_error("The transaction has an unknown state", ErrorCode.COORDINATOR_NOT_AVAILABLE)
 OTHER_NUMBER = KafkaError(ErrorCode.CONCURRENT_TRANSACTIONS, "Another transaction is open. Send the request again.")
 
 
@@ -318,7 +318,7 @@ def _init_producer(transaction: Transaction | None, event: InitProducer) -> Step
     if transaction is None:
         created = Transaction(ProducerEpoch(event.new_id, epoch=0), event.timeout_ms)
         return Step(created, created.producer)
-    if transaction.ending:
+    if transaction.is_ending:
         return Step(transaction, UNFINISHED)
     claimed = event.known
     is_current = claimed is None or claimed == transaction.producer
@@ -361,7 +361,7 @@ def _add(transaction: Transaction, event: Add, now_ms: int) -> Step:
         return Step(transaction, transaction.number)
     if not event.new:
         return Step(transaction, NOT_ADDED)
-    if transaction.ending:
+    if transaction.is_ending:
         return Step(transaction, UNFINISHED)
     ongoing = transaction
     if transaction.state != ONGOING:
@@ -387,7 +387,7 @@ def _end_keeping_epoch(transaction: Transaction, event: End) -> Step:
         return Step(transaction, UNKNOWN_ID)
     if event.producer != transaction.producer:
         return Step(transaction, FENCED)
-    if transaction.ending:
+    if transaction.is_ending:
         return Step(transaction, UNFINISHED)
     if transaction.state == ONGOING:
         if event.number not in (None, transaction.number):
@@ -406,7 +406,7 @@ def _end_bumping_epoch(transaction: Transaction, event: End) -> Step:
     is_retry = event.producer == transaction.before
     if event.producer.id != transaction.producer.id and not is_retry:
         return Step(transaction, UNKNOWN_ID)
-    if transaction.ending:
+    if transaction.is_ending:
         return Step(transaction, UNFINISHED)
     if event.producer == transaction.producer:
         if transaction.state == ONGOING:
@@ -447,7 +447,7 @@ def _decide_outcome(transaction: Transaction, *, commit: bool, bumps: bool, new_
 
 def _complete(transaction: Transaction | None, event: Complete) -> Step:
     """Enter CompleteCommit or CompleteAbort, as all markers are stored. Ignore the event if it is for another one."""
-    if transaction is None or not transaction.ending or transaction.number != event.number:
+    if transaction is None or not transaction.is_ending or transaction.number != event.number:
         return Step(transaction, response=None)
     state = COMPLETE_COMMIT if transaction.commits else COMPLETE_ABORT
     return Step(transaction._replace(state=state, partitions=frozenset(), groups=frozenset()), response=None)

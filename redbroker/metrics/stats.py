@@ -67,7 +67,7 @@ class TopicStats:
         self.records_out = 0
         self.bytes_out = 0
 
-    def appended(self, records: int, nbytes: int, batches: int = 1) -> None:
+    def count_appended(self, records: int, nbytes: int, batches: int = 1) -> None:
         """Count appended batches. `records` and `nbytes` are the totals of all of them."""
         self.batches_in += batches
         self.records_in += records
@@ -142,7 +142,7 @@ class Metrics:
             self.requests[api_name] = stats
         return stats
 
-    def topic(self, name: str) -> TopicStats:
+    def get_topic_stats(self, name: str) -> TopicStats:
         """Return the stats of a topic, which are created at their first use.
 
         At most `topics_max` topics have their own. All further ones share those with the label `OTHER_TOPICS`.
@@ -216,7 +216,7 @@ class Metrics:
             samples = [(labels, getattr(stats, field)) for labels, stats in topics]
             text.counter(f"redbroker_topic_{field}_total", help_text, samples)
 
-    def text(self) -> bytes:
+    def render(self) -> bytes:
         """Return the metrics of this worker and its process, in Prometheus' text format."""
         text = Text()
         self.write(text)

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from itertools import groupby
 from typing import NamedTuple, TypedDict
 
-from redbroker.base.errors import KafkaError, UsageError, did_you_mean
+from redbroker.base.errors import KafkaError, UsageError, suggest_similar_name
 from redbroker.operations.names import Label, check_single_name, format_as_flag, format_principal, parse_user_name
 from redbroker.security.acls import (
     ANY_HOST,
@@ -128,7 +128,7 @@ def build_acls(
                     operation=operation,
                     permission=permission,
                 )
-                if mistake := acl.mistake() or _explain_if_useless(acl):
+                if mistake := acl.find_problem() or _explain_if_useless(acl):
                     raise UsageError(mistake)
                 acls.append(acl)
     return acls
@@ -154,7 +154,7 @@ def parse_operation(word: str) -> Operation:
         if operation.name.lower().replace("_", "") == bare_word:
             return operation
     names = [format_as_word(operation) for operation in operations]
-    suggestion = did_you_mean(word, names, f"; use one of {', '.join(names)}")
+    suggestion = suggest_similar_name(word, names, f"; use one of {', '.join(names)}")
     raise UsageError(f"there is no operation {word}{suggestion}")
 
 

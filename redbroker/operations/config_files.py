@@ -12,10 +12,10 @@ from typing import Any
 import orjson
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
-from redbroker.base.text_files import as_utf8, env_value, toml_of
-from redbroker.settings.config import Settings, setting_name
+from redbroker.base.text_files import clean_env_value, parse_toml, to_utf8
+from redbroker.settings.config import Settings, normalise_setting_name
 from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, RULES
-from redbroker.settings.kafka_configs.values import HIDDEN, as_text, without_units
+from redbroker.settings.kafka_configs.values import HIDDEN, format_config_value, without_units
 from redbroker.settings.kafka_configs.without_effect import WITHOUT_EFFECT
 
 FILE_BYTES_MAX = 1_048_576
@@ -31,7 +31,7 @@ UNLIMITED = -1
 
 def to_config_name(name: str) -> str:
     """Return `num.partitions` for `num_partitions` and `REDBROKER_NUM_PARTITIONS`, and other names unchanged."""
-    return RULES.get(setting_name(name), name)
+    return RULES.get(normalise_setting_name(name), name)
 
 
 def looks_like_name(string: str) -> bool:
@@ -39,7 +39,7 @@ def looks_like_name(string: str) -> bool:
 
     Other strings can be secret: a password in base64 also looks like NAME=VALUE.
     """
-    if setting_name(string) in Settings.model_fields or string in BROKER_CONFIGS:
+    if normalise_setting_name(string) in Settings.model_fields or string in BROKER_CONFIGS:
         return True
     return bool(NAME_PATTERN.fullmatch(string))
 
@@ -53,7 +53,7 @@ def parse_broker_configs(typed_configs: Mapping[str, str]) -> dict[str, str]:
     for config in configs.keys() & SETTING_BY_CONFIG.keys():
         setting = Settings.model_fields[SETTING_BY_CONFIG[config]]
         with contextlib.suppress(ValueError):  # the engine reports a wrong value
-            configs[config] = as_text(setting.parse(configs[config]))
+            configs[config] = format_config_value(setting.parse(configs[config]))
     return configs
 
 
@@ -78,7 +78,7 @@ def read_file(path: Path) -> tuple[dict[str, str], dict[str, Any]]:
         if value == "" and not can_be_empty:  # then the empty value means that it is not set
             continue
         try:
-            configs[name] = as_text(value)
+            configs[name] = format_config_value(value)
         except ValueError as reason:
             raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name_in_file} in {path} is wrong: {reason}.") from None
     return _convert_to_ms(parse_broker_configs(configs), path), other_values
@@ -120,7 +120,7 @@ def _read_content(path: Path) -> str:
         raise UsageError(f"{path} cannot be read: {error.strerror}") from None
     if len(content) > FILE_BYTES_MAX:
         raise UsageError(f"{path} is too large for a file with configs")
-    return as_utf8(content).decode(errors="replace")  # comments can have any encoding
+    return to_utf8(content).decode(errors="replace")  # comments can have any encoding
 
 
 def _parse_pairs(content: str, path: Path) -> Iterator[tuple[str, Any]]:
@@ -131,7 +131,7 @@ def _parse_pairs(content: str, path: Path) -> Iterator[tuple[str, Any]]:
     with contextlib.suppress(orjson.JSONDecodeError):
         return _parse_json(orjson.loads(content), path)
     with contextlib.suppress(ValueError):
-        return _flatten(toml_of(content))
+        return _flatten(parse_toml(content))
     return _parse_lines(content, path)
 
 
@@ -182,4 +182,4 @@ def _parse_lines(content: str, path: Path) -> Iterator[tuple[str, str]]:
         if not match:
             raise UsageError(f"line {line_number} of {path} is not a config; fix: write NAME=VALUE")
         name, raw_value = match.groups()
-        yield name, env_value(raw_value)
+        yield name, clean_env_value(raw_value)

@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 from redbroker.base.errors import UsageError
-from redbroker.base.units import SIZES, TIMES, size_bytes, time_ms
+from redbroker.base.units import SIZE_EXAMPLES, TIME_EXAMPLES, parse_size_bytes, parse_time_ms
 from redbroker.settings.kafka_configs.values import without_units
 
-__all__ = ["parse_duration_ms", "parse_size_bytes", "without_units"]
+__all__ = ["parse_duration_flag", "parse_size_flag", "without_units"]
 """Programs import `without_units` from here, too, as in the first released versions."""
 
 
-def parse_duration_ms(string: str, flag: str) -> int:
+def parse_duration_flag(string: str, flag: str) -> int:
     """Return a duration such as `7d` in milliseconds. Raise `UsageError` for another string, and for zero."""
-    return _require_above_zero(time_ms(string), string, flag, examples=TIMES)
+    return _require_above_zero(parse_time_ms(string), string, flag, examples=TIME_EXAMPLES)
 
 
-def parse_size_bytes(string: str, flag: str) -> int:
+def parse_size_flag(string: str, flag: str) -> int:
     """Return a size such as `1.5GB` in bytes. Raise `UsageError` for another string, and for zero."""
-    return _require_above_zero(size_bytes(string), string, flag, examples=SIZES)
+    return _require_above_zero(parse_size_bytes(string), string, flag, examples=SIZE_EXAMPLES)
 
 
 def _require_above_zero(value: int | None, string: str, flag: str, *, examples: str) -> int:

@@ -9,8 +9,8 @@ import re
 from collections.abc import Callable
 
 from redbroker.base.errors import UsageError
-from redbroker.base.logs import printable
-from redbroker.base.text_files import without_quotes
+from redbroker.base.logs import escape_controls
+from redbroker.base.text_files import strip_quotes
 
 Label = Callable[[str], str]
 """Turns the name of an input, such as `topic`, into what a message calls it: a flag, or a field of a form."""
@@ -44,7 +44,7 @@ def check_single_name(name: str, flag: str, *, allow_commas: bool = False) -> st
         return ""
     if "*" in name or not allow_commas:
         raise UsageError(f"{flag} takes one name, not {name!r}; fix: name each one separately")
-    return f"{flag} {printable(name)} is one name with a comma; if you mean several, name each one separately"
+    return f"{flag} {escape_controls(name)} is one name with a comma; if you mean several, name each one separately"
 
 
 def check_typable(name: str, flag: str, *, user: bool = False) -> None:
@@ -60,6 +60,6 @@ def check_typable(name: str, flag: str, *, user: bool = False) -> None:
 
 def check_unquoted(name: str, flag: str) -> None:
     """Raise `UsageError` for a name with quotes, spaces or a line end around it: no client would have this name."""
-    bare_name = without_quotes(name.strip()).strip()
+    bare_name = strip_quotes(name.strip()).strip()
     if name != bare_name:
         raise UsageError(f"{flag} takes a name without quotes or spaces around it, not {name!r}; fix: {bare_name}")

@@ -6,7 +6,7 @@ import re
 from decimal import Decimal
 
 from redbroker.base.errors import UsageError
-from redbroker.base.units import size_bytes
+from redbroker.base.units import parse_size_bytes
 from redbroker.operations.names import Label, format_as_flag, parse_user_name
 from redbroker.security.quotas import (
     CONNECTIONS,
@@ -15,7 +15,7 @@ from redbroker.security.quotas import (
     PRODUCER_BYTES,
     REQUEST_TIME,
     QuotaEntity,
-    entity_of,
+    build_entity,
 )
 
 QUOTA_NAMES = {
@@ -50,7 +50,7 @@ def parse_entity(user: str | None, client_id: str | None, ip: str | None, label:
             names[entity_type] = None if name == DEFAULT_ENTITY else name  # Kafka's default entity has no name
     if not names:
         raise UsageError(f"whose quota? use {label('user')}, {label('client-id')}, both, or {label('ip')}")
-    return entity_of(names)
+    return build_entity(names)
 
 
 def parse_quota(string: str, key: str, label: Label = format_as_flag) -> float:
@@ -58,7 +58,7 @@ def parse_quota(string: str, key: str, label: Label = format_as_flag) -> float:
     number = string.strip().removesuffix(_get_suffix(key)).strip()
     has_multiplier = number.endswith(("k", "M", "G"))
     if key in BYTE_RATE_QUOTAS or (has_multiplier and key != REQUEST_TIME):
-        value = size_bytes(number)
+        value = parse_size_bytes(number)
         if value is not None:
             return value
     if re.fullmatch(r"\d{1,308}(\.\d{1,340})?", number, re.ASCII):  # as many digits as a float can have

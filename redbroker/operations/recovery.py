@@ -9,15 +9,15 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, TypedDict, cast
 
 from redbroker.base.errors import UsageError
+from redbroker.base.units import format_count
 from redbroker.engine import Engine
-from redbroker.engine.audit.changes import record_alone
+from redbroker.engine.audit.changes import record_without_engine
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.durability import Durability
 from redbroker.engine.metadata.level import check_level
 from redbroker.engine.tier.bucket import Bucket
 from redbroker.engine.tier.owner import Owner
 from redbroker.engine.tier.recovery import Recovery, choose_cluster
-from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
@@ -93,7 +93,7 @@ async def claim(settings: Settings) -> None:
             raise UsageError("Redis has no cluster; fix: redbroker tier recover")
         bucket = Bucket(await _find_bucket_url(settings, storage))
         await Owner(storage, keys, bucket, cluster_id).claim()
-        await record_alone(storage, settings, "claim the bucket", cluster_id=cluster_id)
+        await record_without_engine(storage, settings, "claim the bucket", cluster_id=cluster_id)
 
 
 def describe_recovery(report: RecoveryReport, *, dry_run: bool) -> Iterator[str]:
@@ -101,14 +101,14 @@ def describe_recovery(report: RecoveryReport, *, dry_run: bool) -> Iterator[str]
     snapshot_time = datetime.fromtimestamp(report["snapshot_ms"] / 1000, UTC)
     restored_topics = [topic for topic in report["topics"] if topic["kept"] < topic["partitions"]]
     verb = "would restore" if dry_run else "restored"
-    counts = f"{counted(len(restored_topics), 'topic')}, {counted(report['groups'], 'group')}"
+    counts = f"{format_count(len(restored_topics), 'topic')}, {format_count(report['groups'], 'group')}"
     yield f"{verb} cluster {report['cluster_id']}: {counts}"
     yield (
         f"snapshot of {snapshot_time:%Y-%m-%d %H:%M:%S} UTC; later changes are lost, and later records, which are not"
         " counted"
     )
     if report["lowered"]:
-        yield f"{counted(report['lowered'], 'offset')} pointed to lost records, and now to the end of the log"
+        yield f"{format_count(report['lowered'], 'offset')} pointed to lost records, and now to the end of the log"
     yield from report["problems"]
     if not dry_run and len(restored_topics) == len(report["topics"]):
         yield "next: start the workers. Create users again (redbroker user): the bucket has no passwords"

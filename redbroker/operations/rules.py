@@ -9,11 +9,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Literal, TypedDict
 
 from redbroker.engine.metadata.features import FOLLOWS_RULES
-from redbroker.engine.metadata.own_rules import Values, set_command
+from redbroker.engine.metadata.own_rules import Values, format_set_command
 from redbroker.engine.redis.checks import Finding
 from redbroker.settings.config import DEFAULTS
-from redbroker.settings.kafka_configs.tables import OWN_DYNAMIC, RULES
-from redbroker.settings.kafka_configs.values import as_text
+from redbroker.settings.kafka_configs.tables import CLUSTER_RULE_CONFIGS, RULES
+from redbroker.settings.kafka_configs.values import format_config_value
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 NAMED_PROCESSES_MAX = 3
 
 RULE_DEFAULTS = {
-    config: None if DEFAULTS[setting] is None else as_text(DEFAULTS[setting]) for setting, config in RULES.items()
+    config: None if DEFAULTS[setting] is None else format_config_value(DEFAULTS[setting])
+    for setting, config in RULES.items()
 }
 """RedBroker's default of each rule. Some differ from Kafka's."""
 
@@ -100,7 +101,7 @@ def check_rules(engine: Engine, own_settings: Values) -> Iterator[Finding]:
     """
     stored = engine.topics.configs.broker
     older_addresses = list_older_workers(engine)
-    if older_addresses and stored.keys() & OWN_DYNAMIC.keys():
+    if older_addresses and stored.keys() & CLUSTER_RULE_CONFIGS.keys():
         yield Finding(
             level="note",
             server=format_process_names(older_addresses),
@@ -121,7 +122,7 @@ def check_rules(engine: Engine, own_settings: Values) -> Iterator[Finding]:
                     server=format_process_names(processes),
                     sentence=f"{setting} is {value} here, and the cluster has no value",
                     loses="apps, commands and workers without this setting use another one",
-                    fix=set_command(config, value if has_one_value else "VALUE"),
+                    fix=format_set_command(config, value if has_one_value else "VALUE"),
                 )
             elif value != stored[config]:
                 yield Finding(

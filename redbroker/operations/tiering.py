@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, TypedDict
 
 from redbroker.admin.lookups import get_topic
 from redbroker.admin.over_redis import OverRedis
-from redbroker.admin.topics import bounds_of
-from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.admin.topics import load_all_bounds
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.engine.keys import MetaKeys
-from redbroker.engine.tier.checking import Checked, Checking
-from redbroker.engine.tier.failures import read_tier
+from redbroker.engine.tier.checking import Checking, CheckResult
+from redbroker.engine.tier.failures import load_url_and_failures
 from redbroker.engine.tier.owner import EMPTY, Owner
 from redbroker.engine.tier.stats import FAILURES
-from redbroker.engine.tier.status import TierStatus, tier_status
+from redbroker.engine.tier.status import TierStatus, load_tier_status
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -68,7 +68,7 @@ async def load_tier_summary(engine: Engine, names: Sequence[str], *, partitions:
 
     With `partitions`, each partition has a row of its own. Only Redis is read, not the bucket.
     """
-    url, failures = await read_tier(engine.storage, MetaKeys(engine.settings.key_prefix))
+    url, failures = await load_url_and_failures(engine.storage, MetaKeys(engine.settings.key_prefix))
     now_ms = time.time() * 1000
     addresses = {worker.node_id: str(worker) for worker in engine.workers.live()}
     failure_rows: list[TierFailureRow] = [
@@ -85,10 +85,10 @@ async def load_tier_summary(engine: Engine, names: Sequence[str], *, partitions:
     tiered_topics = [topic for topic in topics if topic.tiered]
     rows: list[TierTopicRow | TierPartitionRow] = []
     for topic in sorted(tiered_topics, key=lambda topic: topic.name):
-        await bounds_of(cluster, topic)  # opens logs that were never used
+        await load_all_bounds(cluster, topic)  # opens logs that were never used
         all_partitions = [(topic, partition) for partition in range(topic.partitions)]
-        results = await tier_status(engine.storage, engine.settings, all_partitions)
-        states = [raised(result) for result in results]
+        results = await load_tier_status(engine.storage, engine.settings, all_partitions)
+        states = [value_or_raise(result) for result in results]
         if partitions:
             for partition, state in enumerate(states):
                 row: TierPartitionRow = {"topic": topic.name, "partition": partition, **_sum_up([state], now_ms)}
@@ -119,7 +119,7 @@ def _compute_age_s(time_ms: float, now_ms: float) -> float:
 
 async def check_bucket(
     engine: Engine, names: Sequence[str], *, read: bool, fix: bool, progress: Callable[[int], None]
-) -> Checked:
+) -> CheckResult:
     """Compare what Redis knows about the bucket with what is there, for these topics, or for all if `names` is empty.
 
     With `read`, all objects are read and checked, too. With `fix`, workers copy missing objects again, and those that

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from redbroker.base.units import counted as counted
-
 
 def format_duration(seconds: float) -> str:
     """Format a duration with its two largest units: `0.4 s`, `3 m 20 s`, `2 h 5 m`, `3 d 4 h`."""

@@ -10,18 +10,18 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Append, Appended
 from redbroker.remote.brokers import INT32_MAX
-from redbroker.remote.leaders import Shape
+from redbroker.remote.leaders import PartitionApi
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
-    from redbroker.base.background import Tasks
+    from redbroker.base.background import TaskSet
     from redbroker.engine.metadata.topic import Topic
     from redbroker.remote.brokers import Brokers
     from redbroker.remote.leaders import Leaders, Part
     from redbroker.remote.target import Address
 
 
-PRODUCE = Shape(
+PRODUCE = PartitionApi(
     "produce",
     Permission.WRITE_TOPIC,
     has_ids=True,
@@ -61,7 +61,7 @@ class Request:
 class Appends:
     """Sends batches to the leaders of their partitions. A leader receives them in the order of `submit`."""
 
-    def __init__(self, leaders: Leaders, tasks: Tasks) -> None:
+    def __init__(self, leaders: Leaders, tasks: TaskSet) -> None:
         self._leaders = leaders
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
@@ -77,7 +77,7 @@ class Appends:
         """
         topic = entry.topic
         partition = entry.partition
-        leader = self._leaders.topics.leader(topic, partition)
+        leader = self._leaders.topics.get_leader(topic, partition)
         route = Route(leader, acks or 1, min(timeout_ms, INT32_MAX), transactional_id)
         partition_key = (topic.hex, partition)
         request = self._unsent_requests.get(route)
@@ -94,7 +94,7 @@ class Appends:
         """Return for how many more ms the leader of a partition wants no batches (KIP-219), or 0."""
         if not self._throttled_until_s:
             return 0
-        until_s = self._throttled_until_s.get(self._leaders.topics.leader(topic, partition), 0)
+        until_s = self._throttled_until_s.get(self._leaders.topics.get_leader(topic, partition), 0)
         return max(0, int(1000 * (until_s - time.monotonic())))
 
     async def _send(self, route: Route, request: Request) -> None:
@@ -152,7 +152,7 @@ class RemoteProducerIds:
             if not self._is_free(topic, partition):
                 response = await self._brokers.ask("init_producer_id", transactional_id=None)
                 if response.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:  # it may write to no topic
-                    raise self._brokers.refusal(Permission.WRITE_TOPIC, topic.name)
+                    raise self._brokers.make_permission_error(Permission.WRITE_TOPIC, topic.name)
                 self._producer_id = self._brokers.check(response).producer_id
                 self._used_partitions = set()
 

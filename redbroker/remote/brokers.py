@@ -38,9 +38,9 @@ WAITING_MAX = 256
 IDLE_S = 60.0
 """An extra connection that was not used for this long is closed."""
 COORDINATORS_MAX = 10_000
-GROUP = 0
-TRANSACTION = 1
-"""`GROUP` and `TRANSACTION` are Kafka's key types in FindCoordinator: what a coordinator is for."""
+GROUP_KEY_TYPE = 0
+TRANSACTION_KEY_TYPE = 1
+"""`GROUP_KEY_TYPE` and `TRANSACTION_KEY_TYPE` are Kafka's key types in FindCoordinator: what a coordinator is for."""
 SERVER = "the broker"
 KNOWN_CODES = frozenset(ErrorCode)
 INT32_MAX = 2**31 - 1
@@ -58,7 +58,7 @@ class Brokers:
 
     def __init__(self, target: Target, *, only_one: bool = False) -> None:
         self.target = target
-        self.only_one = only_one
+        self.uses_one_broker = only_one
         self.nodes: dict[int, Address] = {}
         self.features: dict[str, int] = {}
         self.cluster_id = ""
@@ -74,10 +74,10 @@ class Brokers:
         for name in ("api_versions", "sasl_handshake", "sasl_authenticate", "metadata"):
             load_api(name)  # imports now, before a time limit begins
         codecs.lookup("idna")  # of host names; Python imports it for the first one
-        await self.metadata(topics=[])
+        await self.load_metadata(topics=[])
         if self.principal == UNKNOWN_PRINCIPAL and self.are_workers:
             response = await self.ask("report", report="principal")
-            self.principal = orjson.loads(checked(response).json)
+            self.principal = orjson.loads(raise_if_error(response).json)
 
     def close(self) -> None:
         """Close all connections for good."""
@@ -90,7 +90,7 @@ class Brokers:
         """Whether the brokers are RedBroker's."""
         return max(self._versions, default=0) >= OWN_KEYS
 
-    def has(self, name: str) -> bool:
+    def has_api(self, name: str) -> bool:
         """Return whether the brokers support the API with this name."""
         return load_api(name).key in self._versions
 
@@ -107,7 +107,7 @@ class Brokers:
         fields   the fields of the request, with dicts for structs
         """
         load_api(name)  # it may import, which must not count against the time limit
-        address = self._addresses[0] if to is None or self.only_one else to
+        address = self._addresses[0] if to is None or self.uses_one_broker else to
         if lane:
             connection = self._choose_connection(address, lane, connections_max=1)
         elif wait_s:
@@ -121,7 +121,7 @@ class Brokers:
                 self.avoid(address)
             raise
 
-    async def metadata(self, **fields: Any) -> Any:
+    async def load_metadata(self, **fields: Any) -> Any:
         """Send a Metadata request to one broker after another, and return the first usable response.
 
         It also updates the list of brokers, their API versions and features. Raises NETWORK_EXCEPTION with the reason
@@ -150,7 +150,7 @@ class Brokers:
         raise KafkaError(ErrorCode.NETWORK_EXCEPTION, ". ".join(reasons))
 
     @contextlib.asynccontextmanager
-    async def coordinator(self, key_type: int, name: str) -> AsyncIterator[Address]:
+    async def use_coordinator(self, key_type: int, name: str) -> AsyncIterator[Address]:
         """Yield the address of the coordinator of a group or a transactional id. `key_type` is GROUP or TRANSACTION.
 
         The address is cached. If the block raises a retriable error, the next call looks it up again.
@@ -180,7 +180,7 @@ class Brokers:
         if address in (None, self._addresses[0]):
             self._addresses.append(self._addresses.pop(0))
 
-    def close_lane(self, name: str) -> None:
+    def close_named_connections(self, name: str) -> None:
         """Close the connections with this name, to all brokers."""
         for address, connection_name in list(self._connections):
             if connection_name == name:
@@ -188,7 +188,7 @@ class Brokers:
 
     # --- errors ----------------------------------------------------------------------------------------------------
 
-    def error(self, result: Any, *needed: tuple[Permission, str]) -> KafkaError | None:
+    def find_error(self, result: Any, *needed: tuple[Permission, str]) -> KafkaError | None:
         """Return the error in a response, or in a part of it; None if it has none.
 
         `needed` has the permissions that the request needs, each with the name of its resource. If the error means that
@@ -197,21 +197,21 @@ class Brokers:
         if result.error_code:
             for permission, name in needed:
                 if result.error_code == permission.error_code:
-                    return self.refusal(permission, name)
-        return error_of(result)
+                    return self.make_permission_error(permission, name)
+        return parse_error(result)
 
     def check(self, result: Any, *needed: tuple[Permission, str]) -> Any:
         """Return a response, or a part of it.
 
         Raise its error if it has one, naming a missing permission of `needed`.
         """
-        if error := self.error(result, *needed):
+        if error := self.find_error(result, *needed):
             raise error
         return result
 
-    def refusal(self, permission: Permission, name: str) -> KafkaError:
+    def make_permission_error(self, permission: Permission, name: str) -> KafkaError:
         """Return the error for a missing permission on the resource `name`, with the command that grants it."""
-        return KafkaError(permission.error_code, permission.missing(self.principal, name))
+        return KafkaError(permission.error_code, permission.format_missing(self.principal, name))
 
     # --- inside ----------------------------------------------------------------------------------------------------
 
@@ -228,7 +228,9 @@ class Brokers:
                 return connection
         if len(connections) < connections_max:
             connections.append(
-                BrokerConnection(self.target, address, has_logged_in=lambda: bool(self.nodes) and not self.only_one)
+                BrokerConnection(
+                    self.target, address, has_logged_in=lambda: bool(self.nodes) and not self.uses_one_broker
+                )
             )
         return min(connections, key=lambda connection: connection.pending_requests)
 
@@ -279,7 +281,7 @@ def is_lost(error: KafkaError) -> bool:
     return error.code is ErrorCode.NETWORK_EXCEPTION
 
 
-def error_of(result: Any) -> KafkaError | None:
+def parse_error(result: Any) -> KafkaError | None:
     """Return the error in a response, or in a part of it; None if it has none.
 
     An unknown code is UNKNOWN_SERVER_ERROR.
@@ -290,8 +292,8 @@ def error_of(result: Any) -> KafkaError | None:
     return KafkaError(code, getattr(result, "error_message", None) or "")
 
 
-def checked(result: Any) -> Any:
+def raise_if_error(result: Any) -> Any:
     """Return a response, or a part of it. Raise its error if it has one."""
-    if error := error_of(result):
+    if error := parse_error(result):
         raise error
     return result

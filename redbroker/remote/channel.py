@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.wire import schema
-from redbroker.wire.frame import CLIENT_ID, REQUEST_HEAD, RESPONSE_HEAD, SIZE, new_buffer
+from redbroker.wire.frame import CLIENT_ID, REQUEST_HEAD, RESPONSE_HEAD, SIZE, allocate_buffer
 from redbroker.wire.primitives import MalformedMessage, skip_tags
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ OWN_KEYS = 21_058
 """APIs from this key on are not Kafka's."""
 TIMEOUT_CHECK_S = 0.5
 """While requests are in flight, their time limit is checked at this interval."""
-BROKEN = (OSError, EOFError, MalformedMessage, IndexError)
+CONNECTION_ERRORS = (OSError, EOFError, MalformedMessage, IndexError)
 """After these errors, a channel cannot be used any more."""
 
 
@@ -76,7 +76,7 @@ class Channel(asyncio.BufferedProtocol):
         await channel._loop.create_connection(lambda: CopyingProtocol(channel) if tls else channel, host, port, ssl=tls)
         return channel
 
-    async def greet(self, version: str) -> None:
+    async def load_api_versions(self, version: str) -> None:
         """Send ApiVersions, and store the API versions and features of the server. `version` is that of RedBroker."""
         fields = {"client_software_name": CLIENT_ID, "client_software_version": version}
         response = await self._send(load_api("api_versions"), API_VERSIONS, fields, limit_s=math.inf)
@@ -86,7 +86,7 @@ class Channel(asyncio.BufferedProtocol):
     def ask(self, name: str, limit_s: float = math.inf, /, **fields: Any) -> asyncio.Future[Any]:
         """Send a request of the API in the module `broker/api/NAME.py` now. Structs in `fields` are dicts.
 
-        The future has the response, or an error in `BROKEN`. The time limit begins after the earlier responses. The
+        The future has the response, or an error in `CONNECTION_ERRORS`. The time limit begins after the earlier responses. The
         request has the newest version that both sides know; without one, this raises UNSUPPORTED_VERSION.
         """
         api = load_api(name)
@@ -113,7 +113,7 @@ class Channel(asyncio.BufferedProtocol):
         head = REQUEST_HEAD.pack(api.key, version, self._correlation_id, len(self._client_id))
         no_tagged_fields = b"\0" if flexible else b""
         parts = [head, self._client_id, no_tagged_fields]
-        encode = schema.encoder(api.request, version, flexible)
+        encode = schema.get_encoder(api.request, version, flexible)
         encode(_build_message(api.request, fields), parts.append)
         if not self._transport.is_closing():  # otherwise `connection_lost` follows
             size = SIZE.pack(sum(map(len, parts)))
@@ -157,7 +157,7 @@ class Channel(asyncio.BufferedProtocol):
         self._transport = cast("asyncio.Transport", transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.close(exc if isinstance(exc, BROKEN) else None)
+        self.close(exc if isinstance(exc, CONNECTION_ERRORS) else None)
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._buffer[self._filled_bytes :]
@@ -174,12 +174,12 @@ class Channel(asyncio.BufferedProtocol):
                 self._handle_response(self._buffer[SIZE.size : frame_end].toreadonly())
                 self._buffer = self._buffer[frame_end:]
                 self._filled_bytes -= frame_end
-        except BROKEN as error:
+        except CONNECTION_ERRORS as error:
             self.close(error)
             return
         if len(self._buffer) < frame_end:  # responses have views into the old buffer, so it is not used again
             partial_frame = self._buffer[: self._filled_bytes]
-            self._buffer = memoryview(new_buffer(None, max(frame_end, BUFFER_BYTES)))
+            self._buffer = memoryview(allocate_buffer(None, max(frame_end, BUFFER_BYTES)))
             self._buffer[: self._filled_bytes] = partial_frame
 
     def _measure_frame(self, received: memoryview) -> int:
@@ -204,7 +204,7 @@ class Channel(asyncio.BufferedProtocol):
         body_start = RESPONSE_HEAD.size
         if flexible and not api.plain_header:
             body_start = skip_tags(frame, body_start)
-        decode = schema.decoder(api.response, version, flexible)
+        decode = schema.get_decoder(api.response, version, flexible)
         response, _ = decode(frame, body_start)
         self._silent_since_s += getattr(response, "throttle_time_ms", 0) / 1_000  # so long, the server does not read
         self.in_flight.popleft()

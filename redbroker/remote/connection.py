@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker import __version__
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
-from redbroker.remote.channel import BROKEN, Channel
+from redbroker.remote.channel import CONNECTION_ERRORS, Channel
 from redbroker.remote.login import log_in
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class BrokerConnection:
             finally:
                 self._unsent_requests -= 1
             return await response
-        except BROKEN as error:
+        except CONNECTION_ERRORS as error:
             self._disconnect_if_broken()
             problem = "does not respond" if isinstance(error, TimeoutError) else "has closed the connection"
             raise KafkaError(ErrorCode.NETWORK_EXCEPTION, f"{self._address} {problem}.") from None
@@ -112,9 +112,9 @@ class BrokerConnection:
                     self.channel = channel
                     if self._is_closed:
                         raise EOFError
-                    await channel.greet(__version__)
+                    await channel.load_api_versions(__version__)
             await self._log_in(channel, password)
-        except (*BROKEN, KafkaError) as error:
+        except (*CONNECTION_ERRORS, KafkaError) as error:
             failure = self._record_failure(error, channel)
             self._disconnect()
             raise failure from None
@@ -133,7 +133,7 @@ class BrokerConnection:
             code = ErrorCode.NETWORK_EXCEPTION
             delay_s = LOGIN_AGAIN_S
         self._next_attempt_s = time.monotonic() + delay_s
-        self._last_failure = KafkaError(code, self._target.worded(error.message))
+        self._last_failure = KafkaError(code, self._target.reword_message(error.message))
         return self._last_failure
 
     async def _log_in(self, channel: Channel, password: str) -> None:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import anyio.lowlevel
 import orjson
 
-from redbroker.base.background import Tasks
+from redbroker.base.background import TaskSet
 from redbroker.base.errors import KafkaError
 from redbroker.engine.lifetime import Lifetime
 from redbroker.remote.appends import RemoteProducerIds
@@ -71,7 +71,7 @@ class RemoteEngine:
         self.settings = settings
         self.brokers = brokers
         self.cluster_id = brokers.cluster_id
-        self.tasks = Tasks()
+        self.tasks = TaskSet()
         self.topics = RemoteTopics(brokers, settings)
         self.leaders = Leaders(brokers, self.topics)
         self.log = RemoteLog(self.leaders, self.tasks)
@@ -100,14 +100,14 @@ class RemoteEngine:
     @classmethod
     def of_url(cls, settings: Settings, client_id: str) -> contextlib.AbstractAsyncContextManager[RemoteEngine]:
         """Return a context manager that opens an engine for the brokers in `settings.storage_url`."""
-        return cls.open(settings, Brokers(Target.of_url(settings, client_id)))
+        return cls.open(settings, Brokers(Target.from_url(settings, client_id)))
 
     async def is_reachable(self) -> bool:
         """Return whether a broker responds, and can reach its storage. Sends no request if one has just succeeded."""
         if self.leaders.is_working:
             return True
         try:
-            await self.brokers.metadata(topics=[])
+            await self.brokers.load_metadata(topics=[])
         except KafkaError:
             return False
         return not self.leaders.is_failing
@@ -126,7 +126,7 @@ class RemoteEngine:
         counts_by_topic = orjson.loads(response.json)
         return [
             f"{count} records wait for a retry in {retry_topic}, and only processes on Redis handle them."
-            f" {self.brokers.refusal(Permission.READ_TOPIC, retry_topic).message}"
+            f" {self.brokers.make_permission_error(Permission.READ_TOPIC, retry_topic).message}"
             for retry_topic, count in counts_by_topic.items()
         ]
 

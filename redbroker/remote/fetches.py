@@ -12,20 +12,20 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.timeouts import timeout
 from redbroker.engine.log.log import Read, ReadResult, StoredBatch
 from redbroker.engine.log.reading import AbortedTransaction
-from redbroker.remote.leaders import Shape
+from redbroker.remote.leaders import PartitionApi
 from redbroker.security.permissions import Permission
 from redbroker.wire.records import HEADER_BYTES, LENGTH_END, read_header
 
 if TYPE_CHECKING:
-    from redbroker.base.background import Tasks
+    from redbroker.base.background import TaskSet
     from redbroker.remote.leaders import Leaders, Part
     from redbroker.remote.target import Address
 
-FETCH = Shape(
+FETCH = PartitionApi(
     "fetch",
     Permission.READ_TOPIC,
     name="topic",
@@ -57,7 +57,7 @@ class InFlight(NamedTuple):
 class RemoteFetches:
     """Fetches for one consumer in the background, and keeps the results until `read`. It implements `Fetches`."""
 
-    def __init__(self, leaders: Leaders, tasks: Tasks) -> None:
+    def __init__(self, leaders: Leaders, tasks: TaskSet) -> None:
         self._leaders = leaders
         self._tasks = tasks
         self._in_flight: list[InFlight] = []
@@ -101,7 +101,7 @@ class RemoteFetches:
         reads_by_leader: dict[Address | KafkaError, list[Read]] = {}
         for read, _ in reads:
             if _get_position(read) not in requested_positions:
-                leader = self._leaders.topics.leader(read.topic, read.partition)
+                leader = self._leaders.topics.get_leader(read.topic, read.partition)
                 reads_by_leader.setdefault(leader, []).append(read)
         return reads_by_leader
 
@@ -127,7 +127,7 @@ class RemoteFetches:
         """Return the read with the current leader epoch of its partition, if it names none."""
         if read.leader_epoch >= 0:
             return read
-        return read._replace(leader_epoch=self._leaders.topics.leader_epoch(read.topic, read.partition))
+        return read._replace(leader_epoch=self._leaders.topics.get_leader_epoch(read.topic, read.partition))
 
     async def _fetch(
         self, request: InFlight, leader: Address | KafkaError, reads: list[Read], wait_s: float, max_bytes: int
@@ -141,14 +141,14 @@ class RemoteFetches:
             responses, throttle_s = await self._leaders.ask_leader(
                 leader,
                 FETCH,
-                [part_of(read) for read in sent_reads],
+                [make_fetch_part(read) for read in sent_reads],
                 wait_s=WAIT_S,
                 max_wait_ms=int(1000 * wait_s),
                 min_bytes=1,
                 max_bytes=max_bytes,
                 isolation_level=int(reads[0].committed),
             )
-            results = list(map(result_of, sent_reads, responses))
+            results = list(map(parse_fetch_result, sent_reads, responses))
             error_codes = [result.code for result in results if isinstance(result, KafkaError)]
             if len(error_codes) == len(results) or WRONG_EPOCH.intersection(error_codes):
                 await asyncio.sleep(max(RETRY_S, throttle_s))  # meanwhile, the leaders are read again
@@ -166,7 +166,7 @@ def _get_position(read: Read) -> Position:
     return read.topic.hex, read.partition, read.offset, read.leader_epoch
 
 
-def part_of(read: Read) -> Part:
+def make_fetch_part(read: Read) -> Part:
     """Return the partition of a read with its fields for a Fetch request."""
     fields = {
         "fetch_offset": read.offset,
@@ -176,13 +176,13 @@ def part_of(read: Read) -> Part:
     return read.topic, read.partition, fields
 
 
-def result_of(read: Read, response: Any) -> ReadResult | KafkaError:
+def parse_fetch_result(read: Read, response: Any) -> ReadResult | KafkaError:
     """Convert one partition of a Fetch response to a `ReadResult`. An error is returned, not raised.
 
     The result has the leader epoch of the read: a leader with another epoch would have returned an error.
     """
     try:
-        batches = list(batches_in(raised(response).records or b""))
+        batches = list(split_batches(value_or_raise(response).records or b""))
     except KafkaError as error:
         return error
     aborted = [  # Kafka's protocol does not say where they end
@@ -201,7 +201,7 @@ def result_of(read: Read, response: Any) -> ReadResult | KafkaError:
     )
 
 
-def batches_in(records: bytes | memoryview) -> Iterator[StoredBatch]:
+def split_batches(records: bytes | memoryview) -> Iterator[StoredBatch]:
     """Yield the complete batches in the records of a response. Apache Kafka cuts the last one at the size limit."""
     rest = memoryview(records)
     while len(rest) >= HEADER_BYTES:

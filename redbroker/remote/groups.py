@@ -14,7 +14,7 @@ from redbroker.engine.groups.errors import check_group_id
 from redbroker.engine.groups.group_list import ListedGroup
 from redbroker.engine.groups.pauses import Pauses
 from redbroker.machines.assigned_group import HeartbeatResponse
-from redbroker.remote.brokers import GROUP, INT32_MAX, SERVER
+from redbroker.remote.brokers import GROUP_KEY_TYPE, INT32_MAX, SERVER
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ class RemoteGroups:
         if heartbeat.member_epoch == 0 or name not in self._cached_groups:
             await self._read_configs(name)
         group = self._cached_groups[name]
-        async with self._brokers.coordinator(GROUP, name) as coordinator:
+        async with self._brokers.use_coordinator(GROUP_KEY_TYPE, name) as coordinator:
             response = await self._brokers.ask(
                 "consumer_group_heartbeat",
                 to=coordinator,
@@ -131,8 +131,8 @@ class RemoteGroups:
     async def list(self, types: Collection[str] = (), states: Collection[str] = ()) -> Sequence[ListedGroup]:
         """Return the groups of all brokers, sorted by name. Empty `types` or `states` mean all."""
         groups = {}
-        await self._brokers.metadata(topics=[])
-        addresses = [None] if self._brokers.only_one else [*self._brokers.nodes.values()]  # None: any broker
+        await self._brokers.load_metadata(topics=[])
+        addresses = [None] if self._brokers.uses_one_broker else [*self._brokers.nodes.values()]  # None: any broker
         for address in addresses:
             response = await self._brokers.ask(
                 "list_groups", to=address, types_filter=[*types], states_filter=[*states]

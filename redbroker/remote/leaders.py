@@ -8,7 +8,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.remote.outage import Outage
 from redbroker.security.permissions import Permission
 
@@ -42,7 +42,7 @@ FAILING_S = 15.0
 """For this long after a failed request, the cluster counts as failing. A worker waits less long for Redis."""
 
 
-class Shape(NamedTuple):
+class PartitionApi(NamedTuple):
     """The field names of an API whose requests list topics, each with its partitions.
 
     `permission` is needed on each topic, `name` is the field with the topic's name, and `has_ids` adds the field
@@ -58,7 +58,7 @@ class Shape(NamedTuple):
     partitions: tuple[str, str] = ("partitions", "partitions")
     number: tuple[str, str] = ("partition_index", "partition_index")
 
-    def fields(self, parts: Sequence[Part]) -> dict[str, Any]:
+    def build_fields(self, parts: Sequence[Part]) -> dict[str, Any]:
         """Return the field of a request that lists these partitions, grouped by topic."""
         topics_field, _ = self.topics
         partitions_field, _ = self.partitions
@@ -72,7 +72,7 @@ class Shape(NamedTuple):
             topic_entries[topic.hex][partitions_field].append({index_field: partition, **fields})
         return {topics_field: list(topic_entries.values())}
 
-    def results(
+    def parse_results(
         self, brokers: Brokers, parts: Sequence[Part], response: Any, *needed: tuple[Permission, str]
     ) -> list[Any]:
         """Return the struct in the response, or a KafkaError, for each of `parts`, in their order.
@@ -92,7 +92,7 @@ class Shape(NamedTuple):
                     ErrorCode(struct.error_code), f"{topic.name}:{partition}: {DEFAULT_MESSAGES[struct.error_code]}"
                 )
             elif struct.error_code:
-                result = brokers.error(struct, (self.permission, topic.name), *needed)
+                result = brokers.find_error(struct, (self.permission, topic.name), *needed)
             else:
                 result = struct
             results.append(result)
@@ -137,7 +137,7 @@ class Leaders:
         """Whether the leader of the last request was unreachable, or could not reach its storage."""
         return self._failed_s > max(self._worked_s, time.monotonic() - FAILING_S)
 
-    async def ask(self, shape: Shape, parts: Sequence[Part], **fields: Any) -> list[Any]:
+    async def ask(self, shape: PartitionApi, parts: Sequence[Part], **fields: Any) -> list[Any]:
         """Send one request to each leader of `parts`, all at once.
 
         Return the struct or the error of each part, in order.
@@ -145,7 +145,7 @@ class Leaders:
         parts_by_leader: dict[Address | KafkaError, dict[tuple[bytes, int], Part]] = {}
         for part in parts:
             topic, partition, _ = part
-            leader = self.topics.leader(topic, partition)
+            leader = self.topics.get_leader(topic, partition)
             parts_by_leader.setdefault(leader, {})[topic.hex, partition] = part
         requests = [
             self.ask_leader(leader, shape, list(leader_parts.values()), **fields)
@@ -160,7 +160,7 @@ class Leaders:
     async def ask_leader(
         self,
         leader: Address | KafkaError,
-        shape: Shape,
+        shape: PartitionApi,
         parts: Sequence[Part],
         *needed: tuple[Permission, str],
         **fields: Any,
@@ -172,10 +172,12 @@ class Leaders:
         one on the topic.
         """
         try:
-            response = await self.brokers.ask(shape.api, to=raised(leader), **shape.fields(parts), **fields)
+            response = await self.brokers.ask(
+                shape.api, to=value_or_raise(leader), **shape.build_fields(parts), **fields
+            )
             if hasattr(response, "error_code"):
                 self.brokers.check(response)
-            results = shape.results(self.brokers, parts, response, *needed)
+            results = shape.parse_results(self.brokers, parts, response, *needed)
             throttle_s = response.throttle_time_ms / 1000
         except KafkaError as error:
             results = [error] * len(parts)
@@ -194,5 +196,5 @@ class Leaders:
         else:
             self._worked_s = time.monotonic()
             self._outage.end()
-        if self.brokers.only_one and ErrorCode.NOT_LEADER_OR_FOLLOWER in errors:
+        if self.brokers.uses_one_broker and ErrorCode.NOT_LEADER_OR_FOLLOWER in errors:
             self.brokers.avoid()  # it may stop

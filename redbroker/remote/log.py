@@ -7,24 +7,26 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from redbroker.base.background import shielded
+from redbroker.base.background import await_shielded
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError
 from redbroker.engine.log.log import Append, Appended, Bounds, EpochEnd, Read, ReadResult
 from redbroker.remote.appends import Appends
-from redbroker.remote.fetches import BYTES_MAX, FETCH, RemoteFetches, part_of, result_of
-from redbroker.remote.leaders import LEADER_ERRORS, Shape
+from redbroker.remote.fetches import BYTES_MAX, FETCH, RemoteFetches, make_fetch_part, parse_fetch_result
+from redbroker.remote.leaders import LEADER_ERRORS, PartitionApi
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
-    from redbroker.base.background import Tasks
-    from redbroker.engine.interface import Wants
+    from redbroker.base.background import TaskSet
+    from redbroker.engine.interface import PartitionLookups
     from redbroker.engine.metadata.topic import Topic
     from redbroker.remote.leaders import Leaders, Part
 
-LIST_OFFSETS = Shape("list_offsets", Permission.DESCRIBE_TOPIC)
-EPOCH_END = Shape("offset_for_leader_epoch", Permission.DESCRIBE_TOPIC, name="topic", number=("partition", "partition"))
-DELETE_RECORDS = Shape("delete_records", Permission.DELETE_TOPIC)
+LIST_OFFSETS = PartitionApi("list_offsets", Permission.DESCRIBE_TOPIC)
+EPOCH_END = PartitionApi(
+    "offset_for_leader_epoch", Permission.DESCRIBE_TOPIC, name="topic", number=("partition", "partition")
+)
+DELETE_RECORDS = PartitionApi("delete_records", Permission.DELETE_TOPIC)
 EARLIEST = -2
 LATEST = -1
 """`EARLIEST` and `LATEST` are Kafka's timestamps in ListOffsets for the start and the end of a log."""
@@ -43,13 +45,13 @@ class RemoteLog:
     Methods return one result for each partition, in order; an error of a partition is a value.
     """
 
-    def __init__(self, leaders: Leaders, tasks: Tasks) -> None:
+    def __init__(self, leaders: Leaders, tasks: TaskSet) -> None:
         self._leaders = leaders
         self._tasks = tasks
         self._unsent_requests: dict[object, tuple[dict[object, Part], asyncio.Task[dict[object, Any]]]] = {}
         """Shared requests that are not sent yet, by their fields: their partitions, and the task that sends them."""
         self.appends = Appends(leaders, tasks)
-        self.throttle_ms = self.appends.throttle_ms
+        self.get_throttle_ms = self.appends.throttle_ms
 
     def submit(
         self, entries: Sequence[Append], *, acks: int, timeout_ms: int
@@ -57,12 +59,12 @@ class RemoteLog:
         """Send batches to their leaders, and return a future for the result of each."""
         return [self.appends.submit(entry, acks, timeout_ms) for entry in entries]
 
-    def master_of(self, topic: Topic, partition: int) -> object:
+    def get_master(self, topic: Topic, partition: int) -> object:
         """Return the address of the partition's leader; None if it has none."""
-        leader = self._leaders.topics.leader(topic, partition)
+        leader = self._leaders.topics.get_leader(topic, partition)
         return None if isinstance(leader, KafkaError) else leader
 
-    def fetches(self) -> RemoteFetches:
+    def create_fetches(self) -> RemoteFetches:
         """Return a new object for the background fetches of one consumer."""
         return RemoteFetches(self._leaders, self._tasks)
 
@@ -72,7 +74,7 @@ class RemoteLog:
         """Fetch from these partitions once. A broker waits up to `wait_ms` if it has no records for them."""
         responses = await self._ask(
             FETCH,
-            [part_of(read) for read in reads],
+            [make_fetch_part(read) for read in reads],
             fail_fast=False,
             wait_s=wait_ms / 1000,
             max_wait_ms=wait_ms,
@@ -80,7 +82,7 @@ class RemoteLog:
             max_bytes=min(max_bytes, BYTES_MAX),
             isolation_level=int(any(read.committed for read in reads)),
         )
-        return list(map(result_of, reads, responses))
+        return list(map(parse_fetch_result, reads, responses))
 
     async def bounds(
         self, partitions: Sequence[tuple[Topic, int]], *, fail_fast: bool = False
@@ -99,7 +101,7 @@ class RemoteLog:
         return list(map(_combine_bounds, start_results, stable_results, end_results))
 
     async def find_time(
-        self, wants: Wants, *, fail_fast: bool = False
+        self, wants: PartitionLookups, *, fail_fast: bool = False
     ) -> list[tuple[int, int, int] | KafkaError | None]:
         """Find the first record at or after each (topic, partition, time in ms).
 
@@ -117,11 +119,11 @@ class RemoteLog:
                 results.append((response.offset, response.timestamp, response.leader_epoch))
         return results
 
-    async def epoch_end(self, wants: Wants, *, fail_fast: bool = False) -> list[EpochEnd | KafkaError]:
+    async def epoch_end(self, wants: PartitionLookups, *, fail_fast: bool = False) -> list[EpochEnd | KafkaError]:
         """Return the offset at which each (topic, partition, leader epoch) ends, with the partition's current epoch."""
         parts = []
         for topic, partition, epoch in wants:
-            current_epoch = self._leaders.topics.leader_epoch(topic, partition)
+            current_epoch = self._leaders.topics.get_leader_epoch(topic, partition)
             parts.append((topic, partition, {"leader_epoch": epoch, "current_leader_epoch": current_epoch}))
         responses = await self._ask(EPOCH_END, parts, fail_fast=fail_fast, replica_id=CLIENT_REPLICA_ID)
         results: list[EpochEnd | KafkaError] = []
@@ -132,13 +134,13 @@ class RemoteLog:
                 results.append(EpochEnd(response.leader_epoch, response.end_offset, fields["current_leader_epoch"]))
         return results
 
-    async def trim(self, wants: Wants) -> list[int | KafkaError]:
+    async def trim(self, wants: PartitionLookups) -> list[int | KafkaError]:
         """Delete the records before each (topic, partition, offset), and return the new log start offsets."""
         parts = [(topic, partition, {"offset": offset}) for topic, partition, offset in wants]
         responses = await self._ask(DELETE_RECORDS, parts, fail_fast=False, timeout_ms=TIMEOUT_MS)
         return [response if isinstance(response, KafkaError) else response.low_watermark for response in responses]
 
-    async def _list_offsets(self, queries: Wants, *, fail_fast: bool, committed: bool) -> list[Any]:
+    async def _list_offsets(self, queries: PartitionLookups, *, fail_fast: bool, committed: bool) -> list[Any]:
         """Send ListOffsets for each (topic, partition, timestamp).
 
         With `committed`, a log ends at its stable offset.
@@ -153,7 +155,7 @@ class RemoteLog:
             timeout_ms=TIMEOUT_MS,
         )
 
-    async def _ask(self, shape: Shape, parts: Sequence[Part], /, *, fail_fast: bool, **fields: Any) -> list[Any]:
+    async def _ask(self, shape: PartitionApi, parts: Sequence[Part], /, *, fail_fast: bool, **fields: Any) -> list[Any]:
         """Send a request to the leaders of `parts`, and return the struct or the error of each part.
 
         Without `fail_fast`, it is repeated for up to `FAILOVER_WAIT_S` while a partition has no reachable leader.
@@ -167,9 +169,9 @@ class RemoteLog:
             lacks_leader = any(getattr(result, "code", None) in LEADER_ERRORS for result in results)
             if time.monotonic() >= deadline_s or not lacks_leader:
                 return results
-            await backoff.pause()
+            await backoff.sleep()
 
-    async def _ask_together(self, shape: Shape, part: Part, fields: dict[str, Any]) -> Any:
+    async def _ask_together(self, shape: PartitionApi, part: Part, fields: dict[str, Any]) -> Any:
         """Return the result for one partition, from a request that concurrent callers share.
 
         A consumer looks up each partition on its own. Calls with equal fields in one iteration of the event loop become
@@ -188,7 +190,7 @@ class RemoteLog:
             self._unsent_requests[request_key] = ({}, self._tasks.start(send_collected()))
         parts, request_task = self._unsent_requests[request_key]
         parts[partition_key] = part
-        results_by_partition = await shielded(request_task)
+        results_by_partition = await await_shielded(request_task)
         return results_by_partition[partition_key]
 
 

@@ -14,8 +14,8 @@ from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.engine.groups.offsets import NO_COMMIT, UNSTABLE, Commit, Committed
 from redbroker.remote.appends import with_engine_code
-from redbroker.remote.brokers import GROUP
-from redbroker.remote.leaders import Shape
+from redbroker.remote.brokers import GROUP_KEY_TYPE
+from redbroker.remote.leaders import PartitionApi
 from redbroker.remote.log import FAILOVER_WAIT_S
 from redbroker.security.permissions import Permission
 
@@ -54,7 +54,9 @@ class RemoteOffsets:
         fields of TxnOffsetCommit, the offsets become part of that transaction.
         """
         check_group_id(name)
-        shape = Shape("txn_offset_commit" if transaction else "offset_commit", Permission.READ_TOPIC, has_ids=True)
+        shape = PartitionApi(
+            "txn_offset_commit" if transaction else "offset_commit", Permission.READ_TOPIC, has_ids=True
+        )
         needed = (
             (Permission.READ_GROUP, name),
             (Permission.WRITE_TRANSACTIONAL_ID, transaction.get("transactional_id", "")),
@@ -64,7 +66,7 @@ class RemoteOffsets:
             part = await self._build_part(commit)
             parts.append(part)
         errors: list[KafkaError | None] = []
-        async with self._brokers.coordinator(GROUP, name) as coordinator:
+        async with self._brokers.use_coordinator(GROUP_KEY_TYPE, name) as coordinator:
             response = await self._brokers.ask(
                 shape.api,
                 to=coordinator,
@@ -73,10 +75,10 @@ class RemoteOffsets:
                 member_id=member_id,
                 generation_id_or_member_epoch=epoch,
                 group_instance_id=instance_id,
-                **shape.fields(parts),
+                **shape.build_fields(parts),
                 **transaction,
             )
-            results = shape.results(self._brokers, parts, response, *needed)
+            results = shape.parse_results(self._brokers, parts, response, *needed)
             if any(getattr(result, "code", None) in DELETED for result in results):
                 await self._topics.refresh()
             for (topic, _, _), result in zip(parts, results, strict=True):
@@ -138,7 +140,7 @@ class RemoteOffsets:
         else:
             topic_entries = await self._build_topic_entries(partitions)
         groups = [{"group_id": name, "topics": topic_entries}]
-        async with self._brokers.coordinator(GROUP, name) as coordinator:
+        async with self._brokers.use_coordinator(GROUP_KEY_TYPE, name) as coordinator:
             response = await self._brokers.ask("offset_fetch", to=coordinator, groups=groups, require_stable=stable)
             [group] = response.groups
             self._brokers.check(group, (Permission.DESCRIBE_GROUP, name))
@@ -169,7 +171,7 @@ class RemoteOffsets:
                 partition = TopicPartition(topic.name, result.partition_index)
                 if result.error_code == ErrorCode.UNSTABLE_OFFSET_COMMIT:
                     offsets[partition] = UNSTABLE
-                elif error := self._brokers.error(result, (Permission.DESCRIBE_TOPIC, topic.name)):
+                elif error := self._brokers.find_error(result, (Permission.DESCRIBE_TOPIC, topic.name)):
                     self._topics.changed()
                     raise error
                 elif result.committed_offset >= 0:

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
-from redbroker.base.text_files import password_in
+from redbroker.base.text_files import extract_password
 from redbroker.settings.config import Settings, SettingsError
-from redbroker.settings.secret_files import shown
+from redbroker.settings.secret_files import format_path_unless_secret
 from redbroker.wire.frame import CLIENT_ID
 
 if TYPE_CHECKING:
@@ -60,10 +60,10 @@ class Target(NamedTuple):
     password: Callable[[], str]
     connect_s: float
     client_id: str = CLIENT_ID
-    worded: Callable[[str], str] = str
+    reword_message: Callable[[str], str] = str
 
     @classmethod
-    def of(cls, settings: Settings, password: Callable[[], str]) -> Target:
+    def from_settings(cls, settings: Settings, password: Callable[[], str]) -> Target:
         """Return the target of a command, from `bootstrap_server` and the settings `kafka_…`.
 
         A login has TLS, unless the address names a protocol without it. Raises `UsageError` if the settings do not fit
@@ -101,7 +101,7 @@ class Target(NamedTuple):
         )
 
     @classmethod
-    def of_url(cls, settings: Settings, client_id: str) -> Target:
+    def from_url(cls, settings: Settings, client_id: str) -> Target:
         """Return the target of the SDK, whose `storage_url` is `kafka[+PROTOCOL]://HOST:PORT,…`.
 
         Raises `SettingsError`.
@@ -133,12 +133,12 @@ class Target(NamedTuple):
 
         address = f"{protocol}://{hosts}" if protocol else hosts
         try:
-            target = cls.of(settings.model_copy(update={"bootstrap_server": address}), load_password)
+            target = cls.from_settings(settings.model_copy(update={"bootstrap_server": address}), load_password)
         except UsageError as error:
             raise SettingsError(f"{_reword_for_sdk(str(error))}.") from None
         if target.mechanism and password_file is None:
             raise SettingsError("A login needs a password or a token; fix: set kafka_password_file.")
-        return target._replace(client_id=client_id, worded=_reword_for_sdk)
+        return target._replace(client_id=client_id, reword_message=_reword_for_sdk)
 
 
 def _reword_for_sdk(message: str) -> str:
@@ -169,11 +169,11 @@ def _parse_addresses(servers: str) -> tuple[list[Address], str]:
 
 def _create_tls_context(settings: Settings) -> ssl.SSLContext:
     """Return the TLS context for the Kafka port, with the client certificate if the settings name one."""
-    from redbroker.settings.pem import client_context, load_own
+    from redbroker.settings.pem import create_client_context, load_certificate_and_key
 
-    context = client_context("kafka_tls_ca_file", settings.kafka_tls_ca_file)
+    context = create_client_context("kafka_tls_ca_file", settings.kafka_tls_ca_file)
     if settings.kafka_tls_cert_file:
-        load_own(context, "kafka_", settings.kafka_tls_cert_file, settings.kafka_tls_key_file)
+        load_certificate_and_key(context, "kafka_", settings.kafka_tls_cert_file, settings.kafka_tls_key_file)
     elif settings.kafka_tls_key_file:
         raise UsageError("a private key needs its certificate; fix: add --cert-file FILE")
     return context
@@ -183,11 +183,11 @@ def read_password(file: Path) -> str:
     """Return the password or the token in a file with one line. Raises `UsageError`."""
     if str(file) == "-":
         raise UsageError("--password-file takes a file; fix: for standard input, write /dev/stdin")
-    name = shown("password_file", file) or "the password file"
+    name = format_path_unless_secret("password_file", file) or "the password file"
     try:
         with file.open("rb") as opened:
             content = opened.read(PASSWORD_BYTES_MAX + 1)
-        password = password_in(content).decode()
+        password = extract_password(content).decode()
     except OSError as error:  # its message has the name, which can be the password itself
         raise UsageError(f"{name} cannot be read: {error.strerror}") from None
     except UnicodeDecodeError:

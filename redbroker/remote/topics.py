@@ -23,7 +23,7 @@ from redbroker.remote.brokers import INT32_MAX
 from redbroker.remote.outage import Outage
 from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.types import ConfigSource
-from redbroker.settings.kafka_configs.values import parse_configs, topic_defaults
+from redbroker.settings.kafka_configs.values import parse_topic_configs, resolve_topic_defaults
 
 if TYPE_CHECKING:
     from redbroker.engine.interface import Configs
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-TOPIC = 2
+TOPIC_RESOURCE_TYPE = 2
 """The type of resource in the APIs for configs."""
 LIST_INTERVAL_S = 60.0
 """The list of all topics is read again after this time."""
@@ -52,7 +52,7 @@ BROKER_DEFAULT = -1
 """In CreateTopics, Kafka's value for the default number of partitions or of replicas."""
 MISSING_MAX = 1_000
 """For so many topics that do not exist, the process keeps asking."""
-MISSING = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.INVALID_TOPIC_EXCEPTION})
+MISSING_TOPIC_ERRORS = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.INVALID_TOPIC_EXCEPTION})
 
 
 class Leader(NamedTuple):
@@ -128,7 +128,7 @@ class RemoteTopics:
         """Have the topics read again soon, in the background."""
         self._changed.set()
 
-    def leader(self, topic: Topic, partition: int) -> Address | KafkaError:
+    def get_leader(self, topic: Topic, partition: int) -> Address | KafkaError:
         """Return the address of the partition's leader from the cache, or the error that says why there is none."""
         cached = self._cached_by_id.get(topic.id)
         if cached is None:
@@ -138,7 +138,7 @@ class RemoteTopics:
         address = self._brokers.nodes.get(cached.leaders[partition].node_id)
         return address or KafkaError(ErrorCode.LEADER_NOT_AVAILABLE, f"{topic.name}:{partition} has no leader now.")
 
-    def leader_epoch(self, topic: Topic, partition: int) -> int:
+    def get_leader_epoch(self, topic: Topic, partition: int) -> int:
         """Return the leader epoch of a partition from the cache; -1 if it is unknown."""
         cached = self._cached_by_id.get(topic.id)
         return cached.leaders[partition].epoch if cached and partition in cached.leaders else -1
@@ -165,7 +165,7 @@ class RemoteTopics:
                 outage.note(error)
             else:
                 outage.end()
-            await backoff.pause()
+            await backoff.sleep()
 
     async def reload(self) -> None:
         """Read the list of all topics into the cache, unless another task began to do so after this call."""
@@ -217,7 +217,7 @@ class RemoteTopics:
             else:
                 await self.reload()
         if refused_names := self.refused.keys() & names:
-            raise self._brokers.refusal(Permission.READ_TOPIC, refused_names.pop())
+            raise self._brokers.make_permission_error(Permission.READ_TOPIC, refused_names.pop())
 
     async def find(self, name: str) -> Topic | None:
         """Return a topic from the cache, or else from a broker; None if it does not exist."""
@@ -232,7 +232,9 @@ class RemoteTopics:
         async with self._read_lock:
             [entry] = await self._read_metadata([name], create=create)
             if entry.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
-                raise self._brokers.refusal(Permission.CREATE_TOPIC if create else Permission.DESCRIBE_TOPIC, name)
+                raise self._brokers.make_permission_error(
+                    Permission.CREATE_TOPIC if create else Permission.DESCRIBE_TOPIC, name
+                )
             await self._update([entry])
         if entry.error_code != ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
             self._brokers.check(entry)
@@ -244,7 +246,7 @@ class RemoteTopics:
         With None, return all but Kafka's internal topics.
         """
         topics = None if names is None else [{"name": name} for name in names]
-        response = await self._brokers.metadata(topics=topics, allow_auto_topic_creation=create)
+        response = await self._brokers.load_metadata(topics=topics, allow_auto_topic_creation=create)
         return [entry for entry in response.topics if names or not entry.is_internal]
 
     async def _update(self, entries: Sequence[Any]) -> None:
@@ -264,8 +266,8 @@ class RemoteTopics:
             if not entry.error_code:
                 self._store_topic(entry, configs.get(entry.name))
             elif entry.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
-                self.refused[entry.name] = self._brokers.refusal(Permission.DESCRIBE_TOPIC, entry.name)
-            elif entry.error_code in MISSING:
+                self.refused[entry.name] = self._brokers.make_permission_error(Permission.DESCRIBE_TOPIC, entry.name)
+            elif entry.error_code in MISSING_TOPIC_ERRORS:
                 self._remove(entry.name)
 
     async def _read_configs(self, names: Sequence[str]) -> dict[str, TopicConfigs]:
@@ -275,7 +277,10 @@ class RemoteTopics:
         """
         configs: dict[str, TopicConfigs] = {}
         for chunk in split_into_chunks(names, DESCRIBED_AT_ONCE):
-            resources = [{"resource_type": TOPIC, "resource_name": name, "configuration_keys": None} for name in chunk]
+            resources = [
+                {"resource_type": TOPIC_RESOURCE_TYPE, "resource_name": name, "configuration_keys": None}
+                for name in chunk
+            ]
             response = await self._brokers.ask("describe_configs", resources=resources)
             for result in response.results:
                 if result.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
@@ -325,7 +330,7 @@ class RemoteTopics:
             self._notify_watchers()
 
     def _warn_of_loss(self, name: str) -> None:
-        if name in self._names_in_use and not self._brokers.only_one:
+        if name in self._names_in_use and not self._brokers.uses_one_broker:
             log.warning("Topic %s was deleted, or the cluster has lost it.", name)
 
     def _notify_watchers(self) -> None:
@@ -336,7 +341,7 @@ class RemoteTopics:
 
     async def may_write(self, name: str) -> bool:
         """Return whether this login may write to a topic or, if it does not exist, create it. Nothing is created."""
-        response = await self._brokers.metadata(
+        response = await self._brokers.load_metadata(
             topics=[{"name": name}], allow_auto_topic_creation=False, include_topic_authorized_operations=True
         )
         [result] = response.topics
@@ -358,7 +363,7 @@ class RemoteTopics:
             topic = await self.find(name)
         except KafkaError as error:
             if error.code is ErrorCode.TOPIC_AUTHORIZATION_FAILED:  # name the permission that a producer needs
-                raise self._brokers.refusal(Permission.WRITE_TOPIC, name) from None
+                raise self._brokers.make_permission_error(Permission.WRITE_TOPIC, name) from None
             raise error from None
         if topic is not None or self.forbids_creation:
             return topic
@@ -378,7 +383,7 @@ class RemoteTopics:
             "name": name,
             "num_partitions": BROKER_DEFAULT if partitions is None else min(partitions, INT32_MAX),
             "replication_factor": BROKER_DEFAULT,
-            "configs": [{"name": key, "value": value} for key, value in parse_configs(configs or {}).items()],
+            "configs": [{"name": key, "value": value} for key, value in parse_topic_configs(configs or {}).items()],
         }
 
         async def create() -> None:
@@ -394,9 +399,9 @@ class RemoteTopics:
 
     async def configure(self, name: str, set: Configs) -> Topic:
         """Set these configs of a topic, wait until a broker reports them, and return the topic."""
-        parsed = parse_configs(set)
+        parsed = parse_topic_configs(set)
         configs = [{"name": key, "value": value} for key, value in parsed.items()]
-        resources = [{"resource_type": TOPIC, "resource_name": name, "configs": configs}]
+        resources = [{"resource_type": TOPIC_RESOURCE_TYPE, "resource_name": name, "configs": configs}]
         response = await self._brokers.ask("incremental_alter_configs", resources=resources)
         [result] = response.responses
         self._brokers.check(result, (Permission.ALTER_CONFIGS_TOPIC, name))
@@ -416,7 +421,7 @@ class RemoteTopics:
                 topic and all(config_name in topic.configs for config_name in config_names)
             ):
                 return topic
-            await backoff.pause()
+            await backoff.sleep()
 
 
 def _require_topic(name: str, topic: Topic | None) -> Topic:
@@ -433,4 +438,4 @@ def _split_configs(configs: Sequence[Any]) -> TopicConfigs:
     for config in configs:
         if config.config_source == ConfigSource.TOPIC and config.name in values:
             overrides[config.name] = values.pop(config.name)
-    return TopicConfigs(overrides, defaults={**topic_defaults({}, {}), **values})
+    return TopicConfigs(overrides, defaults={**resolve_topic_defaults({}, {}), **values})

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.machines.transaction import ENDED, ProducerEpoch
+from redbroker.machines.transaction import TRANSACTION_OVER_ERRORS, ProducerEpoch
 from redbroker.remote.appends import with_engine_code
-from redbroker.remote.brokers import INT32_MAX, TRANSACTION
+from redbroker.remote.brokers import INT32_MAX, TRANSACTION_KEY_TYPE
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -167,7 +167,7 @@ class RemoteTransactions:
             next_producer = await self.end(name, producer, commit=commit)
             outcome = Outcome(committed=commit, next_producer=next_producer)
         except KafkaError as error:
-            if error.code not in ENDED:
+            if error.code not in TRANSACTION_OVER_ERRORS:
                 raise
             next_producer = await self._request_epoch(name, producer)
             outcome = Outcome(committed=False, next_producer=next_producer)
@@ -190,7 +190,7 @@ class RemoteTransactions:
         fields |= {"lane": f"transactions {hash(name) % CONNECTIONS}"}
 
         async def ask() -> ProducerEpoch:
-            async with self._brokers.coordinator(TRANSACTION, name) as coordinator:
+            async with self._brokers.use_coordinator(TRANSACTION_KEY_TYPE, name) as coordinator:
                 response = await self._brokers.ask(
                     api,
                     to=coordinator,
@@ -199,7 +199,7 @@ class RemoteTransactions:
                     producer_epoch=producer.epoch,
                     **fields,
                 )
-                if error := self._brokers.error(response, (Permission.WRITE_TRANSACTIONAL_ID, name)):
+                if error := self._brokers.find_error(response, (Permission.WRITE_TRANSACTIONAL_ID, name)):
                     raise with_engine_code(error)
             return ProducerEpoch(response.producer_id, response.producer_epoch)
 

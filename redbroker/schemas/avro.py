@@ -15,8 +15,8 @@ from redbroker.schemas.avro_types import Type, parse, reduce_schema
 from redbroker.schemas.avro_writing import PreparerBuilder
 from redbroker.schemas.declared import Declared
 from redbroker.schemas.libraries import import_library
-from redbroker.schemas.named import named
-from redbroker.schemas.registry import Written
+from redbroker.schemas.named import attach_name
+from redbroker.schemas.registry import WriterSchema
 from redbroker.schemas.schema import Reader, Schema, load_json_text
 from redbroker.wire.record_set import read_varint
 
@@ -85,11 +85,11 @@ class Avro(Schema):
         self._fastavro.schemaless_writer(data, self._reduced_schema, {"value": prepared})
         return data.getvalue()
 
-    def _reader(self, written: Written, with_names: bool = False) -> Reader:
+    def _build_reader(self, written: WriterSchema, with_names: bool = False) -> Reader:
         """Return the function that decodes values that were written with this schema, with all logical types."""
-        return self._readers(written, with_names)[0]
+        return self._build_readers(written, with_names)[0]
 
-    def _readers(self, written: Written, with_names: bool) -> list[Reader]:
+    def _build_readers(self, written: WriterSchema, with_names: bool) -> list[Reader]:
         """Return functions that decode values of the `written` schema to the app's schema, if it has one.
 
         The first applies all logical types. If only the app's or only the writer's schema has some, a further function
@@ -111,7 +111,7 @@ class Avro(Schema):
             record_name = writer_type.name
         return [self._build_decoder(writer_type, convert, record_name) for convert in converters]
 
-    def _peeker(self, written: Written) -> Reader:
+    def _build_name_reader(self, written: WriterSchema) -> Reader:
         """Return a function that finds the name of a value's type from its bytes, without decoding the value.
 
         If the app's schema has a matching type, that one's name is used.
@@ -130,7 +130,7 @@ class Avro(Schema):
 
         return peek
 
-    def _names(self) -> list[str] | None:
+    def _list_type_names(self) -> list[str] | None:
         """Return the name of the app's type, or those of the branches of its union. None if it has no schema."""
         return [branch.name for branch in self._type.branches] if self._text else None
 
@@ -152,7 +152,7 @@ class Avro(Schema):
                 raise ValueError("its bytes do not match its Avro schema") from None
             except OverflowError:
                 raise ValueError("it has a date or a time outside of the years 1 to 9999") from None
-            return value if record_name is None else named(value, record_name)
+            return value if record_name is None else attach_name(value, record_name)
 
         return decode
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from redbroker.base.value_limits import DEPTH_MAX, ITEMS_MAX, TOO_MANY, items_max
+from redbroker.base.value_limits import DEPTH_MAX, ITEMS_MAX, TOO_MANY, compute_item_limit
 from redbroker.schemas.avro_types import Type
 from redbroker.wire.record_set import read_varint
 
@@ -31,8 +31,8 @@ def build_limit_check(root: Type) -> Callable[[bytes], None]:
     def check(data: bytes) -> None:
         possible_items = items_per_byte * (len(data) + 1)
         limit = BASE_ITEMS + ITEMS_PER_BYTE * len(data)
-        if min(possible_items, limit) > ITEMS_MAX:  # only then, because `items_max` compresses the data
-            limit = min(limit, items_max(data))
+        if min(possible_items, limit) > ITEMS_MAX:  # only then, because `compute_item_limit` compresses the data
+            limit = min(limit, compute_item_limit(data))
         if possible_items > limit:
             _Scan(data, limit).skip(root, depth=0)
 

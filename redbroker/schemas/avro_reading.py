@@ -12,7 +12,7 @@ from redbroker.schemas.avro_types import Type
 from redbroker.schemas.avro_units import build_time_converter, warn_of_no_unit
 from redbroker.schemas.declared import Declared
 from redbroker.schemas.libraries import import_library
-from redbroker.schemas.named import Branch, list_tags, named
+from redbroker.schemas.named import Branch, attach_name, list_tags
 
 Convert = Callable[[Any], Any]
 Side = Literal["reader", "writer"]
@@ -83,7 +83,7 @@ class Resolution:
         convert = self._add_logical_type(convert, writer, target, declared)
         other_names = (branch_names | _collect_branch_names(reader)) - {writer.name, target.name}
         if self._with_names and other_names and target.full_name:
-            return _chain(convert, partial(named, name=target.name, others=other_names))
+            return _chain(convert, partial(attach_name, name=target.name, others=other_names))
         if target.kind == "record" and any(_is_confusable(target, branch) for branch in reader.branches):
             return _chain(convert, partial(_remember_branch, target.full_name))
         return convert

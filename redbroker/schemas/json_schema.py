@@ -13,7 +13,7 @@ from typing import Any
 from pydantic_core import SchemaError, SchemaValidator, core_schema, from_json
 
 from redbroker.schemas.libraries import import_library
-from redbroker.schemas.registry import Written
+from redbroker.schemas.registry import WriterSchema
 from redbroker.schemas.schema import Reader, Schema, load_json_text
 
 __all__ = ["JsonSchema"]
@@ -58,7 +58,7 @@ class JsonSchema(Schema):
             raise ValueError(f"{error.json_path} does not match the JSON Schema, which says {rule}")
         return value
 
-    def _reader(self, written: Written, with_names: bool = False) -> Reader:
+    def _build_reader(self, written: WriterSchema, with_names: bool = False) -> Reader:
         """Return a decoder that leaves the JSON as it is, because the app's class parses and checks it."""
         return bytes
 

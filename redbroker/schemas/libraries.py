@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 from typing import Any
 
-from redbroker.base.errors import install_fix
+from redbroker.base.errors import format_install_advice
 
 
 def import_library(name: str) -> Any:
@@ -13,4 +13,6 @@ def import_library(name: str) -> Any:
     try:
         return importlib.import_module(name)
     except ImportError as error:
-        raise ImportError(f"Schemas need further packages ({error}). Fix: {install_fix('schemas')}") from error
+        raise ImportError(
+            f"Schemas need further packages ({error}). Fix: {format_install_advice('schemas')}"
+        ) from error

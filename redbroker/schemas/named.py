@@ -33,7 +33,7 @@ class NamedSymbol(Named, str):
     """The value of an enum."""
 
 
-def named(value: Any, name: str, others: frozenset[str] = frozenset()) -> Any:
+def attach_name(value: Any, name: str, others: frozenset[str] = frozenset()) -> Any:
     """Return a copy of a dict or string that carries the name of its type. Other values are returned unchanged."""
     if not isinstance(value, dict | str):
         return value
@@ -43,7 +43,7 @@ def named(value: Any, name: str, others: frozenset[str] = frozenset()) -> Any:
     return named_value
 
 
-def like(source: Any, value: Any) -> Any:
+def copy_branch_origin(source: Any, value: Any) -> Any:
     """Return `value`, a dict made from `source`, so that it remembers the same branch of a union, if `source` does."""
     if type(source) is Branch and type(value) is dict:
         value = Branch(value)

@@ -18,7 +18,7 @@ from redbroker.schemas.protobuf_files import (
 )
 from redbroker.schemas.protobuf_limits import UNSET_IN_CLASS, build_limit_check
 from redbroker.schemas.protobuf_values import build_message
-from redbroker.schemas.registry import Written, context_of
+from redbroker.schemas.registry import WriterSchema, extract_context
 from redbroker.schemas.schema import Reader, Schema
 
 __all__ = ["Protobuf", "is_message"]
@@ -57,16 +57,16 @@ class Protobuf(Schema):
         text = None if message is None else encode_file(self._message.DESCRIPTOR.file)
         super().__init__(text, subject, register)
 
-    def _for_class(self) -> Protobuf:
+    def _copy_for_message_class(self) -> Protobuf:
         """Return a copy for a topic whose values stay messages, in which unset fields count less for the size limit."""
         schema = copy.copy(self)
         schema._unset_weight = UNSET_IN_CLASS
         return schema
 
-    def _head(self, client: Any, subject: str) -> bytes:
+    def _fetch_prefix(self, client: Any, subject: str) -> bytes:
         """Register the file, or look it up. Return the bytes before each value: the id, and the message's path."""
         descriptor = self._message.DESCRIPTOR
-        schema = self._build_registry_schema(client, descriptor.file, context_of(subject))
+        schema = self._build_registry_schema(client, descriptor.file, extract_context(subject))
         return self._fetch_id_prefix(client, subject, schema) + encode_path(descriptor)
 
     def _build_registry_schema(self, client: Any, file: Any, context: str) -> Any:
@@ -91,11 +91,11 @@ class Protobuf(Schema):
         data: bytes = message.SerializeToString(deterministic=True)  # equal keys need equal bytes
         return data
 
-    def _read_back(self, with_names: bool) -> Reader:
+    def _build_own_reader(self, with_names: bool) -> Reader:
         """Return the function that decodes what `_write` returns, to a message of the app's class."""
         return _build_decoder(self._message, self._unset_weight)
 
-    def _peeker(self, written: Written) -> Reader:
+    def _build_name_reader(self, written: WriterSchema) -> Reader:
         """Return a function that finds the name of a value's message from its bytes, without decoding the message."""
         file = self._parse_file(written)
 
@@ -105,11 +105,11 @@ class Protobuf(Schema):
 
         return peek
 
-    def _names(self) -> list[str] | None:
+    def _list_type_names(self) -> list[str] | None:
         """Return a list with the name of the app's message, or None if the app has no class and reads all messages."""
         return None if self._message is None else [self._message.DESCRIPTOR.name]
 
-    def _parse_file(self, written: Written) -> Any:
+    def _parse_file(self, written: WriterSchema) -> Any:
         """Return the descriptor of the writer's .proto file.
 
         If the registry has returned only its source, the result has only the names of the messages. That is enough if
@@ -124,7 +124,7 @@ class Protobuf(Schema):
                 ) from None
             return parse_outline(written.text)
 
-    def _reader(self, written: Written, with_names: bool = False) -> Reader:
+    def _build_reader(self, written: WriterSchema, with_names: bool = False) -> Reader:
         """Return a function that decodes values of the `written` schema to messages.
 
         They have the app's class, and a message with another name raises ValueError. If the app has no class, classes

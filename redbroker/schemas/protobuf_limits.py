@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.value_limits import ITEMS_MAX, TOO_MANY, items_max
+from redbroker.base.value_limits import ITEMS_MAX, TOO_MANY, compute_item_limit
 from redbroker.wire.record_set import read_varint
 
 UNSET_IN_CLASS = 1 / 16
@@ -43,7 +43,7 @@ def build_limit_check(descriptor: Any, unset_weight: float = 1) -> Callable[[byt
         possible_items = len(data) * (most_fields * unset_weight + 2) / 2
         if possible_items <= ITEMS_MAX:
             return data
-        limit = items_max(data)
+        limit = compute_item_limit(data)
         if possible_items > limit:
             try:
                 _check_item_count(descriptor, data, unset_weight, limit)

@@ -21,7 +21,7 @@ VALUE_FIELDS = {bool: "bool_value", str: "string_value", dict: "struct_value", l
 """The field of a `Value` that holds each Python type, apart from None and numbers."""
 
 
-def plain_of(message: Any, plain_structs: bool = False) -> Any:
+def message_to_plain(message: Any, plain_structs: bool = False) -> Any:
     """Convert a message to a dict. Unset optional fields become None, enums names, and timestamps datetimes.
 
     plain_structs   `Struct`, `ListValue` and `Value` become values of JSON, instead of dicts of their fields. None is
@@ -130,7 +130,7 @@ def _item_to_plain(plain_structs: bool, field: Any, item: Any) -> Any:
     """Convert one value of a field: a known enum number to its name, and a message to a plain value. Others stay."""
     if field.enum_type is not None and item in field.enum_type.values_by_number:
         return field.enum_type.values_by_number[item].name
-    return item if field.message_type is None else plain_of(item, plain_structs)
+    return item if field.message_type is None else message_to_plain(item, plain_structs)
 
 
 _ITEM_TO_PLAIN = {plain_structs: functools.partial(_item_to_plain, plain_structs) for plain_structs in (False, True)}

@@ -9,9 +9,9 @@ from itertools import islice
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from redbroker.schemas.registry import Registry, RejectedError, UnreadableError, Written
+from redbroker.schemas.registry import Registry, RejectedError, UnreadableError, WriterSchema
 from redbroker.schemas.schema import Reader
-from redbroker.wire.schema_ids import ID_MAGIC, head_of
+from redbroker.wire.schema_ids import ID_MAGIC, read_id_prefix
 
 UNKNOWN_RETRY_S = 5.0
 """After this time, an id that the registry did not know is requested again."""
@@ -28,7 +28,7 @@ class _Failure(NamedTuple):
     failed_s: float
 
 
-class Readers:
+class ReaderCache:
     """Caches a decoder for each schema id. `load` waits for the registry, and `read` never does.
 
     A prefix is the magic byte and the id with which a key or value begins.
@@ -41,7 +41,7 @@ class Readers:
     def __init__(
         self,
         registry: Registry,
-        build_reader: Callable[[Written], Reader],
+        build_reader: Callable[[WriterSchema], Reader],
         now_s: Callable[[], float] = time.monotonic,
         subject: str | None = None,
         lag_s: float = 0,
@@ -56,11 +56,11 @@ class Readers:
         self._failures: dict[bytes, _Failure] = {}  # the newest last
         self._wait_until_s: dict[bytes, float] = {}  # for unknown ids that the registry may still get
 
-    def is_missing(self, data: Any) -> bool:
+    def needs_loading(self, data: Any) -> bool:
         """Return whether a key or value needs `load` before `read`: its schema is not loaded, nor failed recently."""
         if not isinstance(data, bytes):
             return False
-        prefix = head_of(data)
+        prefix = read_id_prefix(data)
         if not prefix or prefix in self._readers:
             return False
         failure = self._failures.get(prefix)
@@ -71,16 +71,16 @@ class Readers:
 
         Raises `UnavailableError` if the registry fails, may not have the id yet, or has lost schemas that it had.
         """
-        prefix = head_of(data)
+        prefix = read_id_prefix(data)
         schema_id = _parse_id(prefix)
         try:
-            self._readers[prefix] = await self._registry.call(lambda: self._fetch_reader(schema_id))
+            self._readers[prefix] = await self._registry.run_in_thread(lambda: self._fetch_reader(schema_id))
         except RejectedError as error:
             if self._should_wait_for(prefix):
-                raise self._registry.unavailable(f"it does not know the id {schema_id} yet") from None
+                raise self._registry.make_unavailable_error(f"it does not know the id {schema_id} yet") from None
             if self._lag_s and self._readers:
                 newest_prefixes = list(self._readers)[-RECENT_IDS:]
-                await self._registry.call(lambda: self._check_registry_has_any(newest_prefixes))
+                await self._registry.run_in_thread(lambda: self._check_registry_has_any(newest_prefixes))
             self.give_up(data, f"is not in the registry {self._registry.name}: {error}")
             return False
         self._failures.pop(prefix, None)
@@ -92,7 +92,7 @@ class Readers:
 
         The schema is requested again after `UNKNOWN_RETRY_S`.
         """
-        prefix = head_of(data)
+        prefix = read_id_prefix(data)
         self._failures.pop(prefix, None)  # so that it becomes the newest
         self._wait_until_s.pop(prefix, None)
         if len(self._failures) >= UNKNOWN_MAX:
@@ -102,7 +102,7 @@ class Readers:
 
     def read(self, data: bytes, **options: bool) -> Any:
         """Decode a key or value. Raises if its schema is not loaded, or if it does not match that."""
-        prefix = head_of(data)
+        prefix = read_id_prefix(data)
         reader = self._readers.get(prefix)
         if reader is not None:
             return reader(data[len(prefix) :], **options)
@@ -119,9 +119,9 @@ class Readers:
         """
         for prefix in loaded_prefixes:
             with contextlib.suppress(RejectedError):
-                self._registry.written(_parse_id(prefix), self._subject)
+                self._registry.fetch_schema(_parse_id(prefix), self._subject)
                 return
-        raise self._registry.unavailable("it has lost schemas that it had. Fix: restore them")
+        raise self._registry.make_unavailable_error("it has lost schemas that it had. Fix: restore them")
 
     def _should_wait_for(self, prefix: bytes) -> bool:
         """Return whether an id that the registry does not know may still arrive there. The first call starts `lag_s`.
@@ -140,7 +140,7 @@ class Readers:
     def _fetch_reader(self, schema_id: int | str) -> Reader:
         """Request a schema, and build its decoder. Raises `UnreadableError` if it cannot be used. It blocks."""
         try:
-            written = self._registry.written(schema_id, self._subject)
+            written = self._registry.fetch_schema(schema_id, self._subject)
         except UnreadableError as error:
             reason = str(error)
         else:

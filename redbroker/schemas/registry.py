@@ -49,7 +49,7 @@ class SchemaRefusedError(RejectedError):
     """The registry does not accept a schema. Its other servers would not either."""
 
 
-class Written(NamedTuple):
+class WriterSchema(NamedTuple):
     """The schema that a record was written with.
 
     `references` has the schemas that it needs, by name. Each one comes after those that it needs itself.
@@ -71,7 +71,7 @@ def import_client_library() -> Any:
         return package
 
 
-def mock_client(url: str | None = None) -> Any:
+def get_mock_client(url: str | None = None) -> Any:
     """Return the client of the registry in memory that has this URL, and create it if needed. No URL: a new one."""
     if url in MOCKS:
         return MOCKS[url]
@@ -82,7 +82,7 @@ def mock_client(url: str | None = None) -> Any:
     return MOCKS.setdefault(url, client)  # another thread may have been faster
 
 
-def context_of(subject: str) -> str:
+def extract_context(subject: str) -> str:
     """Return the context with which a subject begins: `:.shop:` for `:.shop:orders-value`. Empty if it has none."""
     return CONTEXT.findall(subject)[0] or ""
 
@@ -116,14 +116,14 @@ class Registry:
         self.name = ",".join(config["url"] for config in self._configs)
         self._thread_slots = threading.Semaphore(THREADS_MAX)
 
-    async def call(self, work: Callable[[], T]) -> T:
+    async def run_in_thread(self, work: Callable[[], T]) -> T:
         """Run a function that sends blocking requests in a new thread, and return its result.
 
         Raises `UnavailableError` if too many threads are running, or if it takes too long. The thread then continues,
         but does not delay the exit of the process.
         """
         if not self._thread_slots.acquire(blocking=False):
-            raise self.unavailable(f"{THREADS_MAX} requests wait for it")
+            raise self.make_unavailable_error(f"{THREADS_MAX} requests wait for it")
         result: Future[T] = Future()
         result.set_running_or_notify_cancel()
 
@@ -139,14 +139,14 @@ class Registry:
             threading.Thread(target=run, name="redbroker-schemas", daemon=True).start()
         except RuntimeError as error:
             self._thread_slots.release()
-            raise self.unavailable(str(error)) from None
+            raise self.make_unavailable_error(str(error)) from None
         try:
             async with timeout(REQUESTS_PER_CALL * self._timeout_s * len(self._configs)):
                 return await asyncio.wrap_future(result)
         except TimeoutError:
-            raise self.unavailable("its response does not end") from None
+            raise self.make_unavailable_error("its response does not end") from None
 
-    def ask(self, request: Callable[[Any], T]) -> T:
+    def send_request(self, request: Callable[[Any], T]) -> T:
         """Call `request(client)` for each URL until one succeeds, and return its result. It blocks.
 
         This URL is tried first next time. A schema is missing (`RejectedError`) only if all say so, because one server
@@ -174,7 +174,7 @@ class Registry:
         package = import_library("confluent_kafka.schema_registry")
         try:
             if self.mock is not None or self.name.startswith("mock://"):
-                yield self.mock or mock_client(self.name)
+                yield self.mock or get_mock_client(self.name)
             else:
                 with package.SchemaRegistryClient(config) as client:
                     yield client
@@ -183,7 +183,7 @@ class Registry:
         except package.SchemaRegistryError as error:
             raise self._translate_error(error) from None
         except Exception as error:
-            raise self.unavailable(f"{type(error).__name__}: {str(error)[:CAUSE_CHARS]}") from None
+            raise self.make_unavailable_error(f"{type(error).__name__}: {str(error)[:CAUSE_CHARS]}") from None
 
     def _translate_error(self, error: Any) -> Exception:
         """Return the `RejectedError` or `UnavailableError` for an HTTP error of Confluent's client.
@@ -198,36 +198,36 @@ class Registry:
                 return RejectedError(message.rstrip("."))
             if status in (409, 422) and code > 0:  # it is incompatible, or invalid
                 return SchemaRefusedError(message.rstrip("."))
-        return self.unavailable(f"HTTP {status}: {message}")
+        return self.make_unavailable_error(f"HTTP {status}: {message}")
 
-    def written(self, schema_id: int | str, subject: str | None = None) -> Written:
+    def fetch_schema(self, schema_id: int | str, subject: str | None = None) -> WriterSchema:
         """Request the schema with an id or a GUID, and its references. It blocks.
 
         The registry looks in `subject` first. Raises `RejectedError` if it does not know the id, `UnreadableError` if
         the schema cannot be used, and `UnavailableError` for other failures.
         """
-        context = context_of(subject or "")
+        context = extract_context(subject or "")
         try:
-            schema, subject = self.ask(partial(self._find_schema, schema_id, subject))
+            schema, subject = self.send_request(partial(self._find_schema, schema_id, subject))
         except SchemaRefusedError as error:  # only a 404 says that the id is wrong
             raise UnreadableError(f"the registry does not return it: {error}") from None
         if _changes_values(schema):
             raise UnreadableError("it has rules that change values, such as encryption. These are not supported")
         if schema.schema_type == "PROTOBUF":
 
-            def fetch_serialized(client: Any) -> Written:
+            def fetch_serialized(client: Any) -> WriterSchema:
                 """Request the compiled form of the schema and its references, because only protoc reads the source."""
                 serialized = _fetch_by_id(client, schema_id, subject, schema_format="serialized")
                 return _fetch_with_references(client, serialized, context, schema_format="serialized")
 
             try:
-                return self.ask(fetch_serialized)
+                return self.send_request(fetch_serialized)
             except (UnavailableError, RejectedError):  # Karapace fails if the file imports another one
-                return Written("PROTOBUF", schema.schema_str, references={})
+                return WriterSchema("PROTOBUF", schema.schema_str, references={})
         if not schema.references:
-            return Written(schema.schema_type or "AVRO", schema.schema_str, references={})
+            return WriterSchema(schema.schema_type or "AVRO", schema.schema_str, references={})
         try:
-            return self.ask(lambda client: _fetch_with_references(client, schema, context))
+            return self.send_request(lambda client: _fetch_with_references(client, schema, context))
         except RejectedError as error:
             raise UnreadableError(f"a schema that it refers to is missing: {error}. Fix: restore it") from None
 
@@ -238,7 +238,7 @@ class Registry:
         the client's 404, or `UnavailableError` if the registry has no schemas at all.
         """
         candidates = [subject]
-        context = context_of(subject or "") or None
+        context = extract_context(subject or "") or None
         if context != subject:
             candidates.append(context)
         for candidate in candidates:
@@ -252,10 +252,10 @@ class Registry:
         with contextlib.suppress(Exception):  # a user may lack the permission to list them
             is_empty = not self.name.startswith("mock://") and client.get_subjects() == []
         if is_empty:
-            raise self.unavailable("it has no schemas at all. Fix: restore them, or correct the URL")
+            raise self.make_unavailable_error("it has no schemas at all. Fix: restore them, or correct the URL")
         raise not_found
 
-    def unavailable(self, reason: str) -> UnavailableError:
+    def make_unavailable_error(self, reason: str) -> UnavailableError:
         """Return an `UnavailableError` that names this registry and the reason."""
         return UnavailableError(f"The schema registry {self.name} is unavailable ({reason})")
 
@@ -284,7 +284,7 @@ def _changes_values(schema: Any) -> bool:
     )
 
 
-def _fetch_with_references(client: Any, root: Any, root_context: str, schema_format: str | None = None) -> Written:
+def _fetch_with_references(client: Any, root: Any, root_context: str, schema_format: str | None = None) -> WriterSchema:
     """Request all schemas that `root` refers to, also indirectly, and return it with them.
 
     A reference is in the context of the schema that has it, unless its subject names another one. Raises
@@ -301,13 +301,13 @@ def _fetch_with_references(client: Any, root: Any, root_context: str, schema_for
             seen_names.add(reference.name)
             if len(seen_names) > REFERENCES_MAX:
                 raise UnreadableError(f"it has more than {REFERENCES_MAX:,} references")
-            subject = reference.subject if context_of(reference.subject) else context + reference.subject
+            subject = reference.subject if extract_context(reference.subject) else context + reference.subject
             include_deleted = True
             referenced = client.get_version(subject, reference.version, include_deleted, schema_format).schema
-            fetch_references(referenced, context_of(subject))
+            fetch_references(referenced, extract_context(subject))
             text_by_name[reference.name] = referenced.schema_str
         if not isinstance(schema.schema_str, str):
             raise TypeError("the response contains no schema")
 
     fetch_references(root, root_context)
-    return Written(root.schema_type or "AVRO", root.schema_str, text_by_name)
+    return WriterSchema(root.schema_type or "AVRO", root.schema_str, text_by_name)

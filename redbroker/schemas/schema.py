@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ClassVar
 
-from redbroker.schemas.registry import Written, import_client_library
+from redbroker.schemas.registry import WriterSchema, import_client_library
 
 Reader = Callable[[bytes], Any]
 """Decodes what follows the magic byte and the id."""
@@ -30,7 +30,7 @@ class Schema(ABC):
         self._subject = subject
         self._register = register
 
-    def _head(self, client: Any, subject: str) -> bytes:
+    def _fetch_prefix(self, client: Any, subject: str) -> bytes:
         """Register the schema, or look it up. Return the magic byte and id that come before each encoded value."""
         return self._fetch_id_prefix(client, subject, self._package.Schema(self._text, self._format))
 
@@ -47,28 +47,28 @@ class Schema(ABC):
         """Encode a value. Raises if it does not match. The error does not contain the value, which may be secret."""
 
     @abstractmethod
-    def _reader(self, written: Written, with_names: bool = False) -> Reader:
+    def _build_reader(self, written: WriterSchema, with_names: bool = False) -> Reader:
         """Return the function that decodes the records of another schema, or of this one. Raises if it is unreadable.
 
         with_names   where records can be of several types, each has its name: see `named.py`
         """
 
-    def _readers(self, written: Written, with_names: bool) -> list[Reader]:
+    def _build_readers(self, written: WriterSchema, with_names: bool) -> list[Reader]:
         """Return the usual decoder for a schema, and then any that give other forms of the value for a class."""
-        return [self._reader(written, with_names)]
+        return [self._build_reader(written, with_names)]
 
-    def _peeker(self, written: Written) -> Reader:
+    def _build_name_reader(self, written: WriterSchema) -> Reader:
         """Return the function that finds the name of a value's record or message. JSON has none, and stays as it is."""
         return bytes
 
-    def _names(self) -> list[str] | None:
+    def _list_type_names(self) -> list[str] | None:
         """Return the names of the records or messages that it reads. None if it reads all."""
         return None
 
-    def _read_back(self, with_names: bool) -> Reader:
+    def _build_own_reader(self, with_names: bool) -> Reader:
         """Return the function that decodes what `_write` returns."""
-        own_schema = Written(self._format, self._text or "", references={})
-        return self._reader(own_schema, with_names)
+        own_schema = WriterSchema(self._format, self._text or "", references={})
+        return self._build_reader(own_schema, with_names)
 
 
 def load_json_text(schema: object, class_name: str) -> str | None:

@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 import orjson
 
-from redbroker.security.addresses import is_address, normal_address
+from redbroker.security.addresses import is_address, normalize_address
 
 CLUSTER_NAME = "kafka-cluster"
 """The name of the only resource of type CLUSTER."""
@@ -116,7 +116,7 @@ class AclBinding(NamedTuple):
             PermissionType(permission),
         )
 
-    def mistake(self) -> str | None:
+    def find_problem(self) -> str | None:
         """Return a sentence that says why the ACL is invalid, or None if it is valid.
 
         Unlike Kafka, this rejects host names. Kafka stores such ACLs, but they never match.
@@ -323,7 +323,7 @@ class AclRules:
 
     def _update_index(self, acl: AclBinding, sign: int) -> None:
         """Add an ACL to the index if `sign` is 1, or remove it if `sign` is -1."""
-        key = acl.resource_type, acl.principal, normal_address(acl.host)
+        key = acl.resource_type, acl.principal, normalize_address(acl.host)
         patterns = self._index.setdefault(key, PatternSums())
         patterns.add(acl.pattern_type, acl.name, sign * encode_acl(acl.operation, acl.permission))
         if not (patterns.literals or patterns.prefixes_by_length):
@@ -361,7 +361,7 @@ class AclRules:
         cache_key = resource_type, principal, host
         rules = self._client_rules_cache.get(cache_key)
         if rules is None:
-            keys = itertools.product([resource_type], (principal, ANY_USER), (normal_address(host), ANY_HOST))
+            keys = itertools.product([resource_type], (principal, ANY_USER), (normalize_address(host), ANY_HOST))
             rules = [(key, self._index[key]) for key in keys if key in self._index]
             if len(self._client_rules_cache) >= CACHED_CLIENTS_MAX:
                 self._client_rules_cache.clear()

@@ -30,7 +30,7 @@ def is_loopback(host: str) -> bool:
 
 
 @functools.lru_cache(1_024)
-def normal_address(host: str) -> str:
+def normalize_address(host: str) -> str:
     """Return an IP address in its shortest form, because it can be written in several ways. Return a name as it is.
 
     A socket for IPv4 and IPv6 reports `::ffff:10.0.0.1` for the IPv4 address 10.0.0.1.
@@ -45,7 +45,7 @@ def normal_address(host: str) -> str:
     return str(address)
 
 
-def foreign_host(header: str, own_names: Collection[str] = (), *, only_here: bool = False) -> str:
+def find_foreign_host(header: str, own_names: Collection[str] = (), *, only_here: bool = False) -> str:
     """Return the name in an HTTP header Host if it can belong to another web site, or else an empty string.
 
     With DNS rebinding, a site gives its own name the address of this machine. The browser then lets the site read what
@@ -71,12 +71,12 @@ def foreign_host(header: str, own_names: Collection[str] = (), *, only_here: boo
     return name
 
 
-def loopback_refusal(header: bytes, own_names: Collection[str] = ()) -> str:
+def explain_refused_host(header: bytes, own_names: Collection[str] = ()) -> str:
     """Return why a port on a loopback address refuses its metrics for this header Host, or else an empty string.
 
     `own_names` has other names of this machine, which are accepted.
     """
-    host = foreign_host(header.decode("latin-1"), {*own_names, *CONTAINER_HOSTS}, only_here=True)
+    host = find_foreign_host(header.decode("latin-1"), {*own_names, *CONTAINER_HOSTS}, only_here=True)
     if not host:
         return ""
     return f"{host} can be the name of another web site, whose page could read this in a browser on this machine."
@@ -85,5 +85,5 @@ def loopback_refusal(header: bytes, own_names: Collection[str] = ()) -> str:
 @functools.lru_cache(1_024)
 def identify_machine(host: str) -> str:
     """Return what all addresses of a machine have in common: an IPv4 address, or the /64 network of an IPv6 address."""
-    address = normal_address(host)
+    address = normalize_address(host)
     return str(ip_network((address, 64), strict=False)) if ":" in address else address

@@ -7,7 +7,7 @@ from redbroker.security.quotas import QuotaEntity
 from redbroker.security.scram import Mechanism
 
 
-def described(table: str, field: str, value: str | None) -> dict[str, str]:
+def describe_change(table: str, field: str, value: str | None) -> dict[str, str]:
     """Return the details for the audit log of one changed field in the table `users`, `acls` or `quotas`.
 
     `value` is None if the field was removed.

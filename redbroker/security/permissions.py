@@ -59,7 +59,7 @@ class Permission(enum.Enum):
         """Return for example "DescribeConfigs Topic"."""
         return " ".join(part.name.title().replace("_", "") for part in self.value)
 
-    def missing(self, principal: str, name: str) -> str:
+    def format_missing(self, principal: str, name: str) -> str:
         """Return the error message for a principal without this permission on the resource `name`.
 
         If possible, the message ends with the command that adds the permission.

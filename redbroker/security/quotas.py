@@ -20,7 +20,7 @@ from itertools import chain
 from typing import Final, NamedTuple, TypeVar
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.security.addresses import is_address, normal_address
+from redbroker.security.addresses import is_address, normalize_address
 
 T = TypeVar("T")
 
@@ -51,7 +51,7 @@ class QuotaEntity(NamedTuple):
 
     def __str__(self) -> str:
         """Return for example `user=alice client-id=*`."""
-        return " ".join(f"{entity_type}={name or '*'}" for entity_type, name in names_of(self).items())
+        return " ".join(f"{entity_type}={name or '*'}" for entity_type, name in get_entity_names(self).items())
 
     def pack(self) -> str:
         """Return the entity as a string for Redis."""
@@ -103,7 +103,7 @@ class QuotaTable:
         self.keys = frozenset(chain.from_iterable(quotas.values()))
         """The types of quota, such as `producer_byte_rate`, that are set for at least one entity."""
 
-    def limit(self, key: str, user: str, client_id: str) -> Limit | None:
+    def find_limit(self, key: str, user: str, client_id: str) -> Limit | None:
         """Return the most specific quota of the type `key` that applies to a client, or None.
 
         `user` is a principal without "User:".
@@ -130,7 +130,7 @@ class QuotaTable:
 
     def find_connection_limit(self, ip: str) -> Limit | None:
         """Return the quota for new connections from an address, or None."""
-        address = QuotaEntity(ip=normal_address(ip))
+        address = QuotaEntity(ip=normalize_address(ip))
         for entity in (address, QuotaEntity(ip=DEFAULT)):
             rate = self._quotas.get(entity, {}).get(CONNECTIONS)
             if rate is not None:
@@ -154,7 +154,7 @@ def check_quota(entity: QuotaEntity, key: str, value: float) -> None:
             raise _make_invalid_request(f"Proposed value for {key} is too large for a LONG.")
 
 
-def entity_of(names: Mapping[str, str | None]) -> QuotaEntity:
+def build_entity(names: Mapping[str, str | None]) -> QuotaEntity:
     """Return the entity for Kafka's types and names: `user`, `client-id`, `ip`. The name of a default is None.
 
     Raises INVALID_REQUEST if it is not valid. Unlike Kafka, an IP entity must be an address, not a host name.
@@ -162,7 +162,7 @@ def entity_of(names: Mapping[str, str | None]) -> QuotaEntity:
     if not names:
         raise _make_invalid_request("Invalid empty client quota entity")
     for entity_type, name in names.items():
-        if entity_type not in KINDS:
+        if entity_type not in ENTITY_FIELDS:
             raise _make_invalid_request(f"Unhandled client quota entity type: {entity_type[:100]}")
         if name == "":
             raise _make_invalid_request(f"Empty {entity_type} not supported")
@@ -172,25 +172,25 @@ def entity_of(names: Mapping[str, str | None]) -> QuotaEntity:
         raise _make_invalid_request(
             "Invalid quota entity combination, IP entity should not be combined with User or ClientId"
         )
-    fields = {KINDS[entity_type]: DEFAULT if name is None else name for entity_type, name in names.items()}
+    fields = {ENTITY_FIELDS[entity_type]: DEFAULT if name is None else name for entity_type, name in names.items()}
     if ip := fields.get("ip"):
         if not is_address(ip):
             raise _make_invalid_request(f"{ip[:100]} is not a valid IP address.")
-        fields["ip"] = normal_address(ip)
+        fields["ip"] = normalize_address(ip)
     return QuotaEntity(**fields)
 
 
-KINDS = {"user": "user", "client-id": "client_id", "ip": "ip"}
+ENTITY_FIELDS = {"user": "user", "client-id": "client_id", "ip": "ip"}
 """Kafka's names of the types, and the fields of `QuotaEntity`."""
 
 
-def names_of(entity: QuotaEntity) -> dict[str, str | None]:
+def get_entity_names(entity: QuotaEntity) -> dict[str, str | None]:
     """Return the names of an entity by Kafka's types, as in `{"user": "alice", "client-id": None}`.
 
-    None is a default. Types that the entity does not have are left out. `entity_of` does the opposite.
+    None is a default. Types that the entity does not have are left out. `build_entity` does the opposite.
     """
     names: dict[str, str | None] = {}
-    for entity_type, field in KINDS.items():
+    for entity_type, field in ENTITY_FIELDS.items():
         name = getattr(entity, field)
         if name is not None:
             names[entity_type] = name or None
@@ -202,7 +202,7 @@ KAFKA_ORDER_OF_FEW = ("client-id", "user", "ip", CONSUMER_BYTES, MUTATIONS, REQU
 """Kafka's order is that of a Java HashMap, whose table is smaller for up to three quotas."""
 
 
-def in_kafka_order(values: Mapping[str, T]) -> list[tuple[str, T]]:
+def sort_in_kafka_order(values: Mapping[str, T]) -> list[tuple[str, T]]:
     """Return the names of an entity, or its quotas, in the order of Kafka's responses. Clients compare these lists."""
     order = KAFKA_ORDER if len(values) > 3 else KAFKA_ORDER_OF_FEW
     ordered_items = [(key, values[key]) for key in order if key in values]

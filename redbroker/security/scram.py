@@ -118,7 +118,7 @@ def from_salted_password(mechanism: Mechanism, salted_password: bytes, iteration
     return ScramCredential(salt, iterations, stored_key, server_key)
 
 
-def matches(mechanism: Mechanism, credential: ScramCredential, password: str) -> bool:
+def password_matches(mechanism: Mechanism, credential: ScramCredential, password: str) -> bool:
     """Return True if this is the password of the credential. This takes some ms."""
     derived = derive(mechanism, password, credential.iterations, credential.salt)
     return hmac.compare_digest(derived.stored_key, credential.stored_key)

@@ -23,17 +23,17 @@ Users = Mapping[str, bytes]
 """The stored fields of all users."""
 
 
-def field_of(mechanism: Mechanism, name: str) -> str:
+def make_user_field(mechanism: Mechanism, name: str) -> str:
     """Return the name of the field in Redis that has the credential of this user for this mechanism."""
     return f"{mechanism.value}:{name}"
 
 
-def find(users: Users, mechanism: Mechanism, name: str) -> ScramCredential | None:
+def find_credential(users: Users, mechanism: Mechanism, name: str) -> ScramCredential | None:
     """Return the credential of a user, or None if there is none, or only an unreadable one of a newer version.
 
     An unknown user costs the same work, so that the time of a response does not show which users exist.
     """
-    packed = users.get(field_of(mechanism, name))
+    packed = users.get(make_user_field(mechanism, name))
     try:
         credential = ScramCredential.unpack(DUMMY_CREDENTIAL if packed is None else packed)
     except ValueError:
@@ -41,19 +41,19 @@ def find(users: Users, mechanism: Mechanism, name: str) -> ScramCredential | Non
     return None if packed is None else credential
 
 
-def fields_of(users: Users, name: str) -> list[str]:
+def list_user_fields(users: Users, name: str) -> list[str]:
     """Return the fields of all credentials of a user, also of mechanisms that only a newer version knows."""
     return [field for field in users if field.partition(":")[2] == name]
 
 
-def users_of(users: Users) -> dict[str, dict[Mechanism, ScramCredential]]:
+def unpack_users(users: Users) -> dict[str, dict[Mechanism, ScramCredential]]:
     """Return the readable credentials of all users, by user name and mechanism. The names are sorted."""
     credentials_by_name: dict[str, dict[Mechanism, ScramCredential]] = {}
     names = {field.partition(":")[2] for field in users}
     for name in sorted(names):
         credentials_by_name[name] = {}
         for mechanism in Mechanism:
-            if credential := find(users, mechanism, name):
+            if credential := find_credential(users, mechanism, name):
                 credentials_by_name[name][mechanism] = credential
     return credentials_by_name
 
@@ -87,7 +87,7 @@ class FormCounter:
             mechanism = mechanisms_by_number.get(mechanism_number)
             if mechanism is None:
                 continue
-            credential = find(users, mechanism, name)
+            credential = find_credential(users, mechanism, name)
             if credential is None:
                 continue
             form = CredentialForm.from_credential(mechanism, credential)
@@ -102,7 +102,7 @@ def find_first_mechanism(users: Users, name: str) -> Mechanism | None:
     That credential checks the password if the client sends the password itself, as with PLAIN.
     """
     for mechanism in Mechanism:
-        if field_of(mechanism, name) in users:
+        if make_user_field(mechanism, name) in users:
             return mechanism
     return None
 
@@ -112,7 +112,7 @@ def is_protected(name: str, principal: str, super_users: Collection[str]) -> boo
     return f"User:{name}" in super_users and principal not in super_users
 
 
-def name_problem(name: str) -> str:
+def find_name_problem(name: str) -> str:
     """Return why a new user cannot have this name, or an empty string."""
     if not name:
         return "The user name is empty."
@@ -125,7 +125,7 @@ def name_problem(name: str) -> str:
     return ""
 
 
-def password_problem(password: str) -> str:
+def find_password_problem(password: str) -> str:
     """Return why a new password is too weak, or an empty string."""
     if len(password) >= PASSWORD_CHARACTERS_MIN:
         return ""

@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 from redbroker.base import earlier_names
-from redbroker.base.errors import did_you_mean
-from redbroker.base.text_files import as_utf8, env_value, toml_of
+from redbroker.base.errors import suggest_similar_name
+from redbroker.base.text_files import clean_env_value, parse_toml, to_utf8
 from redbroker.settings import parsers
 from redbroker.settings.cluster_rules import ClusterRules
-from redbroker.settings.fields import Field, field, fields_of
+from redbroker.settings.fields import Field, collect_fields, field
 from redbroker.settings.inner_limits import InnerLimits
 
 ENV_PREFIX = "REDBROKER_"
@@ -60,7 +60,7 @@ class SettingsError(ValueError):
     """A setting is unknown or has a wrong value; the message names it."""
 
 
-def host_and_port(address: object) -> tuple[str, int]:
+def parse_host_and_port(address: object) -> tuple[str, int]:
     """Split `HOST:PORT` or `[IPV6]:PORT` into host and port. Raises ValueError for anything else."""
     match = isinstance(address, str) and re.fullmatch(r"(?:\[([\w:.%]+)\]|([\w.-]+)):([0-9]{1,5})", address.strip())
     if match:
@@ -72,7 +72,7 @@ def host_and_port(address: object) -> tuple[str, int]:
 
 def _check_address(value: str) -> str:
     """Return the value unchanged. Raises ValueError if it is not `HOST:PORT`."""
-    host_and_port(value)
+    parse_host_and_port(value)
     return value
 
 
@@ -95,7 +95,7 @@ class Settings(ClusterRules, InnerLimits):
         """
         variables = {}
         for name, value in _read_variables().items():
-            setting = setting_name(name)
+            setting = normalise_setting_name(name)
             if setting in self.model_fields and (value or _can_be_empty(setting)):
                 variables[name] = value
         values = {**_read_config_file(), **_normalise_names(variables), **_normalise_names(arguments)}
@@ -408,19 +408,19 @@ class Settings(ClusterRules, InnerLimits):
         """
         valid_names = {*cls.model_fields, "config"}
         for name in _read_variables():
-            if name.startswith(ENV_PREFIX) and setting_name(name) not in valid_names:
+            if name.startswith(ENV_PREFIX) and normalise_setting_name(name) not in valid_names:
                 unprefixed = name.removeprefix(ENV_PREFIX)
-                suggestion = did_you_mean(unprefixed, map(str.upper, cls.model_fields), prefix=ENV_PREFIX)
+                suggestion = suggest_similar_name(unprefixed, map(str.upper, cls.model_fields), prefix=ENV_PREFIX)
                 raise SettingsError(f"{name} is not a setting{suggestion}")
         set_flags = {name: value for name, value in flags.items() if value is not None}
         return cls(**set_flags)
 
 
-Settings.model_fields = fields_of(Settings)
+Settings.model_fields = collect_fields(Settings)
 DEFAULTS = {name: definition.default for name, definition in Settings.model_fields.items()}
 
 
-def setting_name(spelling: str) -> str:
+def normalise_setting_name(spelling: str) -> str:
     """Return the name of a setting: `port` for `REDBROKER_PORT` and `Port`, and the present one for an earlier one."""
     name = _normalise_spelling(spelling)
     return earlier_names.SETTINGS.get(name, name)
@@ -434,7 +434,7 @@ def _normalise_spelling(name: str) -> str:
 def _normalise_names(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values by the present names of their settings, which override earlier names of the same settings."""
     earlier_first = sorted(values, key=lambda name: _normalise_spelling(name) not in earlier_names.SETTINGS)
-    return {setting_name(name): values[name] for name in earlier_first}
+    return {normalise_setting_name(name): values[name] for name in earlier_first}
 
 
 def _read_variables() -> dict[str, str]:
@@ -447,7 +447,7 @@ def _read_variables() -> dict[str, str]:
     variables = {}
     for name, value in environment.items():
         if name.upper().startswith(ENV_PREFIX) and not SERVICE_LINK.fullmatch(f"{name}={value}"):
-            variables[name] = env_value(value)
+            variables[name] = clean_env_value(value)
     return variables
 
 
@@ -471,7 +471,7 @@ def _read_config_file() -> dict[str, Any]:
     if not file:
         return {}
     try:
-        values = toml_of(as_utf8(Path(file).expanduser().read_bytes()).decode())
+        values = parse_toml(to_utf8(Path(file).expanduser().read_bytes()).decode())
     except FileNotFoundError:
         raise SettingsError(f"{ENV_PREFIX}CONFIG names {file}, but there is no such file.") from None
     except OSError as error:
@@ -491,7 +491,7 @@ def _parse_setting(name: str, value: object) -> object:
     """Convert a value to the type of the setting `name`. Raises `SettingsError`, which does not show a secret."""
     definition = Settings.model_fields.get(name)
     if definition is None:
-        raise SettingsError(f"{name} is not a setting{did_you_mean(name, Settings.model_fields)}")
+        raise SettingsError(f"{name} is not a setting{suggest_similar_name(name, Settings.model_fields)}")
     try:
         return definition.parse(value)
     except ValueError as reason:

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from redbroker.base.durations import in_unit
-from redbroker.base.units import SIZES, is_bare_number, size_bytes
-from redbroker.settings.secret_files import SECRET_FILES
+from redbroker.base.durations import convert_to_unit
+from redbroker.base.units import SIZE_EXAMPLES, is_bare_number, parse_size_bytes
+from redbroker.settings.secret_files import SECRET_FILE_SUFFIXES
 
 Parser = Callable[[Any], object]
 TIME_UNITS = {"ms": "milliseconds", "minutes": "minutes"}
@@ -31,7 +31,7 @@ class Field:
     repr         false if the value can be a secret, which is then never shown
     split        makes a list of one string
     finalize     checks or changes the value, after all other steps
-    type, name   the annotation as a string, and the name of the attribute. `fields_of` sets them
+    type, name   the annotation as a string, and the name of the attribute. `collect_fields` sets them
     """
 
     default: Any
@@ -54,7 +54,7 @@ class Field:
             return None
         if self.split and isinstance(value, str):
             value = _parse_list_literal(value) if value.startswith("[") else self.split(value)
-        value = without_unit(self.name, value)
+        value = convert_to_setting_unit(self.name, value)
         if type_name in PARSERS:
             value = PARSERS[type_name](value)
         else:  # such as Literal['off', 'read']
@@ -81,7 +81,7 @@ field: Callable[..., Any] = Field
 """Creates a field. Type checkers see the type of the value, as in `port: int = field(9092, …)`."""
 
 
-def fields_of(cls: type) -> dict[str, Field]:
+def collect_fields(cls: type) -> dict[str, Field]:
     """Return the fields of a class and its bases by name, and complete each one.
 
     A field gets its name and the type in its annotation. If it names a file with a secret, its value is hidden.
@@ -92,12 +92,12 @@ def fields_of(cls: type) -> dict[str, Field]:
             if isinstance(attribute, Field):
                 attribute.name = name
                 attribute.type = base.__annotations__[name]
-                attribute.repr = attribute.repr and not name.endswith(SECRET_FILES)
+                attribute.repr = attribute.repr and not name.endswith(SECRET_FILE_SUFFIXES)
                 fields[name] = attribute
     return fields
 
 
-def time_unit_of(name: str) -> str | None:
+def find_time_unit(name: str) -> str | None:
     """Return the unit in a setting's name, such as "milliseconds" for `drain_ms`. None if it is no duration."""
     for word in name.split("_"):
         if word in TIME_UNITS:
@@ -105,18 +105,18 @@ def time_unit_of(name: str) -> str | None:
     return None
 
 
-def without_unit(name: str, value: Any, *, whole_ms: bool = True) -> Any:
+def convert_to_setting_unit(name: str, value: Any, *, whole_ms: bool = True) -> Any:
     """Convert a duration or size such as `30s` or `64MiB` to a number in the unit of the setting `name`.
 
     Other values are returned unchanged. `whole_ms` rounds durations to milliseconds. Raises ValueError with the reason.
     """
-    if unit := time_unit_of(name):
-        return in_unit(value, unit, whole_ms=whole_ms)
+    if unit := find_time_unit(name):
+        return convert_to_unit(value, unit, whole_ms=whole_ms)
     if "bytes" not in name.split("_") or not isinstance(value, str) or is_bare_number(value):
         return value
-    nbytes = size_bytes(value)
+    nbytes = parse_size_bytes(value)
     if nbytes is None:
-        raise ValueError(f"expected a whole number, or for example {SIZES}")
+        raise ValueError(f"expected a whole number, or for example {SIZE_EXAMPLES}")
     return nbytes
 
 

@@ -10,15 +10,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from redbroker.base.text_files import as_utf8
+from redbroker.base.text_files import to_utf8
 from redbroker.settings.config import SettingsError
-from redbroker.settings.secret_files import shown
+from redbroker.settings.secret_files import format_path_unless_secret
 
 if TYPE_CHECKING:
     from cryptography.x509 import Certificate
 
 
-def client_context(setting: str, ca_file: Path | None) -> ssl.SSLContext:
+def create_client_context(setting: str, ca_file: Path | None) -> ssl.SSLContext:
     """Return a TLS context for connections to servers that the CAs in `ca_file` have signed (None: the system's).
 
     Raises a `SettingsError` that names `setting` if the file cannot be used.
@@ -32,7 +32,9 @@ def client_context(setting: str, ca_file: Path | None) -> ssl.SSLContext:
         raise SettingsError(f"{setting} cannot be used: {error}.") from None
 
 
-def load_own(context: ssl.SSLContext, prefix: str, cert_file: Path, key_file: Path | None, password: str = "") -> None:
+def load_certificate_and_key(
+    context: ssl.SSLContext, prefix: str, cert_file: Path, key_file: Path | None, password: str = ""
+) -> None:
     """Load this process's certificate and private key into a TLS context. Without `key_file`, both are in `cert_file`.
 
     Raises a `SettingsError` that names the setting `PREFIXtls_cert_file` or `PREFIXtls_key_file`.
@@ -58,9 +60,9 @@ def read_pem_file(setting: str, file: Path) -> bytes:
     try:
         content = file.read_bytes()
     except OSError as error:
-        name = shown(setting, file) or "the file"
+        name = format_path_unless_secret(setting, file) or "the file"
         raise SettingsError(f"{setting}: {name} cannot be read: {error.strerror}.") from None
-    is_utf16 = not content.endswith(as_utf8(content))  # UTF-8 loses at most its byte order mark
+    is_utf16 = not content.endswith(to_utf8(content))  # UTF-8 loses at most its byte order mark
     if is_utf16:
         raise SettingsError(f"{setting}: {file} is UTF-16, which TLS cannot read; fix: save it as UTF-8.")
     return content

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from pathlib import Path
 
-SECRET_FILES = ("key_file", "password_file", "users_file", "tokens_file")
+SECRET_FILE_SUFFIXES = ("key_file", "password_file", "users_file", "tokens_file")
 """How the names of these settings end."""
 
 
-def shown(setting: str, file: Path) -> str:
+def format_path_unless_secret(setting: str, file: Path) -> str:
     """Return the path in a setting for an error message, or an empty string if it may be a secret.
 
     Some users set the password itself instead of the path of its file. So the value of such a setting is shown only if
     the file exists, or if it names an existing folder other than `.` and `/`.
     """
-    if not setting.endswith(SECRET_FILES):
+    if not setting.endswith(SECRET_FILE_SUFFIXES):
         return str(file)
     try:
         is_path = file.exists() or (file.parent.is_dir() and file.parent not in (Path(), Path("/")))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import orjson
 
-from redbroker.base.folded_log import FoldedLog
+from redbroker.base.folded_log import RateLimitedLog
 
 if TYPE_CHECKING:
     from redbroker.engine.streams.stored_task import Changes
@@ -46,7 +46,7 @@ class Counts:
         self._task_key = b""
         self._has_unsaved_dropped = False
         self._warnings: dict[Hashable, tuple[str, tuple[object, ...]]] = {}  # of the batch
-        self._log = FoldedLog(log)
+        self._log = RateLimitedLog(log)
 
     def begin(self, task_key: bytes, dropped: bytes | None) -> None:
         """Continue with the counts of the last commit. `dropped` is that field of the Redis hash `task_key`."""

@@ -12,7 +12,7 @@ from typing import Any
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from redbroker.base.errors import known_later
+from redbroker.base.errors import make_later_version_error
 
 PRIVATE = "private"
 """The kind of stores that only their operator understands."""
@@ -248,7 +248,7 @@ def read_application(name: str, text: str | bytes) -> Application:
     except ValidationError as error:
         field_path = ".".join(map(str, error.errors()[0]["loc"]))
         subject = f"The description of the stream application {name} has an unknown form ({field_path})"
-        raise known_later(subject) from None
+        raise make_later_version_error(subject) from None
     for part in application.parts:
         part.stores = {name: store for name, store in part.stores.items() if store.operation != RENAMED}
     return application

@@ -10,7 +10,7 @@ from typing_extensions import TypeVar
 
 from redbroker.streams.operator import Operator
 from redbroker.streams.operators.sink import Sink
-from redbroker.streams.topology import Node, Source, StoreFormat, Topology, encoding, wrong
+from redbroker.streams.topology import Node, Source, StoreFormat, Topology, build_topology_error, detect_encoding
 from redbroker.streams.values.own_types import Types
 from redbroker.streams.values.serdes import JSON, TEXT, Serde
 
@@ -97,7 +97,7 @@ class Flow(Generic[K, V]):
             name=f"{label}-sink",
             topic=topic,
         )
-        node.arguments = {"topic": topic, "encodings": [encoding(key), encoding(value)]}
+        node.arguments = {"topic": topic, "encodings": [detect_encoding(key), detect_encoding(value)]}
         self._app.topology.internal[topic] = node, partitions
         return topic
 
@@ -119,7 +119,7 @@ def add_source(
     `timestamp` is not a function.
     """
     if timestamp is not None and not callable(timestamp):
-        raise wrong(f"timestamp={timestamp!r} is not a function. Fix: timestamp=lambda value: value[…]")
+        raise build_topology_error(f"timestamp={timestamp!r} is not a function. Fix: timestamp=lambda value: value[…]")
     node = app.topology.add(Node(f"{name}-source", "source", parents=(), make=lambda task: Operator(), topic=topic))
     source = Source(topic, node, key, value, timestamp=timestamp, internal=internal, is_table=is_table)
     app.topology.sources[topic] = source

@@ -11,9 +11,9 @@ from copy import deepcopy
 from os.path import basename
 from typing import Any
 
-from redbroker.base.callables import signature_of
+from redbroker.base.callables import resolve_signature
 from redbroker.streams.records import Records
-from redbroker.streams.topology import wrong
+from redbroker.streams.topology import build_topology_error
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +27,7 @@ def takes_key(function: Callable[..., Any], extra_arguments: int = 0) -> bool:
 
     That is so if it requires two positional arguments before its `extra_arguments`, such as an aggregate.
     """
-    parameters = signature_of(function).parameters.values()
+    parameters = resolve_signature(function).parameters.values()
     positional = [parameter for parameter in parameters if parameter.kind in POSITIONAL_KINDS]
     required = [parameter for parameter in positional if parameter.default is parameter.empty]
     return len(required) == 2 + extra_arguments
@@ -45,17 +45,21 @@ def adapt_to_key(
     allow_async       it may be async
     """
     if not callable(function):
-        raise wrong(f"{function!r} is not a function. Fix: pass one, such as lambda value: …")
+        raise build_topology_error(f"{function!r} is not a function. Fix: pass one, such as lambda value: …")
     if inspect.isasyncgenfunction(function) or (inspect.iscoroutinefunction(function) and not allow_async):
-        raise wrong(f"{function.__name__} is async, and only map_async calls async functions. Fix: call it there")
+        raise build_topology_error(
+            f"{function.__name__} is async, and only map_async calls async functions. Fix: call it there"
+        )
     if inspect.isgeneratorfunction(function) and not allow_generator:
-        raise wrong(f"{function.__name__} has a yield, and only flat_map takes several results. Fix: return one value")
+        raise build_topology_error(
+            f"{function.__name__} has a yield, and only flat_map takes several results. Fix: return one value"
+        )
     if takes_key(function, extra_arguments):
         return function
     if not _accepts_arguments(function, 1 + extra_arguments):
         name = getattr(function, "__name__", repr(function))
         argument_count = 1 + extra_arguments
-        raise wrong(
+        raise build_topology_error(
             f"{name} has the wrong number of parameters. Fix: {argument_count}, or {argument_count + 1} to get the"
             " key, too"
         )
@@ -105,13 +109,13 @@ def check_initial(function: Callable[[], Any]) -> None:
     """Raise STREAMS_INVALID_TOPOLOGY unless the argument `initial=` is a function without parameters."""
     if not callable(function) or not _accepts_arguments(function, 0):
         suggested_result = "…" if callable(function) else repr(function)
-        raise wrong(f"initial= must be a function without parameters. Fix: lambda: {suggested_result}")
+        raise build_topology_error(f"initial= must be a function without parameters. Fix: lambda: {suggested_result}")
 
 
 def _accepts_arguments(function: Callable[..., Any], count: int) -> bool:
     """Return whether a function can be called with `count` positional arguments."""
     try:
-        signature_of(function).bind(*range(count))
+        resolve_signature(function).bind(*range(count))
     except TypeError:
         return False
     return True

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple
 
 from redbroker.base.durations import Span
-from redbroker.streams.topology import checked_ms, wrong
+from redbroker.streams.topology import build_topology_error, parse_duration_ms
 
 How = Literal["inner", "left", "outer"]
 Joiner = Callable[[Any, Any, Any], Any]
@@ -42,15 +42,17 @@ class JoinWindow(NamedTuple):
 
 def build_join_window(within: Span | None, before: Span | None, after: Span | None, grace: Span | None) -> JoinWindow:
     """Convert the durations of `join` to a window. Raises STREAMS_INVALID_TOPOLOGY if they are missing or wrong."""
-    within_ms = None if within is None else checked_ms("within", within)
+    within_ms = None if within is None else parse_duration_ms("within", within)
     no_minimum = -(1 << 62)  # one of them can be negative: partners come only later, or only earlier
-    before_ms = within_ms if before is None else checked_ms("before", before, least=no_minimum)
-    after_ms = within_ms if after is None else checked_ms("after", after, least=no_minimum)
+    before_ms = within_ms if before is None else parse_duration_ms("before", before, least=no_minimum)
+    after_ms = within_ms if after is None else parse_duration_ms("after", after, least=no_minimum)
     if before_ms is None or after_ms is None:
-        raise wrong('a join of two streams needs a window. Fix: join(…, within="10m")')
-    window = JoinWindow(before_ms, after_ms, checked_ms("grace", grace or "0s"))
+        raise build_topology_error('a join of two streams needs a window. Fix: join(…, within="10m")')
+    window = JoinWindow(before_ms, after_ms, parse_duration_ms("grace", grace or "0s"))
     if window.before_ms + window.after_ms < 0:
-        raise wrong(f"before={before} and after={after} leave no time for partners. Fix: their sum is at least 0")
+        raise build_topology_error(
+            f"before={before} and after={after} leave no time for partners. Fix: their sum is at least 0"
+        )
     return window
 
 
@@ -65,7 +67,9 @@ def check_join_arguments(
     """
     allowed = ("inner", "left", "outer") if allow_outer else ("inner", "left")
     if how not in allowed:
-        raise wrong(f"how={how!r} is not possible with {other_side}. Fix: use {' or '.join(map(repr, allowed))}")
+        raise build_topology_error(
+            f"how={how!r} is not possible with {other_side}. Fix: use {' or '.join(map(repr, allowed))}"
+        )
     for name, value in forbidden.items():
         if value is not None:
-            raise wrong(f"a join with {other_side} has no {name}=. Fix: remove it")
+            raise build_topology_error(f"a join with {other_side} has no {name}=. Fix: remove it")

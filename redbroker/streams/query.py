@@ -14,7 +14,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from redbroker.base.errors import ErrorCode, KafkaError, did_you_mean, known_later
+from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error, suggest_similar_name
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.keys import TaskKeys
 from redbroker.engine.streams.applications import Applications
@@ -23,9 +23,9 @@ from redbroker.streams.stores.key_window import decode_windows
 from redbroker.streams.stores.store import TIME
 from redbroker.streams.values.own_types import get_partitioning_bytes
 from redbroker.streams.values.serdes import BYTES, Serde
-from redbroker.streams.values.windowed_key import WindowedKey, windowed
-from redbroker.streams.windows import window_ends
-from redbroker.wire.partitioner import partition_of
+from redbroker.streams.values.windowed_key import WindowedKey, make_windowed_serde
+from redbroker.streams.windows import make_window_end_function
+from redbroker.wire.partitioner import choose_partition
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -83,7 +83,7 @@ class Stores:
         self._prefix = engine.settings.key_prefix
         self._applications = Applications(engine.storage, engine.durability, self._prefix)
         self._serdes = {"text": topology.types.key, "json": topology.types.value, "bytes": BYTES}
-        self._serdes |= {f"windows of {name}": windowed(serde) for name, serde in self._serdes.items()}
+        self._serdes |= {f"windows of {name}": make_windowed_serde(serde) for name, serde in self._serdes.items()}
         self._application: Application | None = None
         self._loaded_at_s = 0.0
 
@@ -101,15 +101,15 @@ class Stores:
             names = [store_name for other_part in application.parts for store_name in other_part.stores]
             raise KafkaError(
                 ErrorCode.RESOURCE_NOT_FOUND,
-                f"The application {self._application_id} has no store {name!r} for queries{did_you_mean(name, names)}",
+                f"The application {self._application_id} has no store {name!r} for queries{suggest_similar_name(name, names)}",
             )
         store = part.stores[stored_name]
         if store.kind not in KINDS or not {store.key, store.value} <= self._serdes.keys():
-            raise known_later(f"The store {name!r} has an unknown form")
+            raise make_later_version_error(f"The store {name!r} has an unknown form")
         declared_format = next((node.format for node in self._topology.nodes if name in node.stores[:1]), None)
         key = declared_format.key if declared_format else self._serdes[store.key]
         value = declared_format.value if declared_format else self._serdes[store.value]
-        get_window_end = window_ends(store.window) if store.kind == "windows" else int
+        get_window_end = make_window_end_function(store.window) if store.kind == "windows" else int
         tasks = [
             TaskKeys(self._prefix, self._application_id, part.name, partition, stored_names)
             for partition in range(part.partitions)
@@ -122,7 +122,9 @@ class Stores:
             text = await self._applications.read(self._application_id)
             if text is None:
                 application_ids = await self._applications.all()
-                hint = did_you_mean(self._application_id, application_ids, ". `redbroker streams list` shows all.")
+                hint = suggest_similar_name(
+                    self._application_id, application_ids, ". `redbroker streams list` shows all."
+                )
                 raise KafkaError(
                     ErrorCode.RESOURCE_NOT_FOUND, f"No stream application {self._application_id!r} has run{hint}"
                 )
@@ -271,7 +273,7 @@ class Query:
         fields_by_partition: list[list[bytes]] = [[] for _ in location.tasks]
         unique_fields = dict.fromkeys(fields)
         for field in unique_fields:
-            partition = partition_of(get_partitioning_bytes(field), partition_count)
+            partition = choose_partition(get_partitioning_bytes(field), partition_count)
             fields_by_partition[partition].append(field)
         stored = await self._read_from_partitions(location, fields_by_partition)
         missing = unique_fields.keys() - stored.keys()
@@ -312,7 +314,7 @@ class Query:
                 for window in decode_windows(stored)
                 if first_ms <= window.start_ms <= last_ms
             }
-        expected_task = location.tasks[partition_of(get_partitioning_bytes(field), len(location.tasks))]
+        expected_task = location.tasks[choose_partition(get_partitioning_bytes(field), len(location.tasks))]
         values = await self._read_task_windows(expected_task, field, first_ms, last_ms)
         if not values:
             other_tasks = [task for task in location.tasks if task is not expected_task]

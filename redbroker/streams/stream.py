@@ -16,7 +16,7 @@ from inspect import isgenerator
 from itertools import chain, repeat
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypedDict, TypeVar, Unpack, overload
 
-from redbroker.base.arguments import whole_number
+from redbroker.base.arguments import check_whole_number
 from redbroker.base.durations import Span
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.streams.flow import Flow, K, New, Result, V, add_source
@@ -40,9 +40,9 @@ from redbroker.streams.operators.sink import Sink, SinkByRecord
 from redbroker.streams.operators.stream_join import StreamJoin
 from redbroker.streams.operators.table_lookup import TableLookup
 from redbroker.streams.records import Records
-from redbroker.streams.table import Table, add_stored_table, to_table
-from redbroker.streams.topology import StoreFormat, checked_ms, encoding, wrong
-from redbroker.streams.values.serdes import OwnSerde, Serde
+from redbroker.streams.table import Table, add_stored_table, add_table
+from redbroker.streams.topology import StoreFormat, build_topology_error, detect_encoding, parse_duration_ms
+from redbroker.streams.values.serdes import CustomSerde, Serde
 from redbroker.streams.values.shapes import add_json_fallback
 from redbroker.streams.values.windowed_key import WindowedSerde
 from redbroker.streams.windowed import Windowed
@@ -169,9 +169,9 @@ class Stream(Flow[K, V]):
             return {**order, "score": await fraud_service.score(order)}
         scored = orders.map_async(add_score, concurrency=32)
         """
-        concurrency = whole_number("concurrency", concurrency)
+        concurrency = check_whole_number("concurrency", concurrency)
         if concurrency < 1:
-            raise wrong(f"concurrency={concurrency} calls no function. Fix: use at least 1")
+            raise build_topology_error(f"concurrency={concurrency} calls no function. Fix: use at least 1")
         call = adapt_to_key(function, allow_async=True)
         node = self._add_node("map_async", lambda task: MapAsync(call, concurrency), name=name)
         return Stream(self._app, node, self._key, self._types.register_value_functions(function), self._rekeyed)
@@ -227,7 +227,7 @@ class Stream(Flow[K, V]):
         """
         for other in others:
             if not isinstance(other, Stream):
-                raise wrong(
+                raise build_topology_error(
                     f"a stream merges only other streams, not {type(other).__name__}. Fix: use .to_stream() of a table,"
                     " or app.stream(…)"
                 )
@@ -239,7 +239,7 @@ class Stream(Flow[K, V]):
             ports=("process",) * (1 + len(others)),
         )
         rekeyed = self._rekeyed or any(other._rekeyed for other in others)
-        value = self._types.make_merged_serde(self._value) if encoding(self._value) == "json" else self._value
+        value = self._types.make_merged_serde(self._value) if detect_encoding(self._value) == "json" else self._value
         return Stream(self._app, node, self._key, value, rekeyed)
 
     @overload
@@ -346,7 +346,7 @@ class Stream(Flow[K, V]):
         key = self._key
         value = self._value
         label = name or app.topology.new_name("repartition")
-        partitions = None if partitions is None else whole_number("partitions", partitions)
+        partitions = None if partitions is None else check_whole_number("partitions", partitions)
         topic = self._send_to_internal_topic(label, key, value, partitions=partitions)
         return Stream(app, add_source(app, topic, key, value, name=label, internal=True), key, value)
 
@@ -464,14 +464,16 @@ class Stream(Flow[K, V]):
             check_join_arguments(
                 "a table", how, forbidden={"on": on, "within": within, "before": before, "after": after}
             )
-            grace_ms = None if grace is None else checked_ms("grace", grace)
+            grace_ms = None if grace is None else parse_duration_ms("grace", grace)
             joined = self._join_table(other, combine, how, grace_ms, name)
         elif not isinstance(other, Stream):
-            raise wrong(f"a stream joins streams and tables, not {type(other).__name__}. Fix: app.table(…)")
+            raise build_topology_error(
+                f"a stream joins streams and tables, not {type(other).__name__}. Fix: app.table(…)"
+            )
         else:
             check_join_arguments("a stream", how, forbidden={"on": on}, allow_outer=True)
             joined = self._join_stream(other, combine, how, build_join_window(within, before, after, grace), name)
-        joined._node.idle_ms = None if idle is None else checked_ms("idle", idle, least=1)
+        joined._node.idle_ms = None if idle is None else parse_duration_ms("idle", idle, least=1)
         return joined
 
     def _join_stream(
@@ -515,7 +517,7 @@ class Stream(Flow[K, V]):
             "within": [window.before_ms, window.after_ms, window.storage_window_ms],
             "grace": window.grace_ms,
             "how": how,
-            "types": [encoding(serde) for serde in (left._key, left._value, right._value)],
+            "types": [detect_encoding(serde) for serde in (left._key, left._value, right._value)],
         }
         return Stream(self._app, node, left._key, self._types.value)
 
@@ -539,7 +541,7 @@ class Stream(Flow[K, V]):
             serdes = stream._key, stream._value
             make = partial(DelayedLookup, name=label, is_left_join=is_left_join, serdes=serdes, grace_ms=grace_ms)
         else:
-            raise wrong('grace= needs a table that knows earlier rows. Fix: app.table(…, history="10m")')
+            raise build_topology_error('grace= needs a table that knows earlier rows. Fix: app.table(…, history="10m")')
         node = stream._add_node(
             "table_lookup",
             lambda task: make(task, rows=rows.view(task), joiner=task.left_out.wrap_joiner(label, joiner)),
@@ -549,7 +551,7 @@ class Stream(Flow[K, V]):
             stores=() if grace_ms is None else (label,),
         )
         node.is_timed = grace_ms is not None
-        node.arguments = {"types": [encoding(self._key), encoding(self._value)]}
+        node.arguments = {"types": [detect_encoding(self._key), detect_encoding(self._value)]}
         return Stream(self._app, node, stream._key, self._types.value)
 
     def _join_global(
@@ -580,7 +582,7 @@ class Stream(Flow[K, V]):
 
         last_order = orders.select_key(lambda order: order["user"]).to_table(store="last-order")
         """
-        return to_table(self.repartition(name=name) if self._rekeyed else self, store, ttl=ttl)
+        return add_table(self.repartition(name=name) if self._rekeyed else self, store, ttl=ttl)
 
     @overload
     def to(self, topic: str | Callable[[V], str], *, name: str | None = None) -> None: ...
@@ -598,8 +600,8 @@ class Stream(Flow[K, V]):
 
         def make_sink_factory(topic: str) -> Callable[[TaskContext], Sink]:
             key, value = self._app.serdes(topic)
-            if isinstance(self._key, WindowedSerde) and not isinstance(key, OwnSerde):
-                key = self._key.for_others()
+            if isinstance(self._key, WindowedSerde) and not isinstance(key, CustomSerde):
+                key = self._key.adapt_for_other_apps()
             return lambda task: Sink(task, topic, key, add_json_fallback(value))
 
         if callable(topic):
@@ -654,8 +656,8 @@ class Grouped(Flow[K, V]):
         check_windows(windows)
         if late is not None:
             check_topic_argument("late", late)
-        retention_ms = None if retention is None else checked_ms("retention", retention, least=windows.open_ms)
-        idle_ms = None if idle is None else checked_ms("idle", idle, least=1)
+        retention_ms = None if retention is None else parse_duration_ms("retention", retention, least=windows.open_ms)
+        idle_ms = None if idle is None else parse_duration_ms("idle", idle, least=1)
         return Windowed(self, windows, late, retention_ms, idle_ms)
 
     def count(self, *, store: str | None = None, ttl: Span | None = None) -> Table[K, int]:
@@ -745,7 +747,7 @@ class Grouped(Flow[K, V]):
             stores=(label,),
             format=StoreFormat(key, value, "states"),
         )
-        node.idle_ms = None if idle is None else checked_ms("idle", idle, least=1)
+        node.idle_ms = None if idle is None else parse_duration_ms("idle", idle, least=1)
         return Stream(self._app, node, key, value)
 
     @overload

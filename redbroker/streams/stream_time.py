@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.base.types import record_name
+from redbroker.base.types import format_record_position
 from redbroker.streams.marks import MARKS
 
 if TYPE_CHECKING:
@@ -100,7 +100,7 @@ class StreamTime:
         if now_ms in self.causes or not records or now_ms not in times_ms:
             return self.causes.get(now_ms, "")
         record = records[times_ms.index(now_ms)]
-        return record_name(record.topic, record.partition, record.offset)
+        return format_record_position(record.topic, record.partition, record.offset)
 
     def observe_internal_records(self, times_ms: Sequence[int], headers: Sequence[Headers]) -> list[int]:
         """Move `seen_ms` over records of an internal topic, and return the stream time at each of them.

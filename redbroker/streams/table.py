@@ -28,7 +28,7 @@ from redbroker.streams.operators.table_join import JoinedView, RowJoiner, TableJ
 from redbroker.streams.operators.table_source import TableSource
 from redbroker.streams.operators.versioned_table import VersionedTable, VersionedView
 from redbroker.streams.stores.view import MappedView, StoredView, View
-from redbroker.streams.topology import Node, StoreFormat, checked_ms, wrong
+from redbroker.streams.topology import Node, StoreFormat, build_topology_error, parse_duration_ms
 from redbroker.streams.values.own_types import remove_shapes
 from redbroker.streams.values.serdes import BYTES, Serde
 
@@ -191,7 +191,9 @@ class Table(Flow[K, V]):
         orders.join(customers, lambda order, customer: {**order, **customer}, on=lambda order: order["customer"])
         """
         if not isinstance(other, Table):
-            raise wrong("a table joins only other tables. Fix: use .to_table() of a stream, or app.table(…)")
+            raise build_topology_error(
+                "a table joins only other tables. Fix: use .to_table() of a stream, or app.table(…)"
+            )
         check_join_arguments("a table" if on is None else "on=", how, forbidden={}, allow_outer=on is None)
         join = RowJoiner(adapt_to_key(joiner, extra_arguments=1), keeps_left=how != "inner", keeps_right=how == "outer")
         self._types.register_value_functions(joiner)
@@ -201,7 +203,7 @@ class Table(Flow[K, V]):
         else:
             joined = left._join_by_foreign_key(other.readable(), join, adapt_to_key(on), name)
         joined._node.arguments = {"how": how}
-        return joined if store is None else to_table(joined, store)
+        return joined if store is None else add_table(joined, store)
 
     @overload
     def group_by(self, function: Callable[[V], New | None], *, name: str | None = None) -> GroupedTable[New, V]: ...
@@ -261,7 +263,7 @@ class Table(Flow[K, V]):
         if self.view is not raise_unreadable:
             return self
         if self._stored_copy is None:
-            self._stored_copy = to_table(self, store=None)
+            self._stored_copy = add_table(self, store=None)
         return self._stored_copy
 
     def changes(self) -> Table[K, V]:
@@ -487,7 +489,7 @@ def add_stored_table(
     With `ttl`, rows are deleted that are not updated for so long.
     """
     key = flow._key
-    ttl_ms = None if ttl is None else checked_ms("ttl", ttl, least=1)
+    ttl_ms = None if ttl is None else parse_duration_ms("ttl", ttl, least=1)
     node = flow._add_node(
         operation,
         make if ttl_ms is None else lambda task: Expiring(task, make(task), store, key, value, ttl_ms),
@@ -499,7 +501,7 @@ def add_stored_table(
     return Table(flow._app, node, key, value, lambda task: StoredView(task.state.get_store(store), key, value, ttl_ms))
 
 
-def versioned_table(flow: Flow[K, V], name: str, kept_ms: int) -> Table[K, V]:
+def add_versioned_table(flow: Flow[K, V], name: str, kept_ms: int) -> Table[K, V]:
     """Add a table of a flow's records to the topology that also keeps earlier values for `kept_ms`, and return it."""
     key = flow._key
     value = flow._value
@@ -516,7 +518,7 @@ def versioned_table(flow: Flow[K, V], name: str, kept_ms: int) -> Table[K, V]:
     return table
 
 
-def to_table(flow: Flow[K, V], store: str | None, *, ttl: Span | None = None) -> Table[K, V]:
+def add_table(flow: Flow[K, V], store: str | None, *, ttl: Span | None = None) -> Table[K, V]:
     """Add a table with the latest value of each key of a flow to the topology, and return it.
 
     The keys must be in the correct partitions already. Without `store`, its state gets a generated name.

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal
 
-from redbroker.base.durations import DurationError, Span, span_ms
+from redbroker.base.durations import DurationError, Span, span_to_ms
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.streams.description import Application, Operation, StoredState, SubtopologyDescription
@@ -104,19 +104,19 @@ class Source:
     is_read_twice: bool = False  # as a stream and as a table
     has_row_changes: bool = False  # an internal topic with changes of groups, or the messages of a foreign-key join
 
-    def read_again(self, is_table: bool, is_global: bool, **options: Any) -> None:
+    def add_second_reader(self, is_table: bool, is_global: bool, **options: Any) -> None:
         """Let the app read this topic a second time, for example as a stream and as a table.
 
         Raises STREAMS_INVALID_TOPOLOGY if one of the two is a global table, or if `options` differ from the first ones.
         """
         if is_global or self.is_global:
-            raise wrong(
+            raise build_topology_error(
                 f"{self.topic} is a global table, and read a second time. Fix: send the records to another topic, and"
                 f' use app.global_table("{self.topic}-copy")'
             )
         for name, value in options.items():
             if value is not None and value != getattr(self, name):
-                raise wrong(f"{self.topic} is read twice. Fix: pass {name}= where it is read first")
+                raise build_topology_error(f"{self.topic} is read twice. Fix: pass {name}= where it is read first")
         self.is_read_twice |= is_table != self.is_table
         self.is_table |= is_table
 
@@ -209,17 +209,21 @@ class Topology:
         names.append(("name", node.name))
         for argument, value in names:
             if not isinstance(value, str):
-                raise wrong(f'{argument}={value!r} is not a string. Fix: {argument}="spend"')
+                raise build_topology_error(f'{argument}={value!r} is not a string. Fix: {argument}="spend"')
         if node.topic is not None:
             check_topic_argument("topic", node.topic)
         if not set(node.parents) <= set(self.nodes):
-            raise wrong(f"{node.name} combines streams or tables of two apps. Fix: declare all of them with one app")
+            raise build_topology_error(
+                f"{node.name} combines streams or tables of two apps. Fix: declare all of them with one app"
+            )
         for other in self.nodes:
             if shared := set(other.stores) & set(node.stores):
-                raise wrong(f"the store {min(shared)!r} is used twice. Fix: use another {node.naming_argument}=…")
+                raise build_topology_error(
+                    f"the store {min(shared)!r} is used twice. Fix: use another {node.naming_argument}=…"
+                )
             if other.name == node.name:
                 name = node.name.removesuffix("-source").removesuffix("-sink")
-                raise wrong(
+                raise build_topology_error(
                     f"two operations, or an operation and a topic, are named {name!r}. Fix: use another"
                     f" {node.naming_argument}=…"
                 )
@@ -373,12 +377,12 @@ def _describe_store(node: Node, index: int, origins: set[str]) -> StoredState:
     store = StoredState(operation=node.operation, origins=sorted(origins))
     if node.format is None or index:
         return store
-    key = encoding(node.format.key)
-    value = encoding(node.format.value)
+    key = detect_encoding(node.format.key)
+    value = detect_encoding(node.format.value)
     return store.model_copy(update={"kind": node.format.kind, "key": key, "value": value, "window": node.format.window})
 
 
-def encoding(serde: Serde) -> str:
+def detect_encoding(serde: Serde) -> str:
     """Return how a serde stores values: "text", "bytes" or "json", or "windows of" one of these.
 
     It finds out by decoding `"x"` with its quotes, which stays the same as text and as bytes, but not as JSON.
@@ -388,7 +392,7 @@ def encoding(serde: Serde) -> str:
         def decode_key(key: bytes | None) -> Any:
             return serde.decode((key or b"") + b"@0/1").key
 
-        return f"windows of {encoding(Serde(serde.encode, decode_key))}"
+        return f"windows of {detect_encoding(Serde(serde.encode, decode_key))}"
     try:
         decoded = serde.decode(b'"x"')
     except Exception:  # a type that a JSON string does not have
@@ -400,17 +404,17 @@ def encoding(serde: Serde) -> str:
     return "json"
 
 
-def checked_ms(name: str, span: Span, *, least: int = 0) -> int:
+def parse_duration_ms(name: str, span: Span, *, least: int = 0) -> int:
     """Convert the duration in the argument `name` to ms.
 
     Raises STREAMS_INVALID_TOPOLOGY if it is wrong, or below `least`.
     """
     try:
-        return span_ms(name, span, least_ms=least)
+        return span_to_ms(name, span, least_ms=least)
     except DurationError as error:
         raise KafkaError(ErrorCode.STREAMS_INVALID_TOPOLOGY, str(error)) from None
 
 
-def wrong(problem: str) -> KafkaError:
+def build_topology_error(problem: str) -> KafkaError:
     """Return the STREAMS_INVALID_TOPOLOGY error for a topology that cannot run. The caller raises it."""
     return KafkaError(ErrorCode.STREAMS_INVALID_TOPOLOGY, f"The topology is wrong: {problem}.")

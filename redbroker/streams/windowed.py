@@ -17,8 +17,8 @@ from redbroker.streams.operators.sliding import Sliding
 from redbroker.streams.operators.time_windows import FinalTimeWindows, TimeWindowUpdates
 from redbroker.streams.stores.window_store import WindowView
 from redbroker.streams.table import Table
-from redbroker.streams.topology import StoreFormat, wrong
-from redbroker.streams.values.windowed_key import WindowedKey, windowed
+from redbroker.streams.topology import StoreFormat, build_topology_error
+from redbroker.streams.values.windowed_key import WindowedKey, make_windowed_serde
 from redbroker.streams.windows import SessionWindows, SlidingWindows, TimeWindows, Windows
 
 if TYPE_CHECKING:
@@ -68,7 +68,9 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         orders.group_by_key().windowed_by(tumbling("1m")).final().count().to("orders-per-minute")
         """
         if self._retention_ms is not None:
-            raise wrong("final results are not kept. Fix: remove retention=, and query .to_table() of the results")
+            raise build_topology_error(
+                "final results are not kept. Fix: remove retention=, and query .to_table() of the results"
+            )
         return Windowed(self, self._windows, self._late_topic, retention_ms=None, idle_ms=self._idle_ms, is_final=True)
 
     @overload
@@ -181,7 +183,9 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         )
         """
         if merge is None and isinstance(self._windows, SessionWindows):
-            raise wrong("sessions can become one. Fix: pass merge=, a function that returns the aggregate of two")
+            raise build_topology_error(
+                "sessions can become one. Fix: pass merge=, a function that returns the aggregate of two"
+            )
         check_initial(initial)
         self._types.register_value_functions(initial, update, merge)
         update_with_key = warn_if_return_missing(update, adapt_to_key(update, extra_arguments=1))
@@ -233,8 +237,10 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
             "retention": aggregation.retention_ms,
         }
         if self._is_final:
-            return Table.stream_type(self._app, node, windowed(key), value)
-        return Table(self._app, node, windowed(key), value, lambda task: _make_view(task, name, key, value, windows))
+            return Table.stream_type(self._app, node, make_windowed_serde(key), value)
+        return Table(
+            self._app, node, make_windowed_serde(key), value, lambda task: _make_view(task, name, key, value, windows)
+        )
 
 
 def _make_operator(task: TaskContext, aggregation: Aggregation, windows: Windows) -> Operator:

@@ -19,9 +19,9 @@ from datetime import date, datetime, timedelta
 from itertools import repeat
 from typing import Literal, NamedTuple, cast, get_args
 
-from redbroker.base.arguments import zone
+from redbroker.base.arguments import load_time_zone
 from redbroker.base.durations import Span
-from redbroker.streams.topology import checked_ms, wrong
+from redbroker.streams.topology import build_topology_error, parse_duration_ms
 
 __all__ = [
     "CalendarWindows",
@@ -31,10 +31,10 @@ __all__ = [
     "Windows",
     "check_windows",
     "hopping",
+    "make_window_end_function",
     "session",
     "sliding",
     "tumbling",
-    "window_ends",
 ]
 
 NO_GRACE = timedelta()
@@ -84,7 +84,7 @@ class TimeWindows:
 
     @property
     def layout(self) -> str:
-        """What the stored windows depend on, as a string for the description. `window_ends` parses it."""
+        """What the stored windows depend on, as a string for the description. `make_window_end_function` parses it."""
         return f"{self.size_ms}/{self.advance_ms}"
 
     def starts(self, times_ms: Sequence[int]) -> tuple[Sequence[int], Sequence[int]]:
@@ -149,7 +149,7 @@ class CalendarWindows(TimeWindows):
 
     def _find_bounds(self, time_ms: int) -> tuple[int, int]:
         """Return the start and the end of the period that contains a time. No window begins before 1970."""
-        time_zone = zone(self.tz)
+        time_zone = load_time_zone(self.tz)
         rule = PERIODS[self.period]
         local_day = datetime.fromtimestamp(time_ms // 1000, time_zone).date()
         period_number = rule.get_number(local_day)
@@ -162,7 +162,7 @@ class CalendarWindows(TimeWindows):
         return max(0, starts[next_index - 1]), starts[next_index]
 
 
-def window_ends(layout: str) -> Callable[[int], int]:
+def make_window_end_function(layout: str) -> Callable[[int], int]:
     """Return a function that gives the end of a stored time window by its start.
 
     `layout` comes from the stored description: "<size>/<advance>" in ms, or "<period> <time zone>".
@@ -215,7 +215,9 @@ def check_windows(windows: object) -> None:
     """Raise STREAMS_INVALID_TOPOLOGY unless this is a result of `tumbling`, `hopping`, `sliding` or `session`."""
     if not isinstance(windows, Windows):
         size = repr(windows).removeprefix("datetime.") if isinstance(windows, Span) else '"5m"'
-        raise wrong(f"an object of {type(windows).__name__} is not a window. Fix: windowed_by(tumbling({size}))")
+        raise build_topology_error(
+            f"an object of {type(windows).__name__} is not a window. Fix: windowed_by(tumbling({size}))"
+        )
 
 
 def tumbling(size: Period | Span, *, grace: Span = NO_GRACE, tz: str | None = None) -> TimeWindows:
@@ -234,16 +236,18 @@ def tumbling(size: Period | Span, *, grace: Span = NO_GRACE, tz: str | None = No
     """
     if isinstance(size, str) and size.isalpha():
         if size not in PERIODS:
-            raise wrong(f'size={size!r} is unknown. Fix: use {", ".join(get_args(Period))} or a duration such as "1h"')
+            raise build_topology_error(
+                f'size={size!r} is unknown. Fix: use {", ".join(get_args(Period))} or a duration such as "1h"'
+            )
         if tz is None:
-            raise wrong(f'a {size} needs a time zone. Fix: tumbling("{size}", tz="Europe/Berlin")')
-        zone(tz)  # raises if it is unknown
+            raise build_topology_error(f'a {size} needs a time zone. Fix: tumbling("{size}", tz="Europe/Berlin")')
+        load_time_zone(tz)  # raises if it is unknown
         longest_ms = (24 * PERIODS[size].max_days + 1) * 3_600_000  # an hour more, if the clock changes
-        return CalendarWindows(longest_ms, longest_ms, checked_ms("grace", grace), cast("Period", size), tz)
+        return CalendarWindows(longest_ms, longest_ms, parse_duration_ms("grace", grace), cast("Period", size), tz)
     if tz is not None:
-        raise wrong(f'tz={tz!r} needs a day, week, month or year. Fix: tumbling("day", tz="{tz}")')
-    size_ms = checked_ms("size", size, least=1)
-    return TimeWindows(size_ms, size_ms, checked_ms("grace", grace))
+        raise build_topology_error(f'tz={tz!r} needs a day, week, month or year. Fix: tumbling("day", tz="{tz}")')
+    size_ms = parse_duration_ms("size", size, least=1)
+    return TimeWindows(size_ms, size_ms, parse_duration_ms("grace", grace))
 
 
 def hopping(size: Span, advance: Span, *, grace: Span = NO_GRACE) -> TimeWindows:
@@ -256,11 +260,13 @@ def hopping(size: Span, advance: Span, *, grace: Span = NO_GRACE) -> TimeWindows
 
     orders.group_by_key().windowed_by(hopping("1h", "5m")).count()
     """
-    size_ms = checked_ms("size", size, least=1)
-    advance_ms = checked_ms("advance", advance, least=1)
+    size_ms = parse_duration_ms("size", size, least=1)
+    advance_ms = parse_duration_ms("advance", advance, least=1)
     if advance_ms > size_ms:
-        raise wrong(f"advance={advance} is longer than size={size}, so records between windows would be lost")
-    return TimeWindows(size_ms, advance_ms, checked_ms("grace", grace))
+        raise build_topology_error(
+            f"advance={advance} is longer than size={size}, so records between windows would be lost"
+        )
+    return TimeWindows(size_ms, advance_ms, parse_duration_ms("grace", grace))
 
 
 def sliding(difference: Span, *, grace: Span = NO_GRACE) -> SlidingWindows:
@@ -271,7 +277,7 @@ def sliding(difference: Span, *, grace: Span = NO_GRACE) -> SlidingWindows:
 
     logins.group_by_key().windowed_by(sliding("1m")).count()
     """
-    return SlidingWindows(checked_ms("difference", difference), checked_ms("grace", grace))
+    return SlidingWindows(parse_duration_ms("difference", difference), parse_duration_ms("grace", grace))
 
 
 def session(gap: Span, *, grace: Span = NO_GRACE) -> SessionWindows:
@@ -282,4 +288,4 @@ def session(gap: Span, *, grace: Span = NO_GRACE) -> SessionWindows:
 
     clicks.group_by_key().windowed_by(session("30m")).count()
     """
-    return SessionWindows(checked_ms("gap", gap), checked_ms("grace", grace))
+    return SessionWindows(parse_duration_ms("gap", gap), parse_duration_ms("grace", grace))

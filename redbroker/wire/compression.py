@@ -15,7 +15,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 NONE, GZIP, SNAPPY, LZ4, ZSTD = range(5)
 CODECS = {"none": NONE, "gzip": GZIP, "snappy": SNAPPY, "lz4": LZ4, "zstd": ZSTD}
 """The codecs by their names in Kafka's `compression.type`."""
-NAMES = tuple(CODECS)
+CODEC_NAMES = tuple(CODECS)
 """The names by number."""
 
 Buffer = bytes | bytearray | memoryview
@@ -43,6 +43,6 @@ def decompress(codec: int, data: Buffer, bytes_max: int) -> bytes:
 
 def _get_codec_name(codec: int) -> str:
     """Return the name of the codec with this number. Raises UNSUPPORTED_COMPRESSION_TYPE if there is none."""
-    if not 0 <= codec < len(NAMES):
+    if not 0 <= codec < len(CODEC_NAMES):
         raise KafkaError(ErrorCode.UNSUPPORTED_COMPRESSION_TYPE, f"Compression codec {codec} does not exist.")
-    return NAMES[codec]
+    return CODEC_NAMES[codec]

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from redbroker.base.types import TopicPartition
-from redbroker.wire.schema import MalformedMessage, Struct, decoder, encoder, parse
+from redbroker.wire.schema import MalformedMessage, Struct, get_decoder, get_encoder, parse
 
 SUBSCRIPTION = parse(
     """
@@ -86,7 +86,7 @@ def write_assignment(partitions: Any, version: int = 0) -> bytes:
     topics = [AssignedTopic(topic=topic, partitions=indexes) for topic, indexes in indexes_by_topic.items()]
     message = ASSIGNMENT.cls(assigned_partitions=topics)
     parts: list[bytes] = [version.to_bytes(2, "big")]
-    encode = encoder(ASSIGNMENT, min(version, NEWEST_VERSION), flexible=False)
+    encode = get_encoder(ASSIGNMENT, min(version, NEWEST_VERSION), flexible=False)
     encode(message, parts.append)
     return b"".join(parts)
 
@@ -109,6 +109,6 @@ def _decode_versioned(definition: Struct, data: bytes, max_version: int = NEWEST
     version = int.from_bytes(data[:2], "big", signed=True)
     if version < 0:
         raise MalformedMessage(f"{version} is not a version")
-    decode = decoder(definition, min(version, max_version), flexible=False)
+    decode = get_decoder(definition, min(version, max_version), flexible=False)
     message, _ = decode(data, 2)
     return version, message

@@ -21,15 +21,15 @@ Buffer = bytes | bytearray | memoryview
 
 CLIENT_ID = "redbroker"  # of the commands, in all versions
 SIZE = struct.Struct(">i")
-PEEK = struct.Struct(">hhi")  # api key, api version, correlation id
+REQUEST_START = struct.Struct(">hhi")  # api key, api version, correlation id
 REQUEST_HEAD = struct.Struct(">hhih")  # api key, api version, correlation id, length of the client id
 RESPONSE_HEAD = struct.Struct(">i")  # correlation id
 RESPONSE_FRAME_HEAD = struct.Struct(">ii")  # size, correlation id
 
-new_buffer = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_char_p, ctypes.c_ssize_t)(
+allocate_buffer = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_char_p, ctypes.c_ssize_t)(
     ("PyByteArray_FromStringAndSize", ctypes.pythonapi)
 )
-"""`new_buffer(None, size)` is a bytearray that is not filled with zeros, which takes long for a large frame."""
+"""`allocate_buffer(None, size)` is a bytearray that is not filled with zeros, which takes long for a large frame."""
 
 
 class RequestHeader(NamedTuple):
@@ -41,10 +41,10 @@ class RequestHeader(NamedTuple):
     client_id: str | None
 
 
-def peek(buf: Buffer) -> tuple[int, int, int]:
+def peek_request_header(buf: Buffer) -> tuple[int, int, int]:
     """Return (api_key, api_version, correlation_id) of a request frame in any version. Raises `MalformedMessage`."""
     try:
-        key, version, correlation_id = PEEK.unpack_from(buf)
+        key, version, correlation_id = REQUEST_START.unpack_from(buf)
     except struct.error as error:
         raise MalformedMessage(f"a request of {len(buf)} bytes has no header") from error
     return key, version, correlation_id

@@ -188,7 +188,7 @@ class DecoderSource(Source):
         elif field.type == "uuid":
             self.emit(depth, "if pos + 16 > end: reject('a uuid is longer than the message')")
             self.emit(depth, f"{target} = to_uuid(bytes(buf[pos:pos + 16]))", "pos += 16")
-        elif field.struct is not None and not field.array:
+        elif field.struct is not None and not field.is_array:
             self.emit_single_struct(depth, field, field.struct, target)
         else:
             size = self.make_name("size")
@@ -319,7 +319,7 @@ class EncoderSource(Source):
 
         A struct is compared only in the fields that this version has.
         """
-        if field.array or field.type in ("bytes", "records"):
+        if field.is_array or field.type in ("bytes", "records"):
             if field.default is None:
                 return f"{source} is not None"
             return f"({source} is None or len({source}))" if field.is_nullable(self.version) else f"len({source})"
@@ -349,7 +349,7 @@ class EncoderSource(Source):
             self.emit(depth, f"if {value} is None: {write}({self.encode_null(field)!r})", "else:")
             depth += 1
         length_prefix = self.format_length_prefix(field, f"len({value})")
-        if field.array:
+        if field.is_array:
             self.emit_array(depth, field, value, write)
         elif field.type == "str":
             self.emit(depth, f"{value} = {value}.encode()")

@@ -63,7 +63,7 @@ class AbortedRange(NamedTuple):
 
     producer_id: int
     first_offset: int
-    marker: int
+    marker_offset: int
 
 
 class Head(NamedTuple):
@@ -76,12 +76,12 @@ class Head(NamedTuple):
     blocks: Sequence[Block]
     aborted: Sequence[AbortedRange]
 
-    def block_of(self, offset: int) -> int:
+    def find_block_index(self, offset: int) -> int:
         """Return the index of the last block that begins at or before this offset, or 0 if there is none."""
         next_index = bisect_right(self.blocks, offset, key=attrgetter("first_offset"))
         return max(0, next_index - 1)
 
-    def end_of(self, index: int) -> int:
+    def get_block_end_offset(self, index: int) -> int:
         """Return the offset after the last record of the block with this index."""
         if index + 1 < len(self.blocks):
             return self.blocks[index + 1].first_offset

@@ -9,9 +9,9 @@ from __future__ import annotations
 import struct
 
 from redbroker.wire.record_set import Record, join_records
-from redbroker.wire.records import CONTROL, TRANSACTIONAL, batch_of_payload
+from redbroker.wire.records import CONTROL, TRANSACTIONAL, build_batch_from_payload
 
-__all__ = ["filler_batch", "marker_batch"]
+__all__ = ["build_filler_batch", "build_marker_batch"]
 
 KEY = struct.Struct(">hh")
 VALUE = struct.Struct(">hi")
@@ -28,9 +28,9 @@ ABORT = _encode_marker_record(marker_type=0)
 COMMIT = _encode_marker_record(marker_type=1)
 
 
-def marker_batch(producer_id: int, producer_epoch: int, *, commits: bool, now_ms: int) -> bytes:
+def build_marker_batch(producer_id: int, producer_epoch: int, *, commits: bool, now_ms: int) -> bytes:
     """Build the control batch that commits or aborts the open transaction of a producer."""
-    return batch_of_payload(
+    return build_batch_from_payload(
         COMMIT if commits else ABORT,
         count=1,
         last_delta=0,
@@ -42,6 +42,6 @@ def marker_batch(producer_id: int, producer_epoch: int, *, commits: bool, now_ms
     )
 
 
-def filler_batch(time_ms: int) -> bytes:
+def build_filler_batch(time_ms: int) -> bytes:
     """Build a control batch without a producer. It takes one offset, ends no transaction, and consumers skip it."""
-    return batch_of_payload(ABORT, count=1, last_delta=0, first_ms=time_ms, max_ms=time_ms, flags=CONTROL)
+    return build_batch_from_payload(ABORT, count=1, last_delta=0, first_ms=time_ms, max_ms=time_ms, flags=CONTROL)

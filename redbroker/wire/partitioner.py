@@ -26,6 +26,6 @@ def murmur2(data: bytes) -> int:
     return state ^ (state >> 15)
 
 
-def partition_of(key: bytes, partitions: int) -> int:
+def choose_partition(key: bytes, partitions: int) -> int:
     """Return the partition that Kafka's Java client chooses for a key, in a topic with this number of partitions."""
     return (murmur2(key) & 0x7FFFFFFF) % partitions

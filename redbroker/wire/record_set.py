@@ -7,7 +7,7 @@
 Varints are zig-zag coded (0, -1, 1, -2 … become 0, 1, 2, 3 …), with seven bits per byte, the lowest first. Most have
 one byte, so this case needs no function call.
 
-`split_records` and `add_record` define the format. `decode_records` and `join_columns` do the same faster: they run
+`iter_decoded_records` and `append_record` define the format. `decode_records` and `encode_columns` do the same faster: they run
 `_record_set.c` if that could be compiled.
 """
 
@@ -34,7 +34,7 @@ INT64_MAX = (1 << 63) - 1
 UINT64_MAX = (1 << 64) - 1
 new_tuple = tuple.__new__  # faster than the constructor of a named tuple
 Buffer = bytes | bytearray | memoryview
-Shape = tuple[type[Any], tuple[Any, ...], tuple[Any, ...]]
+RecordShape = tuple[type[Any], tuple[Any, ...], tuple[Any, ...]]
 """How to build a decoded record: the class of a named tuple, the values of its fields before the offset, and the values
 of its fields after the headers."""
 
@@ -115,11 +115,11 @@ def join_records(records: Iterable[Record], base_offset: int) -> tuple[bytearray
             max_ms = timestamp
         count += 1
         last_delta = offset - base_offset
-        add_record(joined, timestamp - first_ms, last_delta, key, value, headers)
+        append_record(joined, timestamp - first_ms, last_delta, key, value, headers)
     return joined, count, last_delta, first_ms, max_ms
 
 
-def add_record(
+def append_record(
     records: bytearray,
     delta_ms: int,
     offset_delta: int,
@@ -146,7 +146,7 @@ def add_record(
     records += tail
 
 
-def join_columns(
+def encode_columns(
     values: Sequence[bytes | None],
     keys: Sequence[bytes | None] | None,
     headers: Mapping[int, Sequence[tuple[str, bytes | None]]],
@@ -168,7 +168,7 @@ def join_columns(
         delta_ms = time_ms - times_ms[0]
         for index in range(start, end):
             key = None if keys is None else keys[index]
-            add_record(joined, delta_ms, index, key, values[index], headers.get(index, ()))
+            append_record(joined, delta_ms, index, key, values[index], headers.get(index, ()))
     return joined
 
 
@@ -182,13 +182,13 @@ def _encode_headers(headers: Sequence[tuple[str, bytes | None]]) -> bytes:
     return b"".join(parts)
 
 
-def split_records(
+def iter_decoded_records(
     data: Buffer,
     count: int,
     base_offset: int,
     first_ms: int,
     append_time_ms: int | None = None,
-    shape: Shape = (Record, (), ()),
+    shape: RecordShape = (Record, (), ()),
 ) -> Iterator[Any]:
     """Decode `count` records. Raises CORRUPT_MESSAGE if they do not fill `data`.
 
@@ -244,7 +244,7 @@ def is_compiled() -> bool:
 
 
 def decode_records(
-    data: Buffer, count: int, base_offset: int, first_ms: int, append_time_ms: int | None, shape: Shape
+    data: Buffer, count: int, base_offset: int, first_ms: int, append_time_ms: int | None, shape: RecordShape
 ) -> list[Any]:
     """Decode `count` records to a list of the named tuples that `shape` describes, in C if possible.
 
@@ -252,7 +252,7 @@ def decode_records(
     The speed of a consumer depends on this function.
     """
     if compiled is None:
-        return list(split_records(data, count, base_offset, first_ms, append_time_ms, shape))
+        return list(iter_decoded_records(data, count, base_offset, first_ms, append_time_ms, shape))
     try:
         return compiled.decode_records(data, count, base_offset, first_ms, append_time_ms, shape)
     except ValueError as error:
@@ -265,7 +265,7 @@ def newest_time(data: Buffer, count: int, first_ms: int) -> int:
     The C version creates no objects, and does not check whether header names are UTF-8.
     """
     if compiled is None:
-        records = split_records(data, count, base_offset=0, first_ms=first_ms)
+        records = iter_decoded_records(data, count, base_offset=0, first_ms=first_ms)
         return max(record.timestamp for record in records)
     try:
         return compiled.newest_time(data, count, first_ms)

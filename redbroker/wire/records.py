@@ -29,21 +29,28 @@ from fastcrc import crc32
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.wire.compression import CODECS, compress, decompress
-from redbroker.wire.record_set import Record, Shape, count_headers, decode_records, join_records, split_records
+from redbroker.wire.record_set import (
+    Record,
+    RecordShape,
+    count_headers,
+    decode_records,
+    iter_decoded_records,
+    join_records,
+)
 
 __all__ = [
     "HEADER_BYTES",
     "BatchHeader",
     "Record",
-    "batch_of_payload",
     "build_batch",
+    "build_batch_from_payload",
     "count_records",
     "decode_batch",
     "has_null_keys",
+    "iter_batch_headers",
     "iter_records",
     "make_corrupt_error",
     "read_header",
-    "read_headers",
     "read_payload",
     "with_append_time",
     "with_max_timestamp",
@@ -141,7 +148,7 @@ def read_header(buf: Buffer) -> BatchHeader:
     return header
 
 
-def read_headers(buf: Buffer) -> Iterator[BatchHeader]:
+def iter_batch_headers(buf: Buffer) -> Iterator[BatchHeader]:
     """Yield the header of each batch in a buffer, which has only whole batches."""
     position = 0
     while position < len(buf):
@@ -211,11 +218,11 @@ def iter_records(batch: Buffer, *, bytes_max: int = RECORDS_BYTES_MAX) -> Iterat
     """
     header = read_header(batch)
     payload, append_time_ms = read_payload(batch, header, bytes_max)
-    yield from split_records(payload, header.count, header.base_offset, header.first_timestamp, append_time_ms)
+    yield from iter_decoded_records(payload, header.count, header.base_offset, header.first_timestamp, append_time_ms)
 
 
 def decode_batch(
-    batch: Buffer, header: BatchHeader, base_offset: int, shape: Shape, *, bytes_max: int = RECORDS_BYTES_MAX
+    batch: Buffer, header: BatchHeader, base_offset: int, shape: RecordShape, *, bytes_max: int = RECORDS_BYTES_MAX
 ) -> list[Any]:
     """Decode all records of a batch that is stored at `base_offset`, to the named tuples that `shape` describes.
 
@@ -277,7 +284,7 @@ def build_batch(
         flags |= TRANSACTIONAL
     if control:
         flags |= CONTROL
-    return batch_of_payload(
+    return build_batch_from_payload(
         payload,
         count=count,
         last_delta=last_delta,
@@ -293,7 +300,7 @@ def build_batch(
     )
 
 
-def batch_of_payload(
+def build_batch_from_payload(
     payload: Buffer,
     count: int,
     last_delta: int,

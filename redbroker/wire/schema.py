@@ -33,8 +33,8 @@ __all__ = [
     "MalformedMessage",
     "Struct",
     "Versions",
-    "decoder",
-    "encoder",
+    "get_decoder",
+    "get_encoder",
     "parse",
 ]
 
@@ -46,7 +46,7 @@ Decode = Callable[[Buffer, int], tuple[Any, int]]
 """`decode(buf, pos)`: returns the object, and the position after it."""
 
 
-def decoder(root: Struct, version: int, flexible: bool) -> Decode:
+def get_decoder(root: Struct, version: int, flexible: bool) -> Decode:
     """Return the decoder of a message in one version. It is compiled once."""
     codec: Decode = root.codecs.get((DecoderSource, version, flexible)) or _compile(
         DecoderSource, root, version, flexible
@@ -54,7 +54,7 @@ def decoder(root: Struct, version: int, flexible: bool) -> Decode:
     return codec
 
 
-def encoder(root: Struct, version: int, flexible: bool) -> Encode:
+def get_encoder(root: Struct, version: int, flexible: bool) -> Encode:
     """Return the encoder of a message in one version. It is compiled once, and does not check the types of values."""
     codec: Encode = root.codecs.get((EncoderSource, version, flexible)) or _compile(
         EncoderSource, root, version, flexible

@@ -16,11 +16,11 @@ GUID_MAGIC = 1
 GUID_PREFIX_BYTES = 17
 
 
-class FromHeader(bytes):
+class DataWithHeaderId(bytes):
     """A key or value with its schema id header put before it. Only then does a leading 0x01 mean a GUID."""
 
 
-def with_id(data: bytes | None, headers: Headers, part: str) -> bytes | None:
+def prepend_header_id(data: bytes | None, headers: Headers, part: str) -> bytes | None:
     """If a header has the schema id of the key or value, return the data with this id before it. Else return the data.
 
     `part` is "key" or "value".
@@ -28,10 +28,10 @@ def with_id(data: bytes | None, headers: Headers, part: str) -> bytes | None:
     if not headers or not isinstance(data, bytes):
         return data
     schema_id = dict(headers).get(f"__{part}_schema_id")
-    return FromHeader(schema_id + data) if schema_id else data
+    return DataWithHeaderId(schema_id + data) if schema_id else data
 
 
-def without_id(headers: Headers, part: str) -> Headers:
+def remove_id_header(headers: Headers, part: str) -> Headers:
     """Return the headers without the schema id of the key or value (`part`).
 
     If the headers of a decoded record are sent on with other bytes, consumers must not use the old schema.
@@ -42,13 +42,13 @@ def without_id(headers: Headers, part: str) -> Headers:
     return [header for header in headers if header[0] != id_header]
 
 
-def head_of(data: bytes) -> bytes:
+def read_id_prefix(data: bytes) -> bytes:
     """Return the magic byte and the schema id or GUID with which the data begin, or empty bytes if there are none.
 
     Ids are below 2**31. A registry would respond to others as to a wrong URL, and the record would wait forever.
     """
     if len(data) >= ID_PREFIX_BYTES and data[0] == ID_MAGIC and data[1] < 0x80:
         return data[:ID_PREFIX_BYTES]
-    if type(data) is FromHeader and len(data) >= GUID_PREFIX_BYTES and data[0] == GUID_MAGIC:
+    if type(data) is DataWithHeaderId and len(data) >= GUID_PREFIX_BYTES and data[0] == GUID_MAGIC:
         return data[:GUID_PREFIX_BYTES]
     return b""

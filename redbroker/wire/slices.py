@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from redbroker.wire.compression import NAMES
+from redbroker.wire.compression import CODEC_NAMES
 from redbroker.wire.record_set import make_malformed_error, read_varint
-from redbroker.wire.records import NO_TIMESTAMP, BatchHeader, batch_of_payload
+from redbroker.wire.records import NO_TIMESTAMP, BatchHeader, build_batch_from_payload
 
 new_tuple = tuple.__new__
 
@@ -21,13 +21,13 @@ class Slice(NamedTuple):
 
     start: int
     stop: int
-    delta: int
+    offset_delta: int
     delta_ms: int
     key: bytes | None
-    tombstone: bool
+    is_tombstone: bool
 
 
-def slices(payload: bytes, count: int) -> Iterator[Slice]:
+def iter_slices(payload: bytes, count: int) -> Iterator[Slice]:
     """Yield the position, deltas and key of each of the `count` records in a decompressed batch.
 
     Raises CORRUPT_MESSAGE if they do not fill the payload exactly.
@@ -59,20 +59,20 @@ def slices(payload: bytes, count: int) -> Iterator[Slice]:
         raise make_malformed_error("there are more than it states")
 
 
-def keep_slices(header: BatchHeader, payload: bytes, kept: Iterable[Slice]) -> bytes:
+def build_batch_from_slices(header: BatchHeader, payload: bytes, kept: Iterable[Slice]) -> bytes:
     """Build a batch of only the `kept` records of a payload, with the offsets, producer and codec in `header`."""
     parts: list[bytes] = []
     max_timestamp = NO_TIMESTAMP
     for record in kept:
         parts.append(payload[record.start : record.stop])
         max_timestamp = max(max_timestamp, header.first_timestamp + record.delta_ms)
-    return batch_of_payload(
+    return build_batch_from_payload(
         b"".join(parts),
         count=len(parts),
         last_delta=header.last_offset_delta,
         first_ms=header.first_timestamp,
         max_ms=header.max_timestamp if header.log_append_time else max_timestamp,
-        codec=NAMES[header.codec],
+        codec=CODEC_NAMES[header.codec],
         base_offset=header.base_offset,
         leader_epoch=header.partition_leader_epoch,
         producer_id=header.producer_id,

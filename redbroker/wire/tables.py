@@ -68,9 +68,9 @@ class Struct:
 
     def struct(self, path: str) -> type[Any]:
         """Return the class of a nested struct: `response.struct("topics.partitions")`. Raises KeyError."""
-        return self.nested(path).cls
+        return self.get_nested_struct(path).cls
 
-    def nested(self, path: str) -> Struct:
+    def get_nested_struct(self, path: str) -> Struct:
         """Return the struct at a dotted path of field names. It has encoders of its own. Raises KeyError."""
         current = self
         for name in path.split("."):
@@ -116,7 +116,7 @@ class Field:
     struct: Struct | None = None
 
     @property
-    def array(self) -> bool:
+    def is_array(self) -> bool:
         return self.type.startswith("[]")
 
     @property
@@ -134,7 +134,7 @@ class Field:
             return calcsize(">" + STRUCT_CODES[self.type])
         if self.type == "uuid":
             return 16
-        if self.struct is not None and not self.array:
+        if self.struct is not None and not self.is_array:
             return 1 if self.is_nullable(version) else self.struct.compute_min_size(version, flexible)
         if flexible:
             return 1
@@ -244,7 +244,7 @@ def _parse_default(field: Field, literal: str | None) -> Any:
     if literal == "null":
         return NULL_UUID if field.type == "uuid" else None
     if literal is None:
-        if field.array:
+        if field.is_array:
             return []
         if field.struct is not None:
             return None

@@ -15,7 +15,7 @@ stored without changes.
 from __future__ import annotations
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.wire.compression import NAMES, ZSTD, decompress
+from redbroker.wire.compression import CODEC_NAMES, ZSTD, decompress
 from redbroker.wire.record_set import RECORD_BYTES_MIN, is_compiled, newest_time
 from redbroker.wire.records import (
     CODEC_BITS,
@@ -30,7 +30,7 @@ from redbroker.wire.records import (
     TRANSACTIONAL,
     BatchHeader,
     Buffer,
-    batch_of_payload,
+    build_batch_from_payload,
     crc32c,
     make_corrupt_error,
     new_tuple,
@@ -48,7 +48,7 @@ same two limits."""
 MAGIC_AT = 16
 
 
-def too_large(what: str, nbytes: int, bytes_max: int, topic: str) -> str:
+def format_too_large(what: str, nbytes: int, bytes_max: int, topic: str) -> str:
     """Format the message of MESSAGE_TOO_LARGE: the size, the limit of the topic, and the command that raises it."""
     next_power_of_two = 1 << (nbytes - 1).bit_length()
     suggested_limit = min(BYTES_MAX, next_power_of_two)
@@ -75,7 +75,7 @@ def check_produced(batch: Buffer, bytes_max: int, topic: str = "TOPIC") -> Batch
     if length + LENGTH_END != nbytes:
         raise _make_length_error(length + LENGTH_END, nbytes)
     if nbytes > bytes_max:
-        raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, too_large("A record batch", nbytes, bytes_max, topic))
+        raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, format_too_large("A record batch", nbytes, bytes_max, topic))
     if crc32c(memoryview(batch)[CRC_END:]) != crc:
         raise make_corrupt_error("a record batch whose checksum does not match")
     if attributes & CONTROL or (attributes & CODEC_BITS) > ZSTD:
@@ -146,7 +146,7 @@ def is_plausible(header: BatchHeader, now_ms: int) -> bool:
     return max_ms > first_ms or max_ms >= now_ms - FRESH_MS
 
 
-def largest_timestamp(batch: Buffer, header: BatchHeader, now_ms: int) -> int:
+def find_max_timestamp(batch: Buffer, header: BatchHeader, now_ms: int) -> int:
     """Return the correct maxTimestamp of a batch. Raises INVALID_RECORD if its records are read and are malformed.
 
     A plausible header is trusted if reading the records is slow: if they are compressed, or without the C module.
@@ -167,13 +167,13 @@ def recompress(
     """
     payload = _decompress_records(batch, header)
     max_ms = header.max_timestamp if header.log_append_time else _read_max_timestamp(payload, header)
-    recompressed = batch_of_payload(
+    recompressed = build_batch_from_payload(
         payload,
         count=header.count,
         last_delta=header.last_offset_delta,
         first_ms=header.first_timestamp,
         max_ms=max_ms,
-        codec=NAMES[codec],
+        codec=CODEC_NAMES[codec],
         level=level,
         producer_id=header.producer_id,
         producer_epoch=header.producer_epoch,
@@ -181,8 +181,8 @@ def recompress(
         flags=header.attributes & ~CODEC_BITS,
     )
     if len(recompressed) > bytes_max:
-        what = f"With the topic's compression.type, {NAMES[codec]}, a record batch"
-        raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, too_large(what, len(recompressed), bytes_max, topic))
+        what = f"With the topic's compression.type, {CODEC_NAMES[codec]}, a record batch"
+        raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, format_too_large(what, len(recompressed), bytes_max, topic))
     return recompressed
 
 

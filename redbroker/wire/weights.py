@@ -17,7 +17,7 @@ except ImportError:
 MASK = 2**64 - 1
 
 
-def heaviest_in_python(key_hash: int, seeds: bytes) -> int:
+def find_heaviest_in_python(key_hash: int, seeds: bytes) -> int:
     """Return the index of the seed that has the highest weight for a key. `seeds` has at least one 64-bit number."""
     seed_values = memoryview(seeds).cast("Q")
     weights = list(_compute_weights(key_hash, seed_values))
@@ -43,5 +43,5 @@ def _compute_weights(key_hash: int, seeds: Iterable[int]) -> Iterator[int]:
         yield (folded * 0xD6E8FEB86659FD93) & MASK
 
 
-heaviest = heaviest_in_python if compiled is None else compiled.heaviest
+find_heaviest = find_heaviest_in_python if compiled is None else compiled.heaviest
 is_heaviest = is_heaviest_in_python if compiled is None else compiled.is_heaviest

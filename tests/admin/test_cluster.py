@@ -12,7 +12,7 @@ import orjson
 import pytest
 
 from redbroker import Connection, KafkaError, Producer, RedBroker, TopicPartition
-from redbroker.admin.reports.groups import committed
+from redbroker.admin.reports.groups import load_committed_offsets
 from redbroker.base.errors import ErrorCode
 from redbroker.blocking import Admin
 from redbroker.engine.audit.stored_audit import Part
@@ -177,7 +177,7 @@ async def state(connection: Connection) -> dict[str, Any]:
         bounds = await engine.log.bounds([(topic, number) for number in range(topic.partitions)])
         found[f"topic {name}"] = [each.log_start_offset for each in bounds], dict(topic.configs)
     for each in await engine.groups.list():
-        offsets = await committed(engine, each.name, await engine.groups.get(each.name))
+        offsets = await load_committed_offsets(engine, each.name, await engine.groups.get(each.name))
         found[f"group {each.name}"] = {at: offset.offset for at, offset in offsets.items()}
     return found
 

@@ -8,7 +8,7 @@ import pytest
 
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Position, resolve_position
-from redbroker.app.retries import PREFIX
+from redbroker.app.retries import HEADER_PREFIX
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.operations.dead_letters import retries
@@ -33,7 +33,7 @@ async def fill(storage: Server, name: str, **headers: str) -> None:
         writer = LogWriter(engine.log, await engine.topics.create(name, 1), 7)
         for number in range(LETTERS):
             for commit in (False, True):
-                words = [(PREFIX + key.replace("_", "-"), value.encode()) for key, value in headers.items()]
+                words = [(HEADER_PREFIX + key.replace("_", "-"), value.encode()) for key, value in headers.items()]
                 writer.number = 2 * number + commit + 1
                 batch = build_batch(
                     [Record(0, 1000, None, b"v%d" % number, words)],

@@ -9,11 +9,11 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from redbroker.app import retries
-from redbroker.app.retries import History, Retry, headers_after, history_of
-from redbroker.base.retry_topics import retry_pattern, retry_topic
+from redbroker.app.retries import History, Retry, build_failure_headers, parse_history
+from redbroker.base.retry_topics import build_retry_pattern, choose_retry_topic
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.metadata.topic import check_name
-from redbroker.machines.subscriptions import matcher
+from redbroker.machines.subscriptions import compile_pattern
 
 FIRST = ConsumerRecord("orders", 3, 41, 1_000, b"k", b"v", [("trace", b"7f"), ("nothing", None)])
 
@@ -62,11 +62,11 @@ def test_a_record_keeps_its_origin_and_headers_over_all_attempts() -> None:
         2_000,
         b"k",
         b"v",
-        headers_after(FIRST, ValueError("no such customer"), "billing", 5_000),
+        build_failure_headers(FIRST, ValueError("no such customer"), "billing", 5_000),
     )
-    assert history_of(FIRST) == History(0, 0, "orders", 3, 41, 1_000)
-    assert history_of(once) == History(1, 5_000, "orders", 3, 41, 1_000, "billing")
-    dead = headers_after(once, TimeoutError("bank"), "billing")
+    assert parse_history(FIRST) == History(0, 0, "orders", 3, 41, 1_000)
+    assert parse_history(once) == History(1, 5_000, "orders", 3, 41, 1_000, "billing")
+    dead = build_failure_headers(once, TimeoutError("bank"), "billing")
     assert dead == [
         ("trace", b"7f"),
         ("nothing", None),
@@ -78,15 +78,15 @@ def test_a_record_keeps_its_origin_and_headers_over_all_attempts() -> None:
 
 
 def test_a_cause_is_truncated_and_may_contain_any_text() -> None:
-    headers = dict(headers_after(FIRST, ValueError("\ud800" + "x" * 5_000), "g"))
+    headers = dict(build_failure_headers(FIRST, ValueError("\ud800" + "x" * 5_000), "g"))
     assert len(headers["redbroker-cause"] or b"") <= 1_000
 
 
 @given(st.lists(st.tuples(st.sampled_from(["redbroker-attempt", "redbroker-due-ms", "redbroker-origin"]), st.binary())))
 def test_invalid_headers_are_ignored(headers: list[tuple[str, bytes]]) -> None:
     record = FIRST._replace(headers=headers)
-    assert history_of(record).attempts >= 0
-    headers_after(record, ValueError(), "g")
+    assert parse_history(record).attempts >= 0
+    build_failure_headers(record, ValueError(), "g")
 
 
 # --- names of retry topics ------------------------------------------------------------------------------------------
@@ -96,16 +96,16 @@ TOPICS = st.text("ab._-", min_size=1, max_size=6).filter(lambda name: name not i
 
 
 def test_retry_topics_contain_the_name_of_the_group() -> None:
-    assert retry_topic("orders", "billing", 1) == "orders.billing.retry-1"
-    assert retry_topic("orders", "data/x:y", 2).startswith("orders.data-x-y.")
+    assert choose_retry_topic("orders", "billing", 1) == "orders.billing.retry-1"
+    assert choose_retry_topic("orders", "data/x:y", 2).startswith("orders.data-x-y.")
 
 
 @given(TOPICS | st.just("t" * 249), NAMES | st.just("g" * 300), st.integers(1, 20))
 def test_the_pattern_matches_all_retry_topics_of_a_group(topic: str, group: str, attempt: int) -> None:
-    name = retry_topic(topic, group, attempt)
+    name = choose_retry_topic(topic, group, attempt)
     check_name(name)
-    assert matcher(retry_pattern(topic, group))(name)
-    assert not matcher(retry_pattern(topic, group))(topic)
+    assert compile_pattern(build_retry_pattern(topic, group))(name)
+    assert not compile_pattern(build_retry_pattern(topic, group))(topic)
 
 
 @given(st.tuples(TOPICS, NAMES), st.tuples(TOPICS, NAMES))
@@ -115,8 +115,8 @@ def test_two_groups_never_share_a_retry_topic(one: tuple[str, str], other: tuple
     """Their names also differ if `.` and `_` are equal, as in Kafka's check for colliding topics."""
     alike = [topic.replace(".", "_") for topic, _ in (one, other)]
     if one != other and (one[0] == other[0] or alike[0] != alike[1]):
-        assert len({retry_topic(*each, 1).replace(".", "_") for each in (one, other)}) == 2
+        assert len({choose_retry_topic(*each, 1).replace(".", "_") for each in (one, other)}) == 2
 
 
 def test_retry_topics_of_earlier_versions_are_still_read() -> None:
-    assert matcher(retry_pattern("orders", "eu.billing"))("orders.eu.billing.retry-3")
+    assert compile_pattern(build_retry_pattern("orders", "eu.billing"))("orders.eu.billing.retry-3")

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker, Retry
-from redbroker.base.arguments import whole_number
+from redbroker.base.arguments import check_whole_number
 from redbroker.base.errors import KafkaError
 from redbroker.streams.windows import tumbling
 
@@ -90,4 +90,4 @@ def test_a_wrong_argument_fails_at_once(write: Callable[[], Any], message: str) 
 
 
 def test_a_whole_number_can_be_the_result_of_a_division() -> None:
-    assert (whole_number("partitions", 8 / 2), Retry(attempts=6 / 2).attempts) == (4, 3)  # type: ignore[arg-type]
+    assert (check_whole_number("partitions", 8 / 2), Retry(attempts=6 / 2).attempts) == (4, 3)  # type: ignore[arg-type]

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from redbroker.base.background import Tasks, first_of, shielded, stop
+from redbroker.base.background import TaskSet, await_shielded, cancel_and_wait, run_until_first_ends
 
 
 async def slow_to_stop(ended: list[str]) -> None:
@@ -16,7 +16,7 @@ async def slow_to_stop(ended: list[str]) -> None:
 
 
 async def test_only_stop_ends_the_tasks_and_it_waits_for_them() -> None:
-    tasks = Tasks()
+    tasks = TaskSet()
     ended = list[str]()
     await tasks.wait()
     task = tasks.start(slow_to_stop(ended))
@@ -35,7 +35,7 @@ async def test_first_of_raises_after_the_others_have_ended() -> None:
 
     ended = list[str]()
     with pytest.raises(LookupError):
-        await first_of(slow_to_stop(ended), fail())
+        await run_until_first_ends(slow_to_stop(ended), fail())
     assert ended == ["ended"]
 
 
@@ -46,9 +46,9 @@ async def test_a_shielded_task_outlives_a_cancelled_caller_and_its_error_is_not_
     logged = []
     monkeypatch.setattr(loop, "call_exception_handler", logged.append)
     task = loop.create_future()
-    cancelled, waiting = (asyncio.create_task(shielded(task)) for _ in range(2))
+    cancelled, waiting = (asyncio.create_task(await_shielded(task)) for _ in range(2))
     await asyncio.sleep(0)
-    await stop(cancelled)
+    await cancel_and_wait(cancelled)
     task.set_exception(ValueError("handled"))
     with pytest.raises(ValueError, match="handled"):
         await waiting

@@ -11,5 +11,5 @@ def test_the_example() -> None:
 
 def test_a_long_outage_keeps_the_longest_pause() -> None:
     pauses = backoff.Backoff(0.05, 1.0, jitter=(0.5, 1.0))
-    last = [pauses.next_s() for _ in range(2_000)][10:]
+    last = [pauses.next_delay_s() for _ in range(2_000)][10:]
     assert 0.5 <= min(last) < max(last) <= 1.0

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import redbroker
-from redbroker.base.children import python_module
+from redbroker.base.children import build_module_command
 from redbroker.engine.redis.credentials import Credentials
 
 PACKAGE = Path(redbroker.__file__).parent
@@ -20,13 +20,13 @@ def test_a_file_of_a_project_replaces_no_module(first: str, tmp_path: Path, monk
     (tmp_path / "this.py").write_text("print('of the project')")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [first, *sys.path])
-    assert subprocess.check_output(python_module("this"), timeout=60).startswith(b"The Zen of Python")
+    assert subprocess.check_output(build_module_command("this"), timeout=60).startswith(b"The Zen of Python")
 
 
 def test_a_checkout_that_is_not_installed_starts_its_own_code(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(PACKAGE.parent)
     monkeypatch.syspath_prepend(PACKAGE.parent)
-    assert python_module("redbroker") == [sys.executable, "-m", "redbroker"]
+    assert build_module_command("redbroker") == [sys.executable, "-m", "redbroker"]
 
 
 def test_no_other_module_starts_python() -> None:

@@ -23,13 +23,13 @@ import pytest
 import redbroker
 from redbroker import KafkaError, RedBroker, Retry, SettingsError, TryAgain, hopping, session, sliding, tumbling
 from redbroker.app.jobs.blocking_queue import SendOptions
-from redbroker.base.durations import in_ms, in_seconds, time_left_s
+from redbroker.base.durations import parse_wait_s, to_ms, to_seconds
 from redbroker.base.timeouts import timeout
 from redbroker.client import blocking, keywords
 from redbroker.client.clock import ManualClock
-from redbroker.client.config import STORAGE_SETTINGS, configure
+from redbroker.client.config import STORAGE_SETTINGS, build_configs
 from redbroker.engine.shares.results import Results
-from redbroker.jobs.records import result_ms
+from redbroker.jobs.records import read_result_keep_ms
 from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
 from tests.interface.sdk import calls
 from tests.interface.settings import CLIENTS
@@ -131,7 +131,7 @@ def job(way: str, name: str, duration: Any) -> float:
             elif name == "result":
                 await function.send()
             if name == "result":
-                return result_ms((await t.records("q"))[0]) / 1000
+                return read_result_keep_ms((await t.records("q"))[0]) / 1000
             await t.advance(100)
             return (times_ms[-1] - [start_ms, *times_ms][-2]) / 1000
 
@@ -393,12 +393,12 @@ def test_a_setting_has_the_same_value_however_it_is_written(client: str) -> None
         number, spans = (42, ("42m", timedelta(minutes=42))) if "minutes" in name else (SECONDS * 1000, SPANS)
         for duration in (*spans, number, str(number)):
             for given in ((None, {name: duration}), ({name.replace("_", "."): duration}, {})):
-                config, settings = configure(model, None, *given)
+                config, settings = build_configs(model, None, *given)
                 assert getattr(config if ours in model.model_fields else settings, ours) == number, (name, duration)
         too_fine = () if ours == "linger_ms" else ("0.4ms", timedelta(microseconds=400))
         for duration in (math.nan, "soon", "1M", "-1s", -1, timedelta(seconds=-1), *too_fine):
             with pytest.raises(SettingsError, match=re.escape(f"{ours} = {duration!r} is wrong: ")):
-                configure(model, None, None, {name: duration})
+                build_configs(model, None, None, {name: duration})
 
 
 def test_a_batch_can_linger_for_less_than_a_millisecond() -> None:
@@ -511,9 +511,9 @@ def test_a_duration_of_another_type_is_a_type_error() -> None:
 
 
 def test_computed_durations_need_no_check_by_the_program() -> None:
-    assert [time_left_s("timeout_ms", each) for each in (-5, timedelta(seconds=-5), math.inf)] == [0, 0, math.inf]
-    assert [in_ms("delay", each) for each in (0.0004, timedelta(microseconds=400), 1 / 3)] == [0, 0, 333]
-    assert in_seconds("backoff_max_s", math.inf) == math.inf
+    assert [parse_wait_s("timeout_ms", each) for each in (-5, timedelta(seconds=-5), math.inf)] == [0, 0, math.inf]
+    assert [to_ms("delay", each) for each in (0.0004, timedelta(microseconds=400), 1 / 3)] == [0, 0, 333]
+    assert to_seconds("backoff_max_s", math.inf) == math.inf
 
 
 def test_streams_take_long_times_exactly() -> None:

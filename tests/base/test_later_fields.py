@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from redbroker.base.later_fields import later_fields
+from redbroker.base.later_fields import extract_unknown_fields
 from redbroker.engine import Engine
 from redbroker.engine.shares.delayed import Schedule, new_id
-from redbroker.machines.assignors import NONE
+from redbroker.machines.assignors import NO_PARTITIONS
 from redbroker.machines.classic_group import Leave, LeaveGroup
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.share_group import ShareHeartbeat
@@ -23,8 +23,8 @@ SETTINGS: dict[str, Any] = {"group_initial_rebalance_delay_ms": 20, "group_share
 
 
 def test_later_fields_are_those_with_unknown_names() -> None:
-    assert later_fields({"a": 1, "b": 2, "c": None}, {"a", "d"}) == {"b": 2, "c": None}
-    assert later_fields({"a": 1}, {"a", "d"}) == {}
+    assert extract_unknown_fields({"a": 1, "b": 2, "c": None}, {"a", "d"}) == {"b": 2, "c": None}
+    assert extract_unknown_fields({"a": 1}, {"a", "d"}) == {}
 
 
 class Usage:
@@ -41,7 +41,7 @@ class Usage:
         self.orders, self.jobs = await engine.topics.create("orders", 2), await engine.topics.create("jobs", 1)
         await enter_together(*self.classic)
         for name in ("a", "b"):
-            await engine.groups.handle("consumer", ConsumerHeartbeat(name, 0, topics=("orders",), owned=NONE))
+            await engine.groups.handle("consumer", ConsumerHeartbeat(name, 0, topics=("orders",), owned=NO_PARTITIONS))
             await engine.groups.handle("share", ShareHeartbeat(name, 0, topics=("jobs",)))
         await self.producer.begin()
         await self.producer.write(self.orders)
@@ -62,7 +62,7 @@ class Usage:
         await again.enter()
         left = ConsumerHeartbeat("b", -1)
         await engine.groups.handle("consumer", left)
-        await engine.groups.handle("consumer", ConsumerHeartbeat("a", 0, topics=("jobs",), owned=NONE))
+        await engine.groups.handle("consumer", ConsumerHeartbeat("a", 0, topics=("jobs",), owned=NO_PARTITIONS))
         await engine.groups.handle("share", ShareHeartbeat("b", -1))
         await engine.groups.handle("share", ShareHeartbeat("a", 0, topics=("orders",)))
         await self.worker.say("accept", 0)

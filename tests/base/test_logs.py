@@ -10,7 +10,7 @@ import orjson
 import pytest
 
 from redbroker import Connection, RedBroker, Retry
-from redbroker.base.logs import configure
+from redbroker.base.logs import configure_logging
 from redbroker.settings.config import Settings
 from tests.support.reading import orders, reader, values
 from tests.support.servers import Server
@@ -30,7 +30,7 @@ def logged(monkeypatch: pytest.MonkeyPatch, **settings: str) -> str:
     stream = io.StringIO()
     monkeypatch.setattr("sys.stderr", stream)
     loaded = Settings.load(**settings)
-    configure(loaded.log_format, loaded.log_level)
+    configure_logging(loaded.log_format, loaded.log_level)
     logging.getLogger("redbroker.test").warning("%d clients left", 3)
     logging.getLogger("redbroker.test").info("hello")
     logging.getLogger("uvicorn").info("chatter")
@@ -45,7 +45,7 @@ def test_json_logs_are_one_object_per_line(monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_control_characters_in_a_name_start_no_new_log_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stderr", stream := io.StringIO())
-    configure("text", "info")
+    configure_logging("text", "info")
     logging.getLogger("redbroker.test").warning("Group %s is empty.", "a\n\x1b[2Jb")
     [line] = stream.getvalue().splitlines()
     assert "Group a\\n\\x1b[2Jb is empty." in line
@@ -53,7 +53,7 @@ def test_control_characters_in_a_name_start_no_new_log_line(monkeypatch: pytest.
 
 def test_a_traceback_and_the_audit_log_do_not_control_the_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.stderr", stream := io.StringIO())
-    configure("text", "info")
+    configure_logging("text", "info")
     try:
         raise RuntimeError("no group a\x1b[2J")
     except RuntimeError:
@@ -79,7 +79,7 @@ def test_a_traceback_does_not_contain_the_values_of_variables(monkeypatch: pytes
         raise RuntimeError(f"{len(password)} characters")
 
     monkeypatch.setattr("sys.stderr", stream := io.StringIO())
-    configure(form, "info")
+    configure_logging(form, "info")
     try:
         fail("canary" + "-3f2a")
     except RuntimeError:

@@ -7,10 +7,10 @@ import sys
 
 import pytest
 
-from redbroker.app.hosting.probes.server import own_socket
-from redbroker.base.ports import listening_socket, open_port
+from redbroker.app.hosting.probes.server import open_listening_socket
+from redbroker.base.ports import listen_on_host, open_port
 from redbroker.broker.session import Session
-from redbroker.cli.worker_ports import settings_of_each
+from redbroker.cli.worker_ports import build_worker_settings
 from redbroker.engine.quorum.voter_port import VoterPort
 from redbroker.settings.config import Settings
 from tests.support.servers import free_port
@@ -24,7 +24,7 @@ def connect(port: int, *hosts: str) -> None:
 
 
 @needs_ipv6
-@pytest.mark.parametrize("opener", [listening_socket, own_socket])
+@pytest.mark.parametrize("opener", [listen_on_host, open_listening_socket])
 @pytest.mark.parametrize("host", ["::", "::0"])
 def test_http_ports_accept_both_and_clients_keep_their_address(opener, host: str) -> None:
     with opener(host, 0) as server:
@@ -50,7 +50,7 @@ def test_a_voter_accepts_both(host: str) -> None:
 def test_several_workers_can_have_one_port_for_two_listeners() -> None:
     port = free_port()
     listeners = f"a=plaintext://[::]:{port}", f"b=plaintext://127.0.0.1:{port}"
-    assert settings_of_each(Settings(listeners=listeners, allow_anonymous=True))[0].listeners == listeners
+    assert build_worker_settings(Settings(listeners=listeners, allow_anonymous=True))[0].listeners == listeners
 
 
 def test_a_machine_without_ipv6_listens_with_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,11 +10,11 @@ from unittest.mock import AsyncMock, create_autospec
 
 import pytest
 
-from redbroker.base.background import running_loop
-from redbroker.base.python_internals import LikeFuture, forget_running_loop, lacks_executor, returns_coroutine
+from redbroker.base.background import get_running_loop_or_none
+from redbroker.base.python_internals import FutureMixin, forget_running_loop, lacks_executor, mark_as_async
 
 
-class Imitation(LikeFuture):
+class Imitation(FutureMixin):
     """Has only the public methods of a future."""
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ async def test_asyncio_accepts_an_imitation_of_a_future() -> None:
 
 def test_the_mock_of_a_marked_function_is_async() -> None:
     class Service:
-        @returns_coroutine
+        @mark_as_async
         def send(self) -> None: ...
 
     assert isinstance(create_autospec(Service)().send, AsyncMock)
@@ -61,7 +61,11 @@ def test_an_event_loop_has_no_executor_until_it_needs_one() -> None:
 def test_no_event_loop_runs_after_it_is_forgotten() -> None:
     loop = asyncio.new_event_loop()
     seen: list[object] = []
-    for step in (lambda: seen.append(running_loop()), forget_running_loop, lambda: seen.append(running_loop())):
+    for step in (
+        lambda: seen.append(get_running_loop_or_none()),
+        forget_running_loop,
+        lambda: seen.append(get_running_loop_or_none()),
+    ):
         loop.call_soon(step)
     loop.call_soon(loop.stop)
     loop.run_forever()

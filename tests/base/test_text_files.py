@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from redbroker.base.errors import KafkaError, UsageError
-from redbroker.base.text_files import as_utf8, env_value, password_in, without_quotes
+from redbroker.base.text_files import clean_env_value, extract_password, strip_quotes, to_utf8
 from redbroker.broker.http.login_files import parse_password_hashes, parse_token_digests
-from redbroker.cli.config import _load
+from redbroker.cli.config import _load_config_file
 from redbroker.operations.config_files import read_file
 from redbroker.schemas.protobuf_files import BLOCKS
 from redbroker.schemas.registry import LOGIN
@@ -23,22 +23,22 @@ from redbroker.settings.config import Settings, SettingsError
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_all_encodings_of_editors_give_the_same(encoding: str) -> None:
-    assert as_utf8("Zürich\r\n".encode(encoding)) == "Zürich\r\n".encode()
+    assert to_utf8("Zürich\r\n".encode(encoding)) == "Zürich\r\n".encode()
 
 
 @pytest.mark.parametrize("content", [b"", b"\xfc", b"\xff\xfe\x00"])
 def test_other_content_stays_as_it_is(content: bytes) -> None:
-    assert as_utf8(content) == content
+    assert to_utf8(content) == content
 
 
 @pytest.mark.parametrize("end", [b"", b"\n", b"\r\n", b"\n\n", b"\r\n   \r\n"])
 def test_a_password_ends_with_its_line(end: bytes) -> None:
-    assert password_in(b" p q " + end) == b" p q "
+    assert extract_password(b" p q " + end) == b" p q "
 
 
 def test_quotes_around_a_value_do_not_belong_to_it() -> None:
-    assert [without_quotes(each) for each in ("'a'", '"a b"', '""')] == ["a", "a b", ""]
-    assert [without_quotes(each) for each in ("'a", '"', "a'b'")] == ["'a", '"', "a'b'"]
+    assert [strip_quotes(each) for each in ("'a'", '"a b"', '""')] == ["a", "a b", ""]
+    assert [strip_quotes(each) for each in ("'a", '"', "a'b'")] == ["'a", '"', "a'b'"]
 
 
 SIZE = 100_000
@@ -92,14 +92,14 @@ def test_many_names_and_long_sections(tmp_path: Path) -> None:
     (file := tmp_path / "file").write_text(json.dumps({"a" * SIZE: dict.fromkeys(map(str, range(1_000)))}))
     assert sum(map(len, read_file(file)[1])) < 10 * SIZE
     file.write_text("".join(f"x{n}=1\n" for n in range(SIZE // 9)))
-    at_once(lambda: _load(file, Settings(), storage_is_given=False), refusal=(UsageError,))
+    at_once(lambda: _load_config_file(file, Settings(), storage_is_given=False), refusal=(UsageError,))
 
 
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: repr(value[:7]))
 def test_each_kind_of_setting_and_each_other_reader(value: str) -> None:
     kinds = {(each.type, each.split, each.finalize, each.pattern): each for each in Settings.model_fields.values()}
-    for read in (*(each.parse for each in kinds.values()), env_value, LOGIN.search, BLOCKS.findall):
+    for read in (*(each.parse for each in kinds.values()), clean_env_value, LOGIN.search, BLOCKS.findall):
         at_once(read, value)
-    for read in (password_in, parse_password_hashes, parse_token_digests):
+    for read in (extract_password, parse_password_hashes, parse_token_digests):
         at_once(read, value.encode())
     at_once(load_json_text, value, "Avro")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from redbroker.base.units import size_bytes, time_ms
+from redbroker.base.units import parse_size_bytes, parse_time_ms
 
 HOUR = 3_600_000
 
@@ -33,7 +33,7 @@ HOUR = 3_600_000
     ],
 )
 def test_a_time(text: str, ms: float | None) -> None:
-    assert time_ms(text) == ms
+    assert parse_time_ms(text) == ms
 
 
 @pytest.mark.parametrize(
@@ -57,4 +57,4 @@ def test_a_time(text: str, ms: float | None) -> None:
     ],
 )
 def test_a_size(text: str, nbytes: int | None) -> None:
-    assert size_bytes(text) == nbytes
+    assert parse_size_bytes(text) == nbytes

@@ -11,11 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from redbroker.base import value_limits
-from redbroker.client.serializers import serializer_for
+from redbroker.client.serializers import make_serializer
 from redbroker.streams.values.any_value import ANY
 
 
-@pytest.mark.parametrize("serde", [serializer_for(list), serializer_for(list[dict[str, int]]), ANY])
+@pytest.mark.parametrize("serde", [make_serializer(list), make_serializer(list[dict[str, int]]), ANY])
 def test_each_decoder_has_the_limit(serde: Any) -> None:
     with pytest.raises(ValueError, match="more than 2,000,000 fields and elements"):
         serde.decode(b"[" + b"{}," * 1_000_000 + b"{}]")
@@ -35,7 +35,7 @@ def test_only_items_count(texts: list[str]) -> None:
 def test_a_value_that_is_large_when_compressed_may_have_more(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(value_limits, "ITEMS_MAX", 1_000)
     numbers = Random(1).choices(range(10), k=20_000)
-    encode, decode = serializer_for(list[int])
+    encode, decode = make_serializer(list[int])
     assert decode(encode(numbers)) == numbers
     with pytest.raises(ValueError, match="more than 8 for each compressed byte"):
         encode(sorted(numbers))

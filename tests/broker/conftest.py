@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from redbroker.broker.api import load
+from redbroker.broker.api import load_apis
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.support.certificates import Authority
@@ -18,7 +18,7 @@ from tests.support.quorum import Quorum
 from tests.support.raw import Stage
 from tests.support.worker import DirectWorker
 
-load()
+load_apis()
 
 
 @pytest.fixture(params=["asyncio", "uvloop"])

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.api import APIS, Api, load, parse_version_range
+from redbroker.broker.api import APIS, Api, load_apis, parse_version_range
 from redbroker.broker.api.__main__ import format_api_tables
 from tests.support.kafka_jars import jars, tool
 from tests.support.requests import VALUES, error_codes, filled
 from tests.support.tools import fetched
 from tests.support.worker import DirectWorker
 
-load()
+load_apis()
 
 KAFKA = [line.split() for line in Path(__file__).with_name("kafka-4.4-apis.txt").read_text().splitlines()[1:]]
 
@@ -32,7 +32,7 @@ def test_every_api_has_a_handler_versions_and_a_description(api: Api) -> None:
 def test_every_api_can_encode_an_error_in_every_version(api: Api) -> None:
     assert api.error_response is not None
     for version in range(api.low, api.high + 1):
-        codec = api.codec(version)
+        codec = api.get_codec(version)
         body: list[bytes] = []
         error = KafkaError(ErrorCode.UNKNOWN_SERVER_ERROR)
         request = api.Request(acks=-1) if api.name == "Produce" else api.Request()

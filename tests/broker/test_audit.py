@@ -28,7 +28,7 @@ from redbroker.engine.audit.stored_audit import Part
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import MetaKeys, SecurityKeys
 from redbroker.engine.metadata import security
-from redbroker.engine.redis.permissions import acl_rules
+from redbroker.engine.redis.permissions import format_acl_rules
 from redbroker.metrics import Text
 from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 from redbroker.security.quotas import PRODUCER_BYTES, QuotaEntity, pack_quotas
@@ -167,7 +167,7 @@ async def test_one_worker_logs_what_commands_have_changed(
 
 async def test_a_worker_that_cannot_store_its_lines_continues_and_stores_them_later(valkey: Any, lines: Any) -> None:
     keys = " ".join(f"~rb-security:{{meta}}:{name}" for name in SecurityKeys.__slots__ if "audit" not in name)
-    rules = acl_rules("rb", worker=True).replace("~rb-security:*", keys)
+    rules = format_acl_rules("rb", worker=True).replace("~rb-security:*", keys)
     valkey.command("ACL", "SETUSER", "narrow", ">secret", *rules.split())
     settings = Settings(storage_url=valkey.url.replace("//", "//narrow:secret@"), port=0)
     found: list[dict[str, Any]] = []
@@ -184,7 +184,7 @@ async def test_a_worker_that_cannot_store_its_lines_continues_and_stores_them_la
                 server.broker.audit.record(Event.DENIED, ALICE, api="Fetch")
                 assert [line["event"] for line in lines()] == ["denied"]
             valkey.command("ACL", "SETUSER", "narrow", "~rb-security:*")
-            await until(lambda: not stored.waiting)
+            await until(lambda: not stored.waiting_count)
             assert [line.fields["topic"] for line in (await stored.read(Part.COMMANDS))[0]] == ["orders", "returns"]
             assert len((await stored.read(Part.DENIED))[0]) == 1
     finally:

@@ -24,7 +24,7 @@ from redbroker.broker.api import (
     find_coordinator,
     init_producer_id,
     list_groups,
-    load,
+    load_apis,
     metadata,
     offset_commit,
     share_fetch,
@@ -56,7 +56,7 @@ from tests.support.requests import TOPIC_FIELDS, VALUES, error_codes, filled
 from tests.support.signs import still_waits
 from tests.support.worker import DirectWorker, a_batch, only, request_frame
 
-load()
+load_apis()
 
 OPEN = {"ApiVersions", "DescribeCluster", "SaslAuthenticate", "SaslHandshake"}
 """Every client may use these."""

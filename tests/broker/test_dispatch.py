@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.api import APIS, load
+from redbroker.broker.api import APIS, load_apis
 from redbroker.broker.dispatch import JOIN_BYTES, encode_response, join_small_segments, read_request, respond
 from redbroker.broker.server import Server
 from redbroker.broker.session import CloseConnection, Session
@@ -31,7 +31,7 @@ from tests.support.raw import (
 @pytest.fixture
 def server(stage: Stage) -> Iterator[Server]:
     """A server without sockets, with the APIs that tests control."""
-    load()
+    load_apis()
     with staged_apis(stage):
         yield Server(cast("Any", RawEngine()), Settings())
 

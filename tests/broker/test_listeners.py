@@ -7,23 +7,23 @@ from typing import Any
 
 import pytest
 
-from redbroker.broker.listeners import Listener, listeners_of
+from redbroker.broker.listeners import Listener, load_checked_listeners
 from redbroker.settings.config import Settings, SettingsError
 
 
 def test_without_listeners_there_is_one_at_host_and_port() -> None:
-    [listener] = listeners_of(Settings(host="::1", port=1, advertise="[::2]:0"))
+    [listener] = load_checked_listeners(Settings(host="::1", port=1, advertise="[::2]:0"))
     assert listener == Listener(name="kafka", protocol="plaintext", host="::1", port=1, advertised=("::2", 0))
-    assert listener.address(4) == ("::2", 4)
+    assert listener.get_advertised_address(4) == ("::2", 4)
 
 
 def test_listeners_come_from_one_text_or_a_list(monkeypatch: pytest.MonkeyPatch) -> None:
     texts = "a=PLAINTEXT://[::1]:0", "b=sasl_plaintext://h:1,advertise=x.example:2"
     monkeypatch.setenv("REDBROKER_LISTENERS", " ".join(texts))
-    assert listeners_of(Settings.load()) == listeners_of(Settings(listeners=texts))
-    first, second = listeners_of(Settings.load())
+    assert load_checked_listeners(Settings.load()) == load_checked_listeners(Settings(listeners=texts))
+    first, second = load_checked_listeners(Settings.load())
     assert (first.host, first.port, first.requires_login, second.requires_login) == ("::1", 0, False, True)
-    assert second.address(5) == ("x.example", 2)
+    assert second.get_advertised_address(5) == ("x.example", 2)
 
 
 @pytest.mark.parametrize(
@@ -40,13 +40,13 @@ def test_listeners_come_from_one_text_or_a_list(monkeypatch: pytest.MonkeyPatch)
 )
 def test_a_mistake_is_named(settings: dict[str, Any], sentence: str) -> None:
     with pytest.raises(SettingsError, match=re.escape(sentence)):
-        listeners_of(Settings(**settings))
+        load_checked_listeners(Settings(**settings))
 
 
 def test_listeners_replace_the_address_that_the_image_sets(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("REDBROKER_HOST", "0.0.0.0")
     monkeypatch.setenv("REDBROKER_PORT", "9092")
-    [listener] = listeners_of(Settings(listeners="a=sasl_ssl://h:1"))
+    [listener] = load_checked_listeners(Settings(listeners="a=sasl_ssl://h:1"))
     assert (listener.host, listener.port) == ("h", 1)
 
 
@@ -63,8 +63,8 @@ def test_listeners_replace_the_address_that_the_image_sets(monkeypatch: pytest.M
 )
 def test_other_machines_need_a_login_unless_the_settings_allow_them(settings: dict[str, Any]) -> None:
     with pytest.raises(SettingsError, match=r"sasl_ssl://HOST:PORT\), or set allow_anonymous = true"):
-        listeners_of(Settings(**settings))
-    assert listeners_of(Settings(**settings, allow_anonymous=True))
+        load_checked_listeners(Settings(**settings))
+    assert load_checked_listeners(Settings(**settings, allow_anonymous=True))
 
 
 @pytest.mark.parametrize(
@@ -79,4 +79,4 @@ def test_other_machines_need_a_login_unless_the_settings_allow_them(settings: di
     ],
 )
 def test_other_listeners_need_no_permission(settings: dict[str, Any]) -> None:
-    assert listeners_of(Settings(**settings))
+    assert load_checked_listeners(Settings(**settings))

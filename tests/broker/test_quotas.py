@@ -79,7 +79,7 @@ async def test_the_longer_pause_counts_if_redis_is_nearly_full(
     await limit(worker, producer_byte_rate=5_000)
     worker.engine.pressure.short.set()
     for pressure_ms in (20_000, 10):
-        monkeypatch.setattr(worker.engine.log, "throttle_ms", lambda *_, pause=pressure_ms: pause)
+        monkeypatch.setattr(worker.engine.log, "get_throttle_ms", lambda *_, pause=pressure_ms: pause)
         assert await send(worker) == (20_000 if pressure_ms == 20_000 else pytest.approx(3_000, abs=200))
 
 
@@ -100,7 +100,7 @@ async def test_a_slow_append_counts(worker: DirectWorker, monkeypatch: pytest.Mo
     task = asyncio.create_task(worker.broker.quotas.run())
     await send(worker)
     task.cancel()
-    assert worker.broker.quotas.exceeded(PRODUCER_BYTES, context(worker))
+    assert worker.broker.quotas.throttle_if_exceeded(PRODUCER_BYTES, context(worker))
 
 
 async def test_many_connections_do_not_evade_a_quota(worker: DirectWorker) -> None:
@@ -261,7 +261,7 @@ async def test_throttle_times_are_counted(worker: DirectWorker) -> None:
     await worker.topic()
     await limit(worker, producer_byte_rate=5_000)
     throttle_ms = await send(worker)
-    text = (await Exporter(worker.broker).text()).decode()
+    text = (await Exporter(worker.broker).render()).decode()
     assert f'redbroker_throttle_seconds_total{{quota="{PRODUCER_BYTES}"}} {throttle_ms / 1_000}' in text
 
 

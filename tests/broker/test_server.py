@@ -57,7 +57,7 @@ async def test_a_ready_worker_is_registered_with_its_address() -> None:
 )
 async def test_the_advertised_address_is_reachable(settings: dict[str, str], advertised: tuple[str, int]) -> None:
     [listener] = not_listening(port=9093, **settings).listeners
-    assert listener.address(9093) == advertised
+    assert listener.get_advertised_address(9093) == advertised
 
 
 async def test_a_worker_listens_on_each_listener() -> None:

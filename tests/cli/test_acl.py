@@ -53,7 +53,7 @@ def test_everything_with_a_prefix() -> None:
 @pytest.mark.parametrize("right", Permission)
 def test_the_error_for_a_missing_right_contains_the_command_that_adds_it(right: Permission) -> None:
     name = {ResourceType.CLUSTER: CLUSTER_NAME, ResourceType.TOPIC: "orders"}.get(right.resource_type, "it's mine, too")
-    message = right.missing("User:CN=a b,O=Acme", name)
+    message = right.format_missing("User:CN=a b,O=Acme", name)
     added = add(*shlex.split(message.partition("redbroker acl add ")[2]))
     kind = right.resource_type.name
     operation = right.operation.name

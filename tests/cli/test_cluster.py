@@ -13,7 +13,7 @@ from redbroker.engine.quorum import overview
 from redbroker.engine.quorum.overview import Copy, Overview
 from redbroker.engine.redis.queries import ask
 from redbroker.engine.redis.target import Access
-from redbroker.engine.storage import read_address
+from redbroker.engine.storage import parse_address
 from redbroker.machines.quorum.report import QuorumReport
 from redbroker.operations.doctor.quorum_health import Health, assess_health
 from tests.support.command import Result, command
@@ -151,13 +151,13 @@ def test_a_voter_that_has_lost_an_election_with_a_higher_term_takes_part_again(q
     """As after a pause, or if two candidates start at once. It rejects the leader, whom the others still accept."""
 
     def report() -> QuorumReport:
-        return asyncio.run(overview.overview(quorum.settings)).report
+        return asyncio.run(overview.read_overview(quorum.settings)).report
 
     wait_until(lambda: report().leader, what="a voter leads")
     before = report()
     number, address = next(each for each in before.state.voters.items() if each[0] != before.leader)
     vote = ("VOTE", before.state.cluster_id, number, before.term + 50, f"{number}:lost", 0)
-    [(granted, *_)] = asyncio.run(ask(read_address(address), Access(), vote))
+    [(granted, *_)] = asyncio.run(ask(parse_address(address), Access(), vote))
     assert granted
     wait_until(
         lambda: [each.entry.term >= before.term + 50 for each in report().voters.values()] == [True] * 3,
@@ -271,7 +271,7 @@ def test_init_deletes_no_data_by_surprise() -> None:
         no_voter = command("cluster", "init", "--voters", full.address, "--shard", empty.address)
         assert f"{full.address} is no voter" in no_voter.err
         interrupted = ("JOIN", "interrupted", 1, "")
-        asyncio.run(ask(read_address(voters[0].address), Access(), interrupted, timeout_s=5))
+        asyncio.run(ask(parse_address(voters[0].address), Access(), interrupted, timeout_s=5))
         result = init(full, empty)
         assert result.code == 0
         assert f"{full.address}: it starts as a master" in result.out

@@ -14,7 +14,7 @@ from typing import Any
 import orjson
 import pytest
 
-from redbroker.broker.api import load
+from redbroker.broker.api import load_apis
 from redbroker.cli.group_view import describe_changes, format_headline
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
@@ -30,7 +30,7 @@ from tests.support.teams import Commands
 from tests.support.worker import DirectWorker, a_batch
 from tests.support.worker_process import WorkerProcess
 
-load()
+load_apis()
 HOUR_AGO_MS = int(time.time() * 1_000) - 3_600_000
 
 

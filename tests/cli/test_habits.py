@@ -3,7 +3,7 @@
 import pytest
 
 from redbroker.base.errors import UsageError
-from redbroker.base.text_files import without_quotes
+from redbroker.base.text_files import strip_quotes
 from redbroker.cli.habits import check_pasted
 from redbroker.cli.shared import parse_pairs
 from redbroker.operations.names import check_unquoted, parse_user_name
@@ -41,7 +41,7 @@ def test_names_and_values_as_people_write_them(monkeypatch: pytest.MonkeyPatch) 
         "b": " c",
     }
     assert [parse_user_name(each) for each in ("ann", "User:ann", "user:ann")] == ["ann"] * 3
-    assert [without_quotes(each) for each in ("“a”", "‘a’", '"a"', "“a", '"', "")] == ["a", "a", "a", "“a", '"', ""]
+    assert [strip_quotes(each) for each in ("“a”", "‘a’", '"a"', "“a", '"', "")] == ["a", "a", "a", "“a", '"', ""]
     monkeypatch.setenv("REDBROKER_STORAGE_URL", "“Redis://Host:1/Name”")
     monkeypatch.setenv("REDBROKER_SUPER_USERS", "user:ann; User: bob")
     settings = Settings()

@@ -10,7 +10,7 @@ import pytest
 import typer
 from rich.text import Text
 
-from redbroker.cli.application import application
+from redbroker.cli.application import build_application
 from redbroker.cli.output import make_console, print_json, print_rows, show_progress
 from redbroker.cli.shared import Format
 from redbroker.operations.wording import format_duration
@@ -66,7 +66,7 @@ def test_an_error_shows_the_name_it_is_about(valkey: Server) -> None:
 
 def test_help_shows_every_text_whole(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "400")
-    for words, found in commands(typer.main.get_command(application([])), []):
+    for words, found in commands(typer.main.get_command(build_application([])), []):
         shown = command(*words, "--help").out
         texts = [found.help, *(getattr(each, "help", None) for each in found.params)]
         assert not [text for text in texts if text and text.splitlines()[0] not in shown], words

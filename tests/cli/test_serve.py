@@ -158,7 +158,7 @@ async def test_a_signal_that_also_the_parent_passes_on_does_not_stop_the_drain(m
             await anyio.wait_all_tasks_blocked()
         await signals.first.wait()
         assert not life.cancel_called
-        monkeypatch.setattr("redbroker.cli.serve.SAME_S", 0)
+        monkeypatch.setattr("redbroker.cli.serve.DUPLICATE_SIGNAL_S", 0)
         signal.raise_signal(signal.SIGTERM)
         await anyio.sleep(5)
     assert life.cancelled_caught

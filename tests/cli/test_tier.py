@@ -9,7 +9,7 @@ import pytest
 
 from redbroker.engine import Engine
 from redbroker.engine.keys import MetaKeys
-from redbroker.engine.tier.failures import read_tier
+from redbroker.engine.tier.failures import load_url_and_failures
 from tests.support.background import running
 from tests.support.command import as_json, command, failure
 from tests.support.notes import noted
@@ -62,7 +62,7 @@ def test_the_status_shows_failures(valkey: Server, tmp_path: Path, monkeypatch: 
     bucket = tmp_path / "bucket"
 
     async def shared(engine: Engine) -> bool:
-        return bool((await read_tier(engine.storage, MetaKeys(engine.settings.key_prefix)))[1])
+        return bool((await load_url_and_failures(engine.storage, MetaKeys(engine.settings.key_prefix)))[1])
 
     async def fill() -> None:
         async with tiered_engine(valkey.unix_url, bucket) as engine:

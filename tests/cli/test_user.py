@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from redbroker.security.scram import Mechanism, ScramCredential, matches
+from redbroker.security.scram import Mechanism, ScramCredential, password_matches
 from tests.support.command import REDBROKER, Result, as_json, command, failure
 from tests.support.servers import Server
 
@@ -48,7 +48,7 @@ def test_a_user_from_its_creation_to_its_deletion(storage: Server, password_file
     assert sorted(users) == [b"1:alice", b"2:alice"]
     for mechanism in Mechanism:
         credential = ScramCredential.unpack(users[b"%d:alice" % mechanism])
-        assert matches(mechanism, credential, PASSWORD)
+        assert password_matches(mechanism, credential, PASSWORD)
         assert credential.iterations == 16_384, "the most that Apache Kafka allows"
     assert as_json("user", "list") == [{"user": "alice", "mechanisms": ["SCRAM-SHA-256", "SCRAM-SHA-512"]}]
     assert command("user", "delete", "alice", "--dry-run").out == "dry run: delete alice\n"

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from redbroker.broker.listeners import listeners_of
-from redbroker.cli.worker_ports import settings_of_each
+from redbroker.broker.listeners import load_checked_listeners
+from redbroker.cli.worker_ports import build_worker_settings
 from redbroker.settings.config import Settings, SettingsError
 
 
@@ -20,22 +20,22 @@ def test_each_worker_has_the_next_ports_and_addresses_of_all_listeners() -> None
         f"inside=plaintext://[::1]:{inside}",
         f"outside=ssl://127.0.0.1:{outside},advertise=kafka.example.com:9094,client_auth=required",
     )
-    each = settings_of_each(Settings(workers=3, listeners=listeners, http_port=http, console="write"))
+    each = build_worker_settings(Settings(workers=3, listeners=listeners, http_port=http, console="write"))
     assert [settings.http_port for settings in each] == [http, http + 1, http + 2]
     assert [settings.console for settings in each] == ["write", "off", "off"]
     for number, settings in enumerate(each):
-        first, second = listeners_of(settings)
+        first, second = load_checked_listeners(settings)
         assert (first.name, first.host, first.port, first.advertised) == ("inside", "::1", inside + number, None)
         assert (second.port, second.advertised) == (outside + number, ("kafka.example.com", 9094 + number))
         assert (second.protocol, second.client_auth) == ("ssl", "required")
 
 
 def test_port_0_becomes_a_free_port_of_each_worker() -> None:
-    each = settings_of_each(Settings(workers=3, port=0, http_port=0, advertise="kafka.example.com:0"))
-    listeners = [listeners_of(settings)[0] for settings in each]
+    each = build_worker_settings(Settings(workers=3, port=0, http_port=0, advertise="kafka.example.com:0"))
+    listeners = [load_checked_listeners(settings)[0] for settings in each]
     ports = {listener.port for listener in listeners} | {settings.http_port for settings in each}
     assert len(ports - {0}) == 6
-    assert {listener.address(listener.port) for listener in listeners} == {
+    assert {listener.get_advertised_address(listener.port) for listener in listeners} == {
         ("kafka.example.com", listener.port) for listener in listeners
     }
 
@@ -50,4 +50,4 @@ def test_port_0_becomes_a_free_port_of_each_worker() -> None:
 )
 def test_ports_that_do_not_fit_are_named(settings: dict[str, Any], sentence: str) -> None:
     with pytest.raises(SettingsError, match=re.escape(sentence)):
-        settings_of_each(Settings(workers=2, **settings))
+        build_worker_settings(Settings(workers=2, **settings))

@@ -83,9 +83,9 @@ def test_clients_use_all_workers_while_one_is_killed(tmp_path: Path) -> None:
 def test_a_worker_that_keeps_dying_waits_longer_each_time() -> None:
     worker = Worker(Settings())
     worker.started_s = time.monotonic()
-    assert [worker.deaths.delay_s(worker.started_s) for _ in range(8)] == [0, 1, 2, 4, 8, 16, 30, 30]
+    assert [worker.deaths.next_delay_s(worker.started_s) for _ in range(8)] == [0, 1, 2, 4, 8, 16, 30, 30]
     worker.started_s -= STABLE_S
-    assert worker.deaths.delay_s(worker.started_s) == 0
+    assert worker.deaths.next_delay_s(worker.started_s) == 0
 
 
 def test_dev_does_not_ignore_the_number_of_workers(tmp_path: Path) -> None:

@@ -336,4 +336,4 @@ def test_the_blocking_clients_have_the_methods_of_the_async_ones(client: type) -
 
 
 def test_these_tests_left_no_client_open() -> None:
-    assert not blocking.OPEN
+    assert not blocking.OPEN_CLIENTS

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from pydantic import Field
 
-from redbroker.client.config import ClientConfig, configure
+from redbroker.client.config import ClientConfig, build_configs
 from redbroker.settings.config import SettingsError
 
 
@@ -22,12 +22,12 @@ class GadgetConfig(ClientConfig):
 def error_of(mapping: dict[str, Any] | None = None, **keywords: Any) -> str:
     """The message for wrong settings."""
     with pytest.raises(SettingsError) as error:
-        configure(GadgetConfig, None, mapping, keywords)
+        build_configs(GadgetConfig, None, mapping, keywords)
     return str(error.value)
 
 
 def test_both_kinds_of_names_work_and_storage_settings_are_passed_on() -> None:
-    config, settings = configure(
+    config, settings = build_configs(
         GadgetConfig, "redis://h:1", {"linger.ms": 7, "client.id": "billing"}, {"key_prefix": "shop"}
     )
     assert (config.linger_ms, config.client_id) == (7, "billing")
@@ -36,12 +36,16 @@ def test_both_kinds_of_names_work_and_storage_settings_are_passed_on() -> None:
 
 def test_times_may_have_units() -> None:
     given = ("0.5", "5ms", "1.5s")
-    assert [configure(GadgetConfig, None, None, {"linger_ms": each})[0].linger_ms for each in given] == [0.5, 5, 1500]
+    assert [build_configs(GadgetConfig, None, None, {"linger_ms": each})[0].linger_ms for each in given] == [
+        0.5,
+        5,
+        1500,
+    ]
     assert error_of(linger_ms="soon").startswith("linger_ms = 'soon' is wrong: expected a time with a unit")
 
 
 def test_a_keyword_overrides_the_mapping() -> None:
-    config, _ = configure(GadgetConfig, None, {"linger.ms": 7}, {"linger_ms": 8})
+    config, _ = build_configs(GadgetConfig, None, {"linger.ms": 7}, {"linger_ms": 8})
     assert config.linger_ms == 8
 
 
@@ -60,12 +64,12 @@ def test_the_error_for_a_setting_of_other_clients_says_what_to_do() -> None:
 def test_the_error_suggests_only_settings_that_have_an_effect() -> None:
     assert error_of(http_prt=1) == "http_prt is not a setting of a gadget."
     with pytest.raises(SettingsError, match=r"^key_prefx is not a setting of a gadget\.$"):
-        configure(GadgetConfig, None, None, {"key_prefx": "a"}, shared=True)
+        build_configs(GadgetConfig, None, None, {"key_prefx": "a"}, shared=True)
 
 
 def test_settings_of_workers_are_ignored_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
     for port in (9092, 9093):
-        assert configure(GadgetConfig, None, None, {"http_port": port})[1].http_port is None
+        assert build_configs(GadgetConfig, None, None, {"http_port": port})[1].http_port is None
     [warning] = caplog.messages
     assert warning == "http_port is a setting of workers, and has no effect in a gadget. Fix: remove it."
 

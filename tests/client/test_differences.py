@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from pydantic import BaseModel, Field, PrivateAttr, SecretStr
 
-from redbroker.client.differences import difference
+from redbroker.client.differences import describe_difference
 
 
 @dataclasses.dataclass(eq=False)
@@ -71,7 +71,7 @@ HOUR_THAT_REPEATS = datetime(2026, 10, 25, 2, 30, tzinfo=ZoneInfo("Europe/Berlin
     ],
 )
 def test_values_with_the_same_data_do_not_differ(sent: Any, read: Any) -> None:
-    assert difference(sent, read) is None
+    assert describe_difference(sent, read) is None
 
 
 @pytest.mark.parametrize(
@@ -96,4 +96,4 @@ def test_values_with_the_same_data_do_not_differ(sent: Any, read: Any) -> None:
     ],
 )
 def test_a_difference_names_the_part_but_not_its_value(sent: Any, read: Any, message: str) -> None:
-    assert difference(sent, read) == message
+    assert describe_difference(sent, read) == message

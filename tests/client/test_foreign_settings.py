@@ -8,7 +8,7 @@ import aiokafka
 import kafka
 import pytest
 
-from redbroker.client.config import STORAGE_SETTINGS, ClientConfig, configure
+from redbroker.client.config import STORAGE_SETTINGS, ClientConfig, build_configs
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.foreign_settings import get_advice
 from redbroker.client.producer.config import ProducerConfig
@@ -50,11 +50,11 @@ def test_accepted_settings_have_no_advice() -> None:
 
 
 def test_the_names_of_other_clients_are_accepted() -> None:
-    config, settings = configure(
+    config, settings = build_configs(
         ProducerConfig, None, {"message.timeout.ms": 3_000, "batch.size": 1_000}, {"compression_type": "zstd"}
     )
     assert (config.delivery_timeout_ms, config.batch_bytes, config.compression) == (3_000, 1_000, "zstd")
-    consumer, settings = configure(
+    consumer, settings = build_configs(
         ConsumerConfig, None, {"max.poll.interval.ms": 9_000, "metadata.max.age.ms": 700}, {"session_timeout_ms": 6_000}
     )
     assert (consumer.rebalance_timeout_ms, consumer.session_timeout_ms) == (9_000, 6_000)

@@ -19,9 +19,9 @@ from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
 from redbroker.app.values.encoding import cached_serializer
-from redbroker.client.differences import difference
+from redbroker.client.differences import describe_difference
 from redbroker.client.errors import DeserializationError
-from redbroker.client.serializers import BYTES, JSON, STR, decode_record, serializer_for
+from redbroker.client.serializers import BYTES, JSON, STR, decode_record, make_serializer
 from redbroker.client.types import ConsumerRecord
 
 
@@ -160,7 +160,7 @@ WEI = 64855325985663894930836489220226401318767699022689309206020046035013068781
     ],
 )
 def test_a_value_is_decoded_to_an_equal_one(kind: Any, value: Any) -> None:
-    encode, decode = serializer_for(kind)
+    encode, decode = make_serializer(kind)
     data = encode(value)
     assert isinstance(data, bytes)
     assert decode(data) == value and type(decode(data)) is type(value)
@@ -171,8 +171,8 @@ def test_a_model_is_encoded_with_aliases_and_computed_fields() -> None:
     class Loose(Visit):
         model_config = ConfigDict(extra="ignore")
 
-    assert JSON.decode(serializer_for(Loose).encode(Loose(userId=7))) == {"userId": 7, "perDay": {}, "doubleId": 14}
-    encode, decode = serializer_for(Visit)
+    assert JSON.decode(make_serializer(Loose).encode(Loose(userId=7))) == {"userId": 7, "perDay": {}, "doubleId": 14}
+    encode, decode = make_serializer(Visit)
     assert JSON.decode(encode(Visit(userId=7))) == {"userId": 7, "perDay": {}}
     assert decode(b'{"user_id": 7}') == Visit(userId=7)  # earlier versions encoded names, not aliases
 
@@ -183,7 +183,7 @@ def test_a_model_is_encoded_with_aliases_and_computed_fields() -> None:
 )
 def test_a_value_of_another_type_is_rejected(kind: Any, value: Any) -> None:
     with pytest.raises((TypeError, ValueError)):
-        serializer_for(kind).encode(value)
+        make_serializer(kind).encode(value)
 
 
 @pytest.mark.parametrize(
@@ -205,7 +205,7 @@ def test_a_value_of_another_type_is_rejected(kind: Any, value: Any) -> None:
 )
 def test_a_value_that_would_be_decoded_differently_is_rejected(kind: Any, value: Any, why: str) -> None:
     with pytest.raises(ValueError, match="consumers would not decode an equal value: ") as error:
-        serializer_for(kind).encode(value)
+        make_serializer(kind).encode(value)
     assert why in str(error.value)
 
 
@@ -253,12 +253,12 @@ def test_any_value_is_decoded_to_an_equal_one_or_rejected(data: st.DataObject) -
         stored = encode(value)
     except ValueError:
         return
-    assert difference(value, decode(stored)) is None
+    assert describe_difference(value, decode(stored)) is None
 
 
 def test_an_object_that_is_not_a_type_is_rejected() -> None:
     with pytest.raises(TypeError, match="is not a type for keys or values"):
-        serializer_for(object())
+        make_serializer(object())
 
 
 def test_a_decoding_error_names_topic_partition_and_offset() -> None:
@@ -266,7 +266,7 @@ def test_a_decoding_error_names_topic_partition_and_offset() -> None:
     with pytest.raises(
         DeserializationError, match=r"order: .*\. The value of orders:2:41 cannot be decoded\.$"
     ) as error:
-        decode_record(record, STR, serializer_for(Refund))
+        decode_record(record, STR, make_serializer(Refund))
     assert error.value.record is record
     with pytest.raises(DeserializationError, match="The key of orders:2:41"):
         decode_record(record._replace(key=b"\xff"), STR, BYTES)
@@ -274,5 +274,5 @@ def test_a_decoding_error_names_topic_partition_and_offset() -> None:
         decode_record(record._replace(value=b"{"), STR, JSON)
     for wrong in (b'{"id": "x"}', b"{}", b"{", b"\xff"):
         with pytest.raises(DeserializationError, match="The value of orders:2:41 cannot be decoded"):
-            decode_record(record._replace(value=wrong), STR, serializer_for(Parcel))
+            decode_record(record._replace(value=wrong), STR, make_serializer(Parcel))
     assert decode_record(record, STR, JSON)[4:6] == ("k", {"order": "x"})

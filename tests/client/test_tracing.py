@@ -184,7 +184,7 @@ async def test_without_opentelemetry_headers_stay_unchanged(
 ) -> None:
     for name in tracing.OpenTelemetry._fields:
         monkeypatch.setitem(sys.modules, f"opentelemetry.{name}", None)
-    tracing.opentelemetry.cache_clear()
+    tracing.load_opentelemetry.cache_clear()
     try:
         async with service().test() as t:
             with trace.get_tracer("test").start_as_current_span("buy"):
@@ -194,7 +194,7 @@ async def test_without_opentelemetry_headers_stay_unchanged(
             [order] = await t.records("orders")
             assert order.headers == [("traceparent", REMOTE)]
     finally:
-        tracing.opentelemetry.cache_clear()
+        tracing.load_opentelemetry.cache_clear()
     assert [span.name for span in exporter.get_finished_spans()] == ["buy"]
 
 
@@ -220,7 +220,7 @@ async def test_a_batch_has_one_span_with_a_link_to_each_trace(exporter: InMemory
 async def test_without_a_provider_only_a_record_with_headers_costs_a_span(monkeypatch: pytest.MonkeyPatch) -> None:
     spans = []
     monkeypatch.setattr(trace, "get_tracer_provider", trace.ProxyTracerProvider)
-    monkeypatch.setattr(tracing, "tracer", lambda api: spans.append(api) or trace.NoOpTracer())
+    monkeypatch.setattr(tracing, "get_tracer", lambda api: spans.append(api) or trace.NoOpTracer())
     async with service().test() as t:
         await t.send("orders", "tea")
         await t.send("orders", "late")  # it fails

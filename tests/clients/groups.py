@@ -146,7 +146,7 @@ class Scene:
             async with Engine.open(Settings(storage_url=self.cluster.storage_url)) as engine:
                 group = await engine.groups.get(self.group)
                 assert group is not None
-                return group.epoch, {member_id: each.epoch for member_id, each in group.sessions().items()}
+                return group.epoch, {member_id: each.epoch for member_id, each in group.build_sessions().items()}
 
         return asyncio.run(read())
 

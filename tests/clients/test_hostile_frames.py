@@ -20,7 +20,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from redbroker.broker.api import APIS, Api, load
+from redbroker.broker.api import APIS, Api, load_apis
 from redbroker.broker.connections.frames import FIRST_BYTES
 from redbroker.broker.dispatch import read_request
 from redbroker.broker.server import Server
@@ -30,7 +30,7 @@ from tests.support.raw import API_VERSIONS, ECHO_KEY, Stage, connected, framed, 
 from tests.support.waiting import until
 from tests.wire.samples import object_of
 
-load()
+load_apis()
 FUZZ_S = float(os.environ.get("REDBROKER_FUZZ_SECONDS", "1"))
 HUGE = 2**31 - 1
 
@@ -77,7 +77,7 @@ def sound_requests() -> Iterator[tuple[Api, int, bytes]]:
             frames = []
             for _ in range(8):
                 parts: list[Any] = [head]
-                schema.encoder(api.request, version, flexible)(object_of(dice, api.request, version), parts.append)
+                schema.get_encoder(api.request, version, flexible)(object_of(dice, api.request, version), parts.append)
                 frames.append(b"".join(parts))
             yield api, version, next((frame for frame in frames if 30 < len(frame) < 300), min(frames, key=len))[:600]
 

@@ -17,7 +17,7 @@ from starlette.datastructures import Headers
 
 from redbroker import Admin, Connection, Consumer, Producer
 from redbroker.console.access import build_user_headers
-from redbroker.console.app import PARTS
+from redbroker.console.app import PAGE_MODULES
 from redbroker.console.entrance import is_foreign_sender
 from redbroker.console.files import build_static_url
 from redbroker.engine.groups.offsets import Commit
@@ -149,7 +149,7 @@ async def secrets(connection: Connection) -> None:
 def routes() -> Iterator[tuple[str, str, bool]]:
     """Return method, path and query of every route, and whether its path has a name."""
     names = {"topic": "salaries", "part": "value"}
-    for route in (route for part in PARTS for route in part.routes):
+    for route in (route for part in PAGE_MODULES for route in part.routes):
         path = re.sub(r"{([^}]+)}", lambda found: names.get(found[1], "0"), route.path)
         named = "{" in route.path
         for method in route.methods - {"HEAD"}:

@@ -16,7 +16,7 @@ import orjson
 
 from redbroker import Admin, Connection, Consumer, Producer, RedBroker, Retry
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
-from redbroker.jobs.activity import Period, record_key
+from redbroker.jobs.activity import Period, build_record_key
 from redbroker.machines.share_group import ShareHeartbeat
 from tests.support.console import Site
 from tests.support.streams import until_settled
@@ -85,7 +85,7 @@ async def fill_queue(connection: Connection) -> None:
     await engine.groups.share_heartbeat("mails", ShareHeartbeat("m", 0, topics=("mails",), client_id=name))
     await share.acquire("m", limits, end=4, most=4, begin=0)
     await share.acknowledge("m", limits, [Acknowledgement("release", 0, 1, 600_000)])
-    first, third = (record_key(*share.topic_partition, offset) for offset in (0, 2))
+    first, third = (build_record_key(*share.topic_partition, offset) for offset in (0, 2))
     period = Period(HOSTILE, now_ms := await engine.activity.now_ms("mails"), now_ms, 1)
     await engine.activity.store("mails", "errors", {first: HOSTILE.encode()})
     await engine.activity.store("mails", "running", {"m": orjson.dumps({"process": HOSTILE, "jobs": {third: 1}})})

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from redbroker.engine.storage_url import embedded_directory, storage_name, url_with_voters
+from redbroker.engine.storage_url import embedded_directory, format_storage_name, url_with_voters
 from redbroker.settings.config import Settings
 
 
@@ -51,7 +51,7 @@ def test_a_folder_as_other_files_hand_it_over(monkeypatch: pytest.MonkeyPatch, t
     ],
 )
 def test_messages_name_the_storage_without_its_passwords(url: str, name: str) -> None:
-    assert storage_name(url) == name
+    assert format_storage_name(url) == name
 
 
 @pytest.mark.parametrize(

@@ -11,12 +11,12 @@ from typing import Any
 
 from typer.main import get_command
 
-from redbroker.cli.application import application
+from redbroker.cli.application import build_application
 
 
 def commands() -> Iterator[str]:
     """A line for each argument, and for each spelling of an option."""
-    yield from _parameters("redbroker", get_command(application([])))
+    yield from _parameters("redbroker", get_command(build_application([])))
 
 
 def _parameters(path: str, command: Any) -> Iterator[str]:

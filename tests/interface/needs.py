@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from redbroker.engine.redis.checks import VERSION_MIN
-from redbroker.engine.redis.permissions import acl_rules, voter_rules
+from redbroker.engine.redis.permissions import format_acl_rules, format_voter_rules
 
 PROJECT = Path(__file__).parents[2] / "pyproject.toml"
 
@@ -19,6 +19,10 @@ def needs() -> Iterator[str]:
     """All lines."""
     yield f"Python {tomllib.loads(PROJECT.read_text())['project']['requires-python']}"
     yield f"Redis >={'.'.join(map(str, VERSION_MIN))}"
-    users = {"workers": acl_rules("rb", worker=True), "apps": acl_rules("rb", worker=False), "voters": voter_rules()}
+    users = {
+        "workers": format_acl_rules("rb", worker=True),
+        "apps": format_acl_rules("rb", worker=False),
+        "voters": format_voter_rules(),
+    }
     for user, rules in users.items():
         yield from (f"Redis user of {user} {rule}" for rule in rules.split())

@@ -22,10 +22,10 @@ from prometheus_client.parser import text_string_to_metric_families
 from redbroker.base.logs import StderrHandler
 from redbroker.broker import server
 from redbroker.broker.server import Server
-from redbroker.cli.serve import addresses, print_ready
+from redbroker.cli.serve import collect_addresses, print_ready
 from redbroker.client.tracing import processing, record_error
 from redbroker.client.types import ConsumerRecord
-from redbroker.console.app import PARTS
+from redbroker.console.app import PAGE_MODULES
 from tests.interface.commands import commands
 from tests.interface.stage import Stage, a_stage
 from tests.support.apps import host_of
@@ -120,8 +120,10 @@ def _recorded() -> Iterator[tuple[str, str]]:
         with _audit_log() as lines, a_stage(bucket) as stage:
             patch.setenv("REDBROKER_STORAGE_URL", stage.url)
             patch.setenv("REDBROKER_TIER_URL", bucket.as_uri())
-            patch.setattr("redbroker.broker.metrics.exporter.free_disk_bytes", AsyncMock(return_value=1))  # if embedded
-            patch.setattr("redbroker.cli.bench.SERIAL", 10)
+            patch.setattr(
+                "redbroker.broker.metrics.exporter.read_free_disk_bytes", AsyncMock(return_value=1)
+            )  # if embedded
+            patch.setattr("redbroker.cli.bench.SINGLE_APPEND_COUNT", 10)
             patch.setattr("redbroker.operations.mirror.mirror.STILL_S", 0)
             patch.setattr(host_of(stage.app).declared.sender.schemas, "problems", lambda: {"Orders": "why"})
             yield from _values("RedBroker.health ", stage.app.health())
@@ -179,7 +181,7 @@ def _ready(worker: Server) -> Iterator[tuple[str, str]]:
     """What a worker prints when it has started: scripts wait for this line, and read the addresses."""
     settings = worker.settings.model_copy(update={"log_format": "json"})
     with contextlib.redirect_stdout(io.StringIO()) as printed:
-        print_ready(settings, addresses(worker, worker.engine, "http://127.0.0.1:9644"), workers=1)
+        print_ready(settings, collect_addresses(worker, worker.engine, "http://127.0.0.1:9644"), workers=1)
     return _values("redbroker worker ", orjson.loads(printed.getvalue().partition("\n")[0]))
 
 
@@ -202,7 +204,7 @@ def _close_reasons() -> Iterator[str]:
 
 def _console() -> Iterator[str]:
     """The pages and forms of the console."""
-    routes = [route for part in PARTS for route in part.routes]
+    routes = [route for part in PAGE_MODULES for route in part.routes]
     return (f"{method} {route.path}" for route in routes for method in (route.methods or set()) - {"HEAD"})
 
 
@@ -216,7 +218,7 @@ def _log() -> Iterator[str]:
 def _spans() -> Iterator[str]:
     """The attributes of traces."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("redbroker.client.tracing.tracer", lambda _: TracerProvider().get_tracer("redbroker"))
+        patch.setattr("redbroker.client.tracing.get_tracer", lambda _: TracerProvider().get_tracer("redbroker"))
         for value in (None, b"5"):
             with processing(ConsumerRecord("Orders", 0, 0, 0, None, value, (), 0), "Billing") as span:
                 record_error(span, ValueError())

@@ -10,7 +10,7 @@ from typing import Any
 
 from redbroker.app.config import AppConfig, SubscriptionConfig
 from redbroker.base.earlier_names import SETTINGS
-from redbroker.broker.api import APIS, load
+from redbroker.broker.api import APIS, load_apis
 from redbroker.client.config import STORAGE_SETTINGS
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
@@ -51,7 +51,7 @@ def client_settings() -> Iterator[str]:
 
 def kafka() -> Iterator[str]:
     """What Kafka's clients and tools use: the versions of APIs, and configs with their types and defaults."""
-    load()
+    load_apis()
     for api in APIS.values():
         yield f"api {api.name}: versions from {api.advertised[0]} to {api.advertised[1]}"
     for kind, table in {"topic": TOPIC_CONFIGS, "group": GROUP_CONFIGS, "broker": BROKER_CONFIGS}.items():

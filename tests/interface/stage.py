@@ -118,7 +118,7 @@ def _count(worker: Worker) -> None:
     """Count events that need slow or many clients, so that they have metrics."""
     worker.metrics.count_closed("idle")
     worker.metrics.tls_handshakes["done"] = 1
-    worker.metrics.topic("Orders").appended(1, 1)
+    worker.metrics.get_topic_stats("Orders").count_appended(1, 1)
     worker.broker.quotas.paused_s["produce"] = 1.0
     worker.engine.groups.rebalances["Billing"] = 1
     worker.engine.storage.stats.refusals["MOVED"] = 1

@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry
 
 from redbroker import RedBroker, Retry
 from redbroker.engine.shares import activity
-from redbroker.jobs.activity import functions_of
+from redbroker.jobs.activity import load_function_stats
 from tests.support.servers import Server
 
 pytestmark = pytest.mark.virtual_time
@@ -39,7 +39,7 @@ async def test_the_attempts_of_all_processes_add_up_for_an_hour(valkey: Server) 
                 await nap.send(4 if number == 7 else 1, fails=number % 10 == 0)
                 await asyncio.sleep(2)
         await asyncio.sleep(5)
-        [row] = await functions_of(engine, "work")
+        [row] = await load_function_stats(engine, "work")
         assert row == {
             "function": "nap",
             "succeeded": 54,
@@ -50,10 +50,10 @@ async def test_the_attempts_of_all_processes_add_up_for_an_hour(valkey: Server) 
         }
     async with first.sending():
         await asyncio.sleep(700)
-        assert await functions_of(first.connection.engine, "work") == [row | {"per_minute": 0}]
+        assert await load_function_stats(first.connection.engine, "work") == [row | {"per_minute": 0}]
     await asyncio.sleep(3_300)
     async with first.sending():
-        assert await functions_of(first.connection.engine, "work") == []
+        assert await load_function_stats(first.connection.engine, "work") == []
 
 
 async def test_the_metrics_of_a_process_by_function() -> None:

@@ -43,13 +43,13 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.broker.metrics.cluster import write_groups
 from redbroker.cli import running
 from redbroker.console.access import Access
-from redbroker.console.app import application
+from redbroker.console.app import build_application
 from redbroker.console.checkup import Checkup
 from redbroker.console.context import Console
 from redbroker.console.history import History
 from redbroker.jobs.changes import QueueChanges
 from redbroker.jobs.listing import list_jobs
-from redbroker.jobs.records import level_names
+from redbroker.jobs.records import list_priority_topics
 from redbroker.metrics.text import Text
 from redbroker.operations.records.schema_values import SchemaValues
 from tests.jobs.model import ATTEMPTS, CONCURRENCY, PAUSE_S, RETRIED, UNFINISHED, Job, Model
@@ -60,7 +60,7 @@ from tests.support.virtual_time import VirtualLoop, clocks_of_loops
 QUEUE = "mails"
 URL = VirtualRedis.url
 KEEP_S = 3
-TOPICS = dict(zip(("high", "normal", "low"), level_names(QUEUE), strict=True))
+TOPICS = dict(zip(("high", "normal", "low"), list_priority_topics(QUEUE), strict=True))
 MINUTES = float(os.environ.get("MINUTES", 0))
 
 picks = st.integers(0, 11)
@@ -234,7 +234,7 @@ class Machine(RuleBasedStateMachine):
     def delete_finished_jobs(self, then: tuple[str, float, str | None, bool]) -> None:
         """As a worker's janitor, and each process once a minute. It changes nothing that the model has."""
         for topic in self.changes.topics:
-            queue, keep_ms = self.engine.topics.configs.keep_of(topic.name)
+            queue, keep_ms = self.engine.topics.configs.find_queue_retention(topic.name)
             for number in range(topic.partitions):
                 now_ms = int(self.model.now * 1000)
                 self.run(self.engine.janitor.finished_jobs.delete(topic, number, queue, keep_ms, now_ms))
@@ -395,7 +395,7 @@ class Machine(RuleBasedStateMachine):
         engine = self.engine
         settings = self.engine.settings
         parts = Access(engine, may_change=False), History(engine), Checkup(settings), SchemaValues(settings)
-        transport = httpx.ASGITransport(application(Console(self.connection, *parts)))
+        transport = httpx.ASGITransport(build_application(Console(self.connection, *parts)))
         async with httpx.AsyncClient(transport=transport) as client:
             response = await client.get(f"http://127.0.0.1{path}")
         assert response.status_code == 200

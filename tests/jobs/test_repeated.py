@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.jobs.repeated import repeated
+from redbroker.jobs.repeated import call_with_retries
 
 
 async def test_a_call_without_a_reply_ends_at_the_timeout() -> None:
@@ -21,5 +21,5 @@ async def test_a_call_without_a_reply_ends_at_the_timeout() -> None:
 
     async with asyncio.timeout(10):
         with pytest.raises(KafkaError, match=r"Redis did not reply within 0.2 s \(delivery_timeout_ms\)"):
-            await repeated(call, 0.2)
+            await call_with_retries(call, 0.2)
     assert len(calls) == 2

@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from redbroker.jobs.timetable import encode_timetable, next_ms, times_of
+from redbroker.jobs.timetable import encode_timetable, find_next_time_ms, split_timetable
 
 BERLIN = "Europe/Berlin"
 
@@ -31,13 +31,17 @@ def at(text: str, tz: str = "UTC") -> int:
     ],
 )
 def test_the_next_time_of_a_cron_line(every: str, tz: str, after: str, expected: str) -> None:
-    assert next_ms(*times_of(encode_timetable(every, tz)), at(after, tz)) == at(expected, tz)
+    assert find_next_time_ms(*split_timetable(encode_timetable(every, tz)), at(after, tz)) == at(expected, tz)
 
 
 @pytest.mark.parametrize("every", ["15m", "15 minutes", 900])
 def test_intervals_are_the_same_in_each_process(every: Any) -> None:
-    found = times_of(encode_timetable(every, "UTC"))
-    assert next_ms(*found, at("2026-01-01 10:07")) == next_ms(*found, at("2026-01-01 10:00")) == at("2026-01-01 10:15")
+    found = split_timetable(encode_timetable(every, "UTC"))
+    assert (
+        find_next_time_ms(*found, at("2026-01-01 10:07"))
+        == find_next_time_ms(*found, at("2026-01-01 10:00"))
+        == at("2026-01-01 10:15")
+    )
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,7 @@ from uuid import UUID
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines import classic_group, consumer_group, migration
 from redbroker.machines.assigned_group import HeartbeatResponse
-from redbroker.machines.assignors import NONE, Partitions
+from redbroker.machines.assignors import NO_PARTITIONS, Partitions
 from redbroker.machines.classic_group import ClassicGroup, Heartbeat, JoinGroup, Leave, LeaveGroup, SyncGroup
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.group import Delayed, Expire, GroupContext, Refresh, Tick
@@ -112,7 +112,7 @@ class Play:
         if isinstance(response, KafkaError):
             return f"{member}: {response.code.name}"
         assert isinstance(response, HeartbeatResponse)
-        assigned = self.received.get(member, (0, NONE))[1] if response.assigned is None else response.assigned
+        assigned = self.received.get(member, (0, NO_PARTITIONS))[1] if response.assigned is None else response.assigned
         self.received[member] = (response.member_epoch, assigned)
         assignment = "" if response.assigned is None else f" reads {self.show(response.assigned)}"
         return f"{member}: epoch {response.member_epoch}{assignment}{'' if response.reconciled else ', not reconciled'}"
@@ -126,13 +126,13 @@ class Play:
             0,
             rebalance_timeout_ms=int(options.get("timeout", 1_000)),
             topics=tuple(topics),
-            owned=NONE,
+            owned=NO_PARTITIONS,
             pattern=options.get("regex"),
             assignor=options.get("assignor"),
         )
 
     def do_heartbeat(self, names: list[str], options: dict[str, str]) -> str:
-        return self.heartbeat(names[0], int(options.get("epoch", self.received.get(names[0], (1, NONE))[0])))
+        return self.heartbeat(names[0], int(options.get("epoch", self.received.get(names[0], (1, NO_PARTITIONS))[0])))
 
     def do_apply(self, names: list[str], options: dict[str, str]) -> str:
         epoch, partitions = self.received[names[0]]
@@ -153,7 +153,7 @@ class Play:
     def do_classic_join(self, names: list[str], options: dict[str, str]) -> str:
         member, *topics = names
         keeps = "keeps" in topics
-        owned = self.received.get(member, (0, NONE))[1] if keeps else NONE
+        owned = self.received.get(member, (0, NO_PARTITIONS))[1] if keeps else NO_PARTITIONS
         topics = [topic for topic in topics if topic != "keeps"]
         data = options.get("data", f"{','.join(topics)}|{write_assignment(self.named(owned), 1).decode()}")
         known = member if self.group is not None and member in self.group.members else ""

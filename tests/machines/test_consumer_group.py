@@ -17,7 +17,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.assigned_group import HeartbeatResponse
-from redbroker.machines.assignors import NONE, Partitions
+from redbroker.machines.assignors import NO_PARTITIONS, Partitions
 from redbroker.machines.consumer_group import ConsumerGroup, ConsumerHeartbeat, from_json, step
 from redbroker.machines.group import Expire, GroupContext, Refresh, Tick
 from redbroker.settings.config import Settings
@@ -68,7 +68,7 @@ class Story:
         return self.apply(ConsumerHeartbeat(member, epoch, client_host="10.0.0.1", **fields))
 
     def join(self, member: str, *names: str, **fields: Any) -> Any:
-        given = {"rebalance_timeout_ms": 1_000, "topics": names or ("orders",), "owned": NONE}
+        given = {"rebalance_timeout_ms": 1_000, "topics": names or ("orders",), "owned": NO_PARTITIONS}
         return self.heartbeat(member, 0, **{**given, **fields})
 
     def settle(self) -> None:
@@ -258,10 +258,10 @@ def test_new_partitions_are_assigned_and_other_topics_are_ignored(story: Story) 
 def test_a_deleted_topic_is_revoked_and_a_new_one_with_its_name_is_assigned(story: Story) -> None:
     story.join("a", "clicks")
     story.set_topics({"clicks": Topic(UUID(int=3), 2)})
-    assert story.heartbeat("a", 1) == HeartbeatResponse("a", 1, NONE, reconciled=False)
-    assert story.heartbeat("a", 1, owned=NONE) == HeartbeatResponse("a", 2, of(Topic(UUID(int=3), 2), 0, 1))
+    assert story.heartbeat("a", 1) == HeartbeatResponse("a", 1, NO_PARTITIONS, reconciled=False)
+    assert story.heartbeat("a", 1, owned=NO_PARTITIONS) == HeartbeatResponse("a", 2, of(Topic(UUID(int=3), 2), 0, 1))
     story.set_topics({})
-    assert story.heartbeat("a", 2, owned=NONE) == HeartbeatResponse("a", 3, NONE)
+    assert story.heartbeat("a", 2, owned=NO_PARTITIONS) == HeartbeatResponse("a", 3, NO_PARTITIONS)
 
 
 def test_an_empty_pattern_removes_the_pattern(story: Story) -> None:
@@ -274,7 +274,7 @@ def test_an_empty_pattern_removes_the_pattern(story: Story) -> None:
 
 
 def test_a_member_needs_no_topic(story: Story) -> None:
-    assert story.join("a", topics=()) == HeartbeatResponse("a", 1, NONE)
+    assert story.join("a", topics=()) == HeartbeatResponse("a", 1, NO_PARTITIONS)
     assert story.now.state == "Stable"
 
 
@@ -312,7 +312,7 @@ def test_a_static_member_that_leaves_temporarily_completes_its_revocation(story:
 def test_sessions_contain_what_heartbeats_need(story: Story) -> None:
     story.join("a", instance_id="pod-0")
     story.join("b")
-    sessions = story.now.sessions()
+    sessions = story.now.build_sessions()
     timeout_ms = SETTINGS.group_consumer_session_timeout_ms
     assert sessions["a"][:3] == (timeout_ms, 1, "pod-0")
     assert sessions["b"][:3] == (timeout_ms, 2, None)
@@ -320,30 +320,30 @@ def test_sessions_contain_what_heartbeats_need(story: Story) -> None:
     assert not sessions["b"].reconciled
     assert not sessions["a"].classic
     story.settle()
-    assert all(each.reconciled for each in story.now.sessions().values())
+    assert all(each.reconciled for each in story.now.build_sessions().values())
 
 
 def test_a_member_can_have_its_own_session_timeout(story: Story) -> None:
     story.join("a", session_timeout_ms=900)
     story.join("b")
     story.settle()
-    timeouts = {name: each.timeout_ms for name, each in from_json(story.now.to_json()).sessions().items()}
+    timeouts = {name: each.timeout_ms for name, each in from_json(story.now.to_json()).build_sessions().items()}
     assert timeouts == {"a": 900, "b": SETTINGS.group_consumer_session_timeout_ms}
     story.join("a")
-    assert story.now.sessions()["a"].timeout_ms == timeouts["b"]
+    assert story.now.build_sessions()["a"].timeout_ms == timeouts["b"]
 
 
 def test_owners_contain_topic_member_epoch_and_host(story: Story) -> None:
     story.join("a", "clicks", client_id="app")
-    assert story.now.owners() == {"clicks:0": "a 1 app 10.0.0.1", "clicks:1": "a 1 app 10.0.0.1"}
+    assert story.now.describe_owners() == {"clicks:0": "a 1 app 10.0.0.1", "clicks:1": "a 1 app 10.0.0.1"}
 
 
 def test_a_group_is_subscribed_to_the_names_and_matches_of_its_members(story: Story) -> None:
     story.join("a", "orders", "later")
     story.join("b", topics=None, pattern="cli.*")
-    assert [story.now.subscribed(topic) for topic in ("orders", "later", "clicks", "other")] == [True] * 3 + [False]
+    assert [story.now.is_subscribed(topic) for topic in ("orders", "later", "clicks", "other")] == [True] * 3 + [False]
     story.heartbeat("b", -1)
-    assert not story.now.subscribed("clicks")
+    assert not story.now.is_subscribed("clicks")
 
 
 # --- any order of events ------------------------------------------------------------------------------------------
@@ -357,8 +357,8 @@ class Client:
     instance_id: str | None
     topics: tuple[str, ...]
     epoch: int = 0
-    reads: Partitions = NONE
-    target: Partitions = NONE
+    reads: Partitions = NO_PARTITIONS
+    target: Partitions = NO_PARTITIONS
     acknowledged: bool = True
     responses_lost: int = field(default=0)
 
@@ -382,11 +382,11 @@ class AnyOrder(RuleBasedStateMachine):
             return
         if isinstance(response, KafkaError):
             # revokes all partitions
-            client.reads = NONE
-            client.target = NONE
+            client.reads = NO_PARTITIONS
+            client.target = NO_PARTITIONS
             if response.code == ErrorCode.FENCED_MEMBER_EPOCH:
                 client.epoch = 0
-                self.send(client, rebalance_timeout_ms=1_000, topics=client.topics, owned=NONE)
+                self.send(client, rebalance_timeout_ms=1_000, topics=client.topics, owned=NO_PARTITIONS)
                 return
             assert response.code == ErrorCode.UNKNOWN_MEMBER_ID
             del self.clients[client.id]
@@ -410,7 +410,7 @@ class AnyOrder(RuleBasedStateMachine):
         if self.story.group is not None and len(self.story.group.members) == 5:
             return
         self.clients[client.id] = client
-        self.send(client, rebalance_timeout_ms=1_000, topics=topics, owned=NONE)
+        self.send(client, rebalance_timeout_ms=1_000, topics=topics, owned=NO_PARTITIONS)
 
     @precondition(lambda self: self.clients)
     @rule(data=st.data(), lost=st.booleans())
@@ -457,7 +457,7 @@ class AnyOrder(RuleBasedStateMachine):
         self.made += 1
         heir = Client(f"m{self.made}", client.instance_id, client.topics)
         self.clients[heir.id] = heir
-        self.send(heir, rebalance_timeout_ms=1_000, topics=heir.topics, owned=NONE)
+        self.send(heir, rebalance_timeout_ms=1_000, topics=heir.topics, owned=NO_PARTITIONS)
 
     @precondition(lambda self: self.clients)
     @rule(data=st.data())
@@ -496,7 +496,7 @@ class AnyOrder(RuleBasedStateMachine):
         assert all(each.id in self.clients for each in group.members.values())
         assert group.state == ("Stable" if self.clients else "Empty")
         assert {each.id: each.reads for each in self.clients.values()} == {
-            each: group.target.get(each, NONE) for each in group.members
+            each: group.target.get(each, NO_PARTITIONS) for each in group.members
         }
         read = [name for each in self.clients.values() for name in each.topics]
         assert sum(len(each.reads) for each in self.clients.values()) == sum(
@@ -507,9 +507,9 @@ class AnyOrder(RuleBasedStateMachine):
     def no_partition_has_two_readers(self) -> None:
         members = self.story.group.members if self.story.group else {}
         reading = [each.reads for each in self.clients.values() if each.id in members]
-        assert sum(map(len, reading)) == len(NONE.union(*reading))
+        assert sum(map(len, reading)) == len(NO_PARTITIONS.union(*reading))
         held = [each.held for each in members.values()]
-        assert sum(map(len, held)) == len(NONE.union(*held))
+        assert sum(map(len, held)) == len(NO_PARTITIONS.union(*held))
 
     @invariant()
     def who_reads_something_holds_it(self) -> None:
@@ -534,6 +534,6 @@ def test_two_hundred_members_join_quickly() -> None:
     context = with_topics({"orders": Topic(UUID(int=1), 400)})
     began_s = time.process_time()
     for number in range(200):
-        event = ConsumerHeartbeat(f"m{number}", 0, topics=("orders",), owned=NONE, rebalance_timeout_ms=1)
+        event = ConsumerHeartbeat(f"m{number}", 0, topics=("orders",), owned=NO_PARTITIONS, rebalance_timeout_ms=1)
         group = step(group, event, 0, settings, context).group
     assert time.process_time() - began_s < 2

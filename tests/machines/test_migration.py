@@ -33,12 +33,12 @@ CLASSIC = ("topics orders=2", "classic_join x orders", "wait 200", "wait 800", "
 
 def test_the_session_of_a_classic_member_is_reconciled_unless_it_must_join_again() -> None:
     play = play_of(*CLASSIC, "classic_sync x x=orders:0+orders:1", "join n orders")
-    session = play.group.sessions()["x"]
+    session = play.group.build_sessions()["x"]
     assert (session.timeout_ms, session.classic, session.reconciled) == (10_000, True, False)
     play.do("classic_join x orders")
     play.do("classic_sync x")
-    assert play.group.sessions()["x"].reconciled
-    assert not play.group.sessions()["n"].classic
+    assert play.group.build_sessions()["x"].reconciled
+    assert not play.group.build_sessions()["n"].classic
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.assigned_group import HeartbeatResponse
-from redbroker.machines.assignors import NONE
+from redbroker.machines.assignors import NO_PARTITIONS
 from redbroker.machines.group import Expire, GroupContext, Refresh, Tick
 from redbroker.machines.share_group import ShareGroup, ShareHeartbeat, from_json, step
 from redbroker.settings.config import Settings
@@ -152,10 +152,10 @@ def test_changes_within_the_assignment_interval_are_assigned_together(story: Sto
     story.now_ms = 5_000
     story.join("a")
     story.now_ms = 5_500
-    assert story.join("b") == HeartbeatResponse("b", 1, NONE)
-    assert story.beat("a", 1, topics=("mails",)) == HeartbeatResponse("a", 1, NONE)
+    assert story.join("b") == HeartbeatResponse("b", 1, NO_PARTITIONS)
+    assert story.beat("a", 1, topics=("mails",)) == HeartbeatResponse("a", 1, NO_PARTITIONS)
     assert story.now.next_deadline_ms == 6_000
-    assert not any(each.reconciled for each in story.now.sessions().values())
+    assert not any(each.reconciled for each in story.now.build_sessions().values())
     story.now_ms = 6_000
     story.apply(Tick())
     assert story.woken
@@ -167,7 +167,7 @@ def test_changes_within_the_assignment_interval_are_assigned_together(story: Sto
 def test_sessions_have_the_timeout_of_the_group_or_their_own(story: Story) -> None:
     story.join("a", session_timeout_ms=900)
     story.join("b")
-    sessions = story.now.sessions()
+    sessions = story.now.build_sessions()
     assert {name: (each.timeout_ms, each.epoch, each.reconciled) for name, each in sessions.items()} == {
         "a": (900, 1, False),
         "b": (SETTINGS.group_share_session_timeout_ms, 2, True),
@@ -229,9 +229,11 @@ class AnyOrder(RuleBasedStateMachine):
             response = story.beat(member.id, member.epoch)
             assert response.member_epoch == group.epoch
             assert (response.assigned is None) == (story.group.members[member.id].assigned == member.assigned)
-        read = NONE.union(*(each.assigned for each in story.group.members.values()))
+        read = NO_PARTITIONS.union(*(each.assigned for each in story.group.members.values()))
         wanted = {name for each in group.members.values() for name in each.topics} & story.topics.keys()
-        assert read == NONE.union(*(of(story.topics[name], *range(story.topics[name].partitions)) for name in wanted))
+        assert read == NO_PARTITIONS.union(
+            *(of(story.topics[name], *range(story.topics[name].partitions)) for name in wanted)
+        )
         for each in story.group.members.values():
             assert {topic for topic, _ in each.assigned} <= story.group.subscribed_ids(each)
 

@@ -63,7 +63,7 @@ class Id:
         while True:
             before = self.value
             self.value, response = step(self.value, event, NOW_MS)
-            if self.now.ending:
+            if self.now.is_ending:
                 self.value = step(self.now, Complete(self.now.number), NOW_MS).transaction
             if self.value is not before:
                 self.value = self.later.follow(self.value, Transaction.from_json)
@@ -206,7 +206,7 @@ def test_nothing_else_happens_until_all_markers_are_stored(commit: bool) -> None
     assert step(ending, Complete(number - 1), NOW_MS) == (ending, None)
     complete, _ = step(ending, Complete(number), NOW_MS)
     assert complete is not None
-    assert (complete.commits, complete.ending, complete.partitions) == (commit, False, frozenset())
+    assert (complete.commits, complete.is_ending, complete.partitions) == (commit, False, frozenset())
     assert step(complete, Complete(number), NOW_MS) == (complete, None)
 
 

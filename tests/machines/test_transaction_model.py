@@ -179,7 +179,7 @@ class World(NamedTuple):
             for request in self.requests:
                 yield from self._replace(requests=self.requests - {request})._apply(place, request)
             known = worker.known
-            if known is not None and known.ending and all(self._is_marked(known, each) for each in PARTITIONS):
+            if known is not None and known.is_ending and all(self._is_marked(known, each) for each in PARTITIONS):
                 complete = step(known, Complete(known.number)).transaction
                 yield self._with(place, worker._replace(known=complete))
         for batch, number, copy in self.writes:
@@ -231,7 +231,7 @@ class World(NamedTuple):
         """All copies have what the response depends on."""
         world = self._with(place, worker._replace(waiting=None))
         known = worker.known
-        if known is not None and known.ending:
+        if known is not None and known.is_ending:
             markers = {Marker(partition, known.number, known.commits) for _, partition in known.partitions}
             world = world._replace(markers=self.markers | markers)
         if response is UNFINISHED:
@@ -266,7 +266,7 @@ def check(world: World) -> None:
     Only the last transaction can be open in a partition, and only until it is complete.
     """
     numbers = {each.number for each in world.partitions if each.open}
-    active = world.stored.ending or world.stored.state == ONGOING
+    active = world.stored.is_ending or world.stored.state == ONGOING
     assert numbers <= ({world.stored.number} if active else set()), "a transaction stays open in a partition"
     outcomes: dict[int, bool] = {}
     written = set()

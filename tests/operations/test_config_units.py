@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from redbroker.base.errors import UsageError
-from redbroker.operations.config_units import parse_duration_ms, parse_size_bytes, without_units
+from redbroker.operations.config_units import parse_duration_flag, parse_size_flag, without_units
 
 
 def test_programs_find_the_function_where_it_was() -> None:
@@ -13,11 +13,11 @@ def test_programs_find_the_function_where_it_was() -> None:
 
 
 def test_amounts_may_have_fractions() -> None:
-    assert parse_size_bytes("1.5GB", "--per-day") == 1_500_000_000
-    assert parse_duration_ms("0.5 h", "--local") == 1_800_000
+    assert parse_size_flag("1.5GB", "--per-day") == 1_500_000_000
+    assert parse_duration_flag("0.5 h", "--local") == 1_800_000
 
 
 @pytest.mark.parametrize("text", ["", "50", "0GB", "-1GB", "7d", "GB", "1e3GB", "٣GB"])
 def test_other_texts_are_rejected(text: str) -> None:
     with pytest.raises(UsageError, match="--per-day takes a number above 0 with a unit"):
-        parse_size_bytes(text, "--per-day")
+        parse_size_flag(text, "--per-day")

@@ -231,7 +231,7 @@ async def test_a_service_waits_while_its_password_is_replaced(
     async with Connection(**login(teams)) as connection, Producer(connection) as producer:
         await producer.send("a.rotated", b"before")
         teams.file("alice", "wrong")
-        connection.engine.brokers.close_lane("produce")
+        connection.engine.brokers.close_named_connections("produce")
         delivery = producer.send_nowait("a.rotated", b"meanwhile")
         await until(lambda: "This process keeps trying" in caplog.text)
         assert connection.engine.leaders.is_failing

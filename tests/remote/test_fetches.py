@@ -1,6 +1,6 @@
 """The records in a response to Fetch."""
 
-from redbroker.remote.fetches import batches_in
+from redbroker.remote.fetches import split_batches
 from tests.support.worker import a_batch
 
 
@@ -8,5 +8,5 @@ def test_a_batch_that_is_cut_anywhere_is_left_out() -> None:
     first = a_batch(b"a", b"b")
     second = a_batch(b"c" * 50)
     for end in range(len(second) + 1):
-        found = [each.batch for each in batches_in(first + second[:end])]
+        found = [each.batch for each in split_batches(first + second[:end])]
         assert found == [first, second][: 1 + (end == len(second))]

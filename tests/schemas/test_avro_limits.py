@@ -12,14 +12,14 @@ import pytest
 from redbroker import Avro, SerializationError
 from redbroker.schemas.avro_limits import _Scan
 from redbroker.schemas.avro_types import parse
-from redbroker.schemas.registry import Written
+from redbroker.schemas.registry import WriterSchema
 from redbroker.wire.record_set import to_varint
 from tests.clients.schemas.referee import RECORDED
 from tests.support.schemas import logical, orders_with, record
 
 
 def reader(schema: Any) -> Any:
-    return Avro()._reader(Written("AVRO", json.dumps(schema), {}))
+    return Avro()._build_reader(WriterSchema("AVRO", json.dumps(schema), {}))
 
 
 def doubling(levels: int) -> Any:

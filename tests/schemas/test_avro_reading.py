@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from redbroker import Avro
-from redbroker.schemas.registry import Written
+from redbroker.schemas.registry import WriterSchema
 from tests.support.schemas import logical, orders_with, record, with_schema
 
 MILLIS = logical("long", "timestamp-millis")
@@ -19,7 +19,7 @@ SECOND = datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
 
 def read(theirs: Any, ours: Any, data: bytes, *references: Any) -> Any:
     texts = {str(at): json.dumps(each) for at, each in enumerate(references)}
-    return Avro(ours)._reader(Written("AVRO", json.dumps(theirs), texts))(data)
+    return Avro(ours)._build_reader(WriterSchema("AVRO", json.dumps(theirs), texts))(data)
 
 
 @pytest.mark.parametrize(
@@ -69,8 +69,8 @@ def test_references_may_be_branches_and_may_each_define_the_same_type() -> None:
 
 
 def test_values_do_not_share_a_default() -> None:
-    reader = Avro(record(tags=({"type": "array", "items": "string"}, [])))._reader(
-        Written("AVRO", json.dumps(record()), {})
+    reader = Avro(record(tags=({"type": "array", "items": "string"}, [])))._build_reader(
+        WriterSchema("AVRO", json.dumps(record()), {})
     )
     reader(b"")["tags"].append("changed")
     assert reader(b"") == {"tags": []}

@@ -10,8 +10,8 @@ import pytest
 from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, ProtobufSerializer
 
 from redbroker import DeserializationError, Protobuf, RedBroker, SerializationError
-from redbroker.client.differences import difference
-from redbroker.schemas.registry import Written
+from redbroker.client.differences import describe_difference
+from redbroker.schemas.registry import WriterSchema
 from tests.clients.schemas import protobuf_cases
 from tests.support.apps import instance_of
 from tests.support.schemas import (
@@ -137,7 +137,7 @@ async def test_a_value_that_consumers_would_not_decode_is_not_sent(value: Any) -
 
 
 def test_the_text_of_a_file_shows_which_message_a_record_is() -> None:
-    read = Protobuf(LineMessage)._reader(Written("PROTOBUF", ORDER_TEXT, {}))
+    read = Protobuf(LineMessage)._build_reader(WriterSchema("PROTOBUF", ORDER_TEXT, {}))
     assert read(b"\4\2\2\n\1a") == LineMessage(text="a")
     with pytest.raises(ValueError, match="it is the message Order, not Line"):
         read(b"\0")
@@ -184,7 +184,7 @@ async def test_structs_are_dicts_of_their_fields_unless_they_are_plain(kind: str
     message = protobuf_cases.class_of(protobuf_cases.file_of([(1, "single", f".google.protobuf.{kind}")]))
     async with orders_with(dict, Protobuf(message)) as (orders, t):
         await orders.send({"f1": fields})
-        assert difference([{"f1": fields}], await t.sent("orders"), defaults=True) is None
+        assert describe_difference([{"f1": fields}], await t.sent("orders"), defaults=True) is None
         _, data = orders.encode(None, {"f1": fields})
         with pytest.raises(SerializationError, match="plain_structs=True"):
             await orders.send({"f1": plain})

@@ -21,7 +21,7 @@ async def test_calls_that_do_not_end_are_limited(monkeypatch: pytest.MonkeyPatch
     try:
         for why in ("its response does not end", "its response does not end", "2 requests wait for it"):
             with pytest.raises(UnavailableError, match=rf"registry http://127.0.0.1:1 is unavailable \({why}\)"):
-                await slow.call(ended.wait)
+                await slow.run_in_thread(ended.wait)
     finally:
         ended.set()
 
@@ -37,9 +37,9 @@ def test_ids_and_references_are_those_of_the_context() -> None:
         # not the subject of the topic
         id = shop.register_schema(":.shop:Cart", cart)
         ours = Registry(server.url, 30)
-        assert ours.written(id, ":.shop:carts-value") == ("AVRO", '["Order"]', {"Order": json.dumps(ORDER)})
+        assert ours.fetch_schema(id, ":.shop:carts-value") == ("AVRO", '["Order"]', {"Order": json.dumps(ORDER)})
         with pytest.raises(RejectedError):
-            ours.written(3, ":.shop:carts-value")
+            ours.fetch_schema(3, ":.shop:carts-value")
 
 
 def test_each_url_has_its_login_and_a_schema_is_missing_only_if_all_say_so() -> None:
@@ -48,15 +48,15 @@ def test_each_url_has_its_login_and_a_schema_is_missing_only_if_all_say_so() -> 
         for each in (ORDER, record("New")):
             with_schema(second.client, each, b"")
         ours = Registry(f"{first.url}, {second.name}", 30)
-        assert (ours.name, "New" in ours.written(2).text) == (f"{first.name},{second.name}", True)
+        assert (ours.name, "New" in ours.fetch_schema(2).text) == (f"{first.name},{second.name}", True)
         with pytest.raises(RejectedError):
-            ours.written(3)
+            ours.fetch_schema(3)
         ours = Registry(f"{first.name.replace('//', '//bob:a,b@')},{second.url}", 30)
-        assert "New" in ours.written(2).text
+        assert "New" in ours.fetch_schema(2).text
         with pytest.raises(UnavailableError, match="HTTP 401"):
-            ours.written(3)
+            ours.fetch_schema(3)
 
 
 def test_a_client_that_cannot_request_a_guid_names_the_fix() -> None:
     with pytest.raises(UnavailableError, match=r"confluent-kafka cannot request a GUID\. Fix: upgrade"):
-        Registry("mock://", 30, object()).written(str(UUID(int=1)))
+        Registry("mock://", 30, object()).fetch_schema(str(UUID(int=1)))

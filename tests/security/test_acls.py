@@ -105,7 +105,7 @@ def test_only_data_is_open_without_acls(kind: ResourceType) -> None:
 @given(bindings)
 def test_an_acl_is_stored_as_text(acl: AclBinding) -> None:
     assert AclBinding.unpack(acl.pack().encode()) == acl
-    assert acl.mistake() is None
+    assert acl.find_problem() is None
 
 
 @given(acl_sets, names)
@@ -157,8 +157,8 @@ def test_a_filter_compares_each_field() -> None:
 )
 def test_a_mistake_is_explained(change: dict[str, object]) -> None:
     acl = AclBinding(TOPIC, LITERAL, "orders", "User:a", "*", Operation.READ, ALLOW)
-    assert acl.mistake() is None
-    assert acl._replace(**change).mistake()  # type: ignore[arg-type]
+    assert acl.find_problem() is None
+    assert acl._replace(**change).find_problem()  # type: ignore[arg-type]
 
 
 def test_ten_thousand_acls_cost_no_more_than_ten() -> None:

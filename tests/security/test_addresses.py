@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from redbroker.security.addresses import foreign_host, is_loopback, normal_address
+from redbroker.security.addresses import find_foreign_host, is_loopback, normalize_address
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ def test_other_machines_cannot_connect_to_loopback(host: str, loopback: bool) ->
     ],
 )
 def test_equal_addresses_have_one_text(host: str, normal: str) -> None:
-    assert normal_address(host) == normal
+    assert normalize_address(host) == normal
 
 
 @pytest.mark.parametrize(
@@ -52,4 +52,4 @@ def test_equal_addresses_have_one_text(host: str, normal: str) -> None:
     ],
 )
 def test_only_names_that_no_other_site_can_have_are_accepted(host: str, foreign: str) -> None:
-    assert foreign_host(host, {"kafka-1.example.com"}) == foreign
+    assert find_foreign_host(host, {"kafka-1.example.com"}) == foreign

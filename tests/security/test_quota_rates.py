@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from redbroker.security.quota_rates import Allowance, fair_part
+from redbroker.security.quota_rates import Allowance, compute_fair_part
 
 RATE = 1_000_000.0
 EXCHANGE_S = 0.25
@@ -49,7 +49,7 @@ class Simulation:
 
     def part(self, worker: int, own: float) -> float:
         others = [demand for other, demand in self.demands.items() if other != worker]
-        return fair_part(RATE, own, others, self.workers)
+        return compute_fair_part(RATE, own, others, self.workers)
 
     def exchange(self, worker: int, now_s: float) -> float:
         if allowance := self.allowances[worker]:
@@ -131,7 +131,8 @@ demands = st.floats(0, 5 * RATE) | st.just(math.inf)
 def test_the_parts_add_up_to_the_quota(demands: list[float], unused: int) -> None:
     workers = len(demands) + unused
     parts = [
-        fair_part(RATE, demand, demands[:index] + demands[index + 1 :], workers) for index, demand in enumerate(demands)
+        compute_fair_part(RATE, demand, demands[:index] + demands[index + 1 :], workers)
+        for index, demand in enumerate(demands)
     ]
     assert sum(parts) <= RATE * 1.1
     for demand, part in zip(demands, parts, strict=True):

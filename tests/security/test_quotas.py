@@ -18,9 +18,9 @@ from redbroker.security.quotas import (
     Limit,
     QuotaEntity,
     QuotaTable,
+    build_entity,
     check_quota,
-    entity_of,
-    names_of,
+    get_entity_names,
 )
 from tests.support.errors import raises_code
 
@@ -49,13 +49,13 @@ def test_the_most_specific_quota_applies(relevant: set[QuotaEntity], others: set
     if first is not None:
         named = first.user is not None, first.client_id is not None
         expected = Limit(SHARED_BY.get(named, QuotaEntity(None, "etl")), 1.0 + ORDER.index(first))
-    assert QuotaTable(quotas).limit(PRODUCER_BYTES, "alice", "etl") == expected
+    assert QuotaTable(quotas).find_limit(PRODUCER_BYTES, "alice", "etl") == expected
 
 
 def test_a_default_applies_to_each_name_separately() -> None:
     table = QuotaTable({QuotaEntity(""): {PRODUCER_BYTES: 5.0}, QuotaEntity(ip=""): {CONNECTIONS: 7.0}})
-    assert table.limit(PRODUCER_BYTES, "alice", "x") == Limit(QuotaEntity("alice"), 5.0)
-    assert table.limit(PRODUCER_BYTES, "bob", "x") == Limit(QuotaEntity("bob"), 5.0)
+    assert table.find_limit(PRODUCER_BYTES, "alice", "x") == Limit(QuotaEntity("alice"), 5.0)
+    assert table.find_limit(PRODUCER_BYTES, "bob", "x") == Limit(QuotaEntity("bob"), 5.0)
     assert table.find_connection_limit("::1") == Limit(QuotaEntity(ip="::1"), 7.0)
     assert table.keys == {PRODUCER_BYTES, CONNECTIONS}
 
@@ -72,13 +72,13 @@ def test_an_entity_survives_storage(user: str | None, client_id: str | None, ip:
 @pytest.mark.parametrize("user, client_id", list(product((None, "", "alice"), repeat=2))[1:])
 def test_kafkas_names_have_null_for_defaults(user: str | None, client_id: str | None) -> None:
     entity = QuotaEntity(user, client_id)
-    assert entity_of(names_of(entity)) == entity
-    assert names_of(QuotaEntity(user="", client_id="etl")) == {"user": None, "client-id": "etl"}
+    assert build_entity(get_entity_names(entity)) == entity
+    assert get_entity_names(QuotaEntity(user="", client_id="etl")) == {"user": None, "client-id": "etl"}
     assert str(QuotaEntity(user="", client_id="etl")) == "user=* client-id=etl"
 
 
 def test_an_address_has_one_spelling() -> None:
-    assert entity_of({"ip": "0:0:0:0:0:0:0:1"}) == QuotaEntity(ip="::1")
+    assert build_entity({"ip": "0:0:0:0:0:0:0:1"}) == QuotaEntity(ip="::1")
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_an_address_has_one_spelling() -> None:
 )
 def test_invalid_entities_are_rejected(entity: dict[str, str | None]) -> None:
     with raises_code(ErrorCode.INVALID_REQUEST):
-        entity_of(entity)
+        build_entity(entity)
 
 
 USER = QuotaEntity("alice")

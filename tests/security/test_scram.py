@@ -20,7 +20,7 @@ from redbroker.security.scram import (
     choose_decoy_form,
     derive,
     make_decoy,
-    matches,
+    password_matches,
 )
 from tests.support.logins import scram_final
 
@@ -75,8 +75,8 @@ def test_any_name(name: str) -> None:
 def test_a_stored_credential_is_the_same(password: str, salt: bytes, mechanism: Mechanism) -> None:
     credential = derive(mechanism, password, 1, salt)
     assert ScramCredential.unpack(credential.pack().encode()) == credential
-    assert matches(mechanism, credential, password)
-    assert not matches(mechanism, credential, password + "x")
+    assert password_matches(mechanism, credential, password)
+    assert not password_matches(mechanism, credential, password + "x")
 
 
 def test_the_example_of_rfc_7677() -> None:

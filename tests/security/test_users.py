@@ -7,24 +7,27 @@ from unittest.mock import patch
 import pytest
 
 from redbroker.security.scram import Mechanism, ScramCredential, derive
-from redbroker.security.users import field_of, find, name_problem, users_of
+from redbroker.security.users import find_credential, find_name_problem, make_user_field, unpack_users
 
 SHA_256, SHA_512 = Mechanism
 
 
 def test_users_are_found_by_mechanism_and_name() -> None:
     credential = derive(SHA_512, "pencil")
-    users = {field_of(SHA_512, "a:b"): credential.pack().encode(), field_of(SHA_256, "new"): b"a newer format"}
-    assert find(users, SHA_512, "a:b") == credential
-    assert find(users, SHA_256, "a:b") is find(users, SHA_256, "new") is None
-    assert users_of(users) == {"a:b": {SHA_512: credential}, "new": {}}
+    users = {
+        make_user_field(SHA_512, "a:b"): credential.pack().encode(),
+        make_user_field(SHA_256, "new"): b"a newer format",
+    }
+    assert find_credential(users, SHA_512, "a:b") == credential
+    assert find_credential(users, SHA_256, "a:b") is find_credential(users, SHA_256, "new") is None
+    assert unpack_users(users) == {"a:b": {SHA_512: credential}, "new": {}}
 
 
 def test_an_unknown_user_costs_the_same_work() -> None:
-    users = {field_of(SHA_256, "alice"): derive(SHA_256, "pencil").pack().encode()}
+    users = {make_user_field(SHA_256, "alice"): derive(SHA_256, "pencil").pack().encode()}
     with patch.object(ScramCredential, "unpack", wraps=ScramCredential.unpack) as unpack:
-        assert find(users, SHA_256, "alice")
-        assert find(users, SHA_256, "bob") is None
+        assert find_credential(users, SHA_256, "alice")
+        assert find_credential(users, SHA_256, "bob") is None
     assert unpack.call_count == 2
 
 
@@ -42,4 +45,4 @@ def test_an_unknown_user_costs_the_same_work() -> None:
     ],
 )
 def test_names(name: str, valid: bool) -> None:
-    assert (name_problem(name) == "") is valid
+    assert (find_name_problem(name) == "") is valid

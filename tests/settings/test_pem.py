@@ -10,7 +10,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization as pem
 
 from redbroker.settings.config import SettingsError
-from redbroker.settings.pem import check_key, client_context, load_own, read_certificates
+from redbroker.settings.pem import check_key, create_client_context, load_certificate_and_key, read_certificates
 from tests.support.certificates import Authority
 
 
@@ -18,11 +18,11 @@ def test_without_cryptography_a_mistake_names_its_setting(tmp_path: Path, monkey
     monkeypatch.setitem(sys.modules, "cryptography.x509", None)
     (wrong := tmp_path / "wrong").write_text("no certificate")
     with pytest.raises(SettingsError, match=r"storage_tls_ca_file: .*none cannot be read"):
-        client_context("storage_tls_ca_file", tmp_path / "none")
+        create_client_context("storage_tls_ca_file", tmp_path / "none")
     with pytest.raises(SettingsError, match="storage_tls_ca_file cannot be used"):
-        client_context("storage_tls_ca_file", wrong)
+        create_client_context("storage_tls_ca_file", wrong)
     with pytest.raises(SettingsError, match="storage_tls_cert_file or storage_tls_key_file cannot be used"):
-        load_own(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), "storage_", wrong, None)
+        load_certificate_and_key(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), "storage_", wrong, None)
 
 
 def test_mistakes_name_the_setting_and_the_cause(tmp_path: Path) -> None:
@@ -53,9 +53,9 @@ def test_mistakes_name_the_setting_and_the_cause(tmp_path: Path) -> None:
         (own.cert, Path(own.key.read_text()), "storage_tls_key_file has the content of a file; fix: "),
     ):
         with pytest.raises(SettingsError, match=sentence):
-            load_own(ssl.create_default_context(), "storage_", cert, key_file)
-    load_own(ssl.create_default_context(), "storage_", files["mark"], None)
+            load_certificate_and_key(ssl.create_default_context(), "storage_", cert, key_file)
+    load_certificate_and_key(ssl.create_default_context(), "storage_", files["mark"], None)
     check_key(read_certificates("tls_cert_file", files["mark"])[0], files["mark"], "tls_cert_file")
-    client_context("storage_tls_ca_file", files["mark"])
+    create_client_context("storage_tls_ca_file", files["mark"])
     with pytest.raises(SettingsError, match=r"storage_tls_ca_file: .*client.key has no valid certificate"):
-        client_context("storage_tls_ca_file", own.key)
+        create_client_context("storage_tls_ca_file", own.key)

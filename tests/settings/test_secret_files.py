@@ -8,21 +8,21 @@ import pytest
 
 from redbroker.settings.config import Settings, SettingsError
 from redbroker.settings.pem import read_pem_file
-from redbroker.settings.secret_files import SECRET_FILES, shown
+from redbroker.settings.secret_files import SECRET_FILE_SUFFIXES, format_path_unless_secret
 from tests.support.command import command
 
 SECRETS = ["canary-3f2a", "/canary-3f2a", "canary/3f2a+x==", "canary" * 100, "canary\0"]
 
 
-@pytest.mark.parametrize("setting", [name for name in Settings.model_fields if name.endswith(SECRET_FILES)])
+@pytest.mark.parametrize("setting", [name for name in Settings.model_fields if name.endswith(SECRET_FILE_SUFFIXES)])
 def test_a_secret_is_not_shown_instead_of_its_file(tmp_path: Path, setting: str) -> None:
     for secret in SECRETS:
-        assert shown(setting, Path(secret)) == ""
+        assert format_path_unless_secret(setting, Path(secret)) == ""
         assert "canary" not in repr(Settings(**{setting: secret}))
     with pytest.raises(SettingsError) as raised:
         Settings(**{setting: ["canary"]})
     assert "canary" not in str(raised.value)
-    assert shown(setting, tmp_path / "missing") == str(tmp_path / "missing")
+    assert format_path_unless_secret(setting, tmp_path / "missing") == str(tmp_path / "missing")
 
 
 def test_neither_workers_nor_commands_repeat_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

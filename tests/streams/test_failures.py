@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker
-from redbroker.app.retries import history_of
+from redbroker.app.retries import parse_history
 from redbroker.app.testing.app_test import AppTest
 from redbroker.base.errors import KafkaError
 from redbroker.engine.log.log import Append
@@ -45,7 +45,7 @@ async def test_a_failed_record_becomes_a_dead_letter_like_those_of_subscriptions
         [letter] = await t.records("in.dlq")
         assert await results(t) == [("a", 1.0), ("a", 1.5)]
         headers = dict(letter.headers)
-        origin = history_of(letter)
+        origin = parse_history(letter)
         assert (letter.key, letter.value, letter.timestamp_ms) == (b"a", b'"x"', NOW_MS)
         assert (origin.topic, origin.offset, origin.timestamp_ms, origin.attempts) == ("in", 1, 2, 1)
         assert headers["redbroker-group"] == b"test"
@@ -92,7 +92,7 @@ async def test_a_batch_that_cannot_be_decoded_is_one_failed_record() -> None:
         assert await results(t) == [("a", 1.0), ("a", 2.0)]
         [letter] = await t.records("in.dlq")
         assert letter.value[61:] == broken[61:]
-        assert history_of(letter).offset == 2
+        assert parse_history(letter).offset == 2
 
 
 async def append(t: AppTest, batch: bytes) -> None:

@@ -11,7 +11,7 @@ from redbroker import RedBroker, WindowedKey, hopping, session, sliding, tumblin
 from redbroker.base.errors import KafkaError
 from redbroker.streams.operators.process import KeyContext
 from redbroker.streams.windows import Windows
-from redbroker.wire.partitioner import partition_of
+from redbroker.wire.partitioner import choose_partition
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
@@ -70,7 +70,7 @@ async def test_the_state_of_a_function_is_read() -> None:
 async def test_a_key_in_a_partition_of_the_clients_choice_is_found() -> None:
     app = shop()
     async with app.test() as t:
-        elsewhere = (partition_of(b"u1", 4) + 1) % 4
+        elsewhere = (choose_partition(b"u1", 4) + 1) % 4
         await app.send_bytes("orders", b'{"cents": 7}', key=b"u1", partition=elsewhere)
         await t.settle()
         assert await app.query("spend").get("u1") == 7

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from redbroker.base.errors import raised
+from redbroker.base.errors import value_or_raise
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.engine.metadata.topic import Topic
@@ -41,4 +41,4 @@ async def records_in(engine: Engine, name: str) -> int:
     """How many offsets of a topic can be read, in all its partitions."""
     topic = engine.topics.all()[name]
     found = await engine.log.bounds([(topic, number) for number in range(topic.partitions)])
-    return sum(each.high_watermark - each.log_start_offset for each in map(raised, found))
+    return sum(each.high_watermark - each.log_start_offset for each in map(value_or_raise, found))

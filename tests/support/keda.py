@@ -14,7 +14,7 @@ from typing import Any
 import scramp
 
 from redbroker.base.errors import ErrorCode
-from redbroker.broker.api import load
+from redbroker.broker.api import load_apis
 from tests.support.worker import response_of
 
 TRIGGER = {
@@ -42,7 +42,7 @@ COMMITS = ("OffsetFetch", 3, "000762696c6c696e67 00000001 00066f7264657273 00000
 def lag(address: str, username: str, password: str, ca: str) -> int | str:
     """Return the lag as KEDA computes it, or the name of the first error."""
     host, _, port = address.rpartition(":")
-    apis = {each.name: each for each in load().values()}
+    apis = {each.name: each for each in load_apis().values()}
     plain = socket.create_connection(("127.0.0.1", int(port)), 30)
     with (
         ssl.create_default_context(cadata=ca).wrap_socket(plain, server_hostname=host) as link,

@@ -11,7 +11,7 @@ from redbroker.engine.log.log import Append, Appended, Log, Read, ReadResult
 from redbroker.engine.log.recent import Slice
 from redbroker.engine.metadata.topic import Topic
 from redbroker.machines.transaction import ProducerEpoch
-from redbroker.wire.markers import marker_batch
+from redbroker.wire.markers import build_marker_batch
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
 
 numbers = itertools.count(1)
@@ -42,7 +42,7 @@ class LogWriter:
 
     async def end(self, *, commit: bool) -> int:
         """Write the marker of the open transaction. Returns its offset."""
-        marker = marker_batch(*ProducerEpoch(self.id, 0), commits=commit, now_ms=2000)
+        marker = build_marker_batch(*ProducerEpoch(self.id, 0), commits=commit, now_ms=2000)
         offset = await self.append(marker, b"commit" if commit else b"abort")
         self.number = 0
         return offset

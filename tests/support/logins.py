@@ -15,7 +15,7 @@ from redbroker.broker.api import Api, sasl_authenticate, sasl_handshake
 from redbroker.broker.server import Server, serving
 from redbroker.engine import Engine
 from redbroker.security.scram import ITERATIONS_MIN, Mechanism, derive, from_salted_password
-from redbroker.security.users import field_of
+from redbroker.security.users import make_user_field
 from redbroker.settings.config import Settings
 from tests.support.raw import Client, connected, framed
 from tests.support.worker import request_frame, response_of
@@ -39,7 +39,7 @@ async def set_password(
 ) -> None:
     """Create or change a user, or delete it if the password is None."""
     fields = {
-        field_of(mechanism, name): None if password is None else derive(mechanism, password, iterations).pack()
+        make_user_field(mechanism, name): None if password is None else derive(mechanism, password, iterations).pack()
         for mechanism in mechanisms or Mechanism
     }
     await engine.security.change(users=fields)

@@ -12,13 +12,13 @@ from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.groups import Groups
 from redbroker.machines.classic_group import JoinGroup, JoinGroupResponse, SyncGroup, SyncGroupResponse
 from redbroker.wire.consumer_protocol import SUBSCRIPTION, write_assignment
-from redbroker.wire.schema import encoder
+from redbroker.wire.schema import get_encoder
 
 
 def subscription(topics: Iterable[str]) -> bytes:
     """The metadata of a consumer that subscribes to these topics (version 0)."""
     parts: list[bytes] = [b"\0\0"]
-    encoder(SUBSCRIPTION, 0, False)(SUBSCRIPTION.cls(topics=list(topics)), parts.append)
+    get_encoder(SUBSCRIPTION, 0, False)(SUBSCRIPTION.cls(topics=list(topics)), parts.append)
     return b"".join(parts)
 
 

@@ -142,7 +142,7 @@ def frame(api: Api, version: int, correlation_id: int, **fields: Any) -> bytes:
     assert version >= api.flexible
     head = api.key.to_bytes(2, "big") + version.to_bytes(2, "big") + correlation_id.to_bytes(4, "big")
     parts = [head, b"\0\4test\0"]
-    schema.encoder(api.request, version, True)(api.Request(**fields), parts.append)
+    schema.get_encoder(api.request, version, True)(api.Request(**fields), parts.append)
     return framed(b"".join(parts))
 
 

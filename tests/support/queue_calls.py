@@ -11,7 +11,7 @@ from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import call_queues, lock_jobs
 from redbroker.broker.session import Session
 from redbroker.engine.metadata.topic import Topic
-from redbroker.jobs.call_format import format_of
+from redbroker.jobs.call_format import get_call_format
 from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 from redbroker.security.permissions import Permission
 from redbroker.security.quotas import QuotaEntity, pack_quotas
@@ -84,7 +84,9 @@ class Team:
         queue = given.pop("queue", self.topic.name)
         topic = given.pop("topic", self.topic)
         data = given.pop("data", a_batch() if call in ("add", "schedule") else b"=1")
-        usual = {key: each for key, each in (ARGUMENTS | {"level": queue}).items() if key in format_of(call).types}
+        usual = {
+            key: each for key, each in (ARGUMENTS | {"level": queue}).items() if key in get_call_format(call).types
+        }
         arguments = orjson.dumps(usual | given, default=lambda each: base64.urlsafe_b64encode(each).decode())
         response = await self.worker.send(call_queues.API, 0, calls=[Call(queue, call, topic.id, arguments, data)])
         result = only(response, "results")

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from redbroker.base.background import Tasks
+from redbroker.base.background import TaskSet
 from redbroker.base.backoff import Backoff
-from redbroker.broker.api import load
+from redbroker.broker.api import load_apis
 from redbroker.broker.dispatch import read_request, respond
 from redbroker.broker.server import Server
 from redbroker.broker.session import Session
@@ -33,7 +33,7 @@ from tests.support.servers import free_port
 from tests.support.tokens import Issuer
 from tests.support.tools import fetched
 
-load()
+load_apis()
 
 PARTS = ("topics", "log", "groups", "offsets", "transactions")
 
@@ -63,7 +63,7 @@ def redirect(patch: pytest.MonkeyPatch, valkey: Any, kafka: str | None) -> None:
     patch.setattr(Connection, "__aenter__", entered)
     patch.setattr(Channel, "open", connected)
     patch.setattr(logging.getLogger("redbroker.audit"), "disabled", True)  # tests read the log of the SDK
-    patch.setattr("redbroker.app.jobs.runner.on_redis", lambda engine: engine)  # only tests ask if all is settled
+    patch.setattr("redbroker.app.jobs.runner.require_redis", lambda engine: engine)  # only tests ask if all is settled
     if kafka:
         with contextlib.closing(asyncio.new_event_loop()) as loop:
             loop.run_until_complete(empty(kafka))
@@ -75,7 +75,7 @@ def redirect(patch: pytest.MonkeyPatch, valkey: Any, kafka: str | None) -> None:
 class Loopback:
     """The transport of a channel. It gives each request to the dispatch of a worker."""
 
-    def __init__(self, server: Server, tasks: Tasks, channel: Channel) -> None:
+    def __init__(self, server: Server, tasks: TaskSet, channel: Channel) -> None:
         self._server = server
         self.channel = channel
         self._frames = asyncio.Queue[bytes]()
@@ -102,10 +102,10 @@ class Loopback:
 async def through_worker(settings: Settings, client_id: str) -> AsyncIterator[RemoteEngine]:
     async with Engine.open(settings) as engine, Lifetime() as lifetime:
         port = free_port()
-        tasks = Tasks()
+        tasks = TaskSet()
         lifetime.at_end(tasks.stop)
         await engine.workers.register("127.0.0.1", port)
-        target = Target.of_url(Settings(storage_url=f"kafka://127.0.0.1:{port}"), client_id)
+        target = Target.from_url(Settings(storage_url=f"kafka://127.0.0.1:{port}"), client_id)
         target = target._replace(tls=partial(Loopback, Server(engine, settings), tasks))  # for `connected`
         async with RemoteEngine.open(settings, Brokers(target, only_one=True)) as remote:
             for own, whole in [(remote, engine), *((getattr(remote, name), getattr(engine, name)) for name in PARTS)]:

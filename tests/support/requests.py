@@ -42,13 +42,13 @@ def filled(struct: schema.Struct, version: int, values: dict[str, Any], number: 
             result[field.name] = values[field.name]
         elif field.struct is not None:
             item = field.struct.cls(**filled(field.struct, version, values, number))
-            result[field.name] = [item] if field.array else item
+            result[field.name] = [item] if field.is_array else item
         elif field.type in ("str", "[]str"):
             name = values["topic" if field.name in TOPIC_FIELDS else "group"]
-            result[field.name] = [name] if field.array else name
+            result[field.name] = [name] if field.is_array else name
         elif field.type == "uuid" and not exists & TOPIC_FIELDS:
             result[field.name] = values["id"]
-        elif field.array:
+        elif field.is_array:
             result[field.name] = [0]
     return result
 

@@ -23,7 +23,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory, te
 
 from redbroker import RedBroker
 from redbroker.app.testing.app_test import AppTest
-from redbroker.schemas.registry import context_of, mock_client
+from redbroker.schemas.registry import extract_context, get_mock_client
 
 PASSWORD = "p%40ss/w0rd"
 BY_TOPIC = {"subject.name.strategy": topic_subject_name_strategy}
@@ -129,10 +129,10 @@ class HttpRegistry(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Responses)
         self.name = f"http://127.0.0.1:{self.server_port}"
         self.url = self.name.replace("//", f"//ann:{PASSWORD}@")
-        self.client = mock_client()
+        self.client = get_mock_client()
         self.requests = []
         self.failed = 0
-        self.contexts = defaultdict(mock_client, {"": self.client})
+        self.contexts = defaultdict(get_mock_client, {"": self.client})
         self.fault: Any = None
         self.as_text = False
         self.by_subject = False
@@ -169,9 +169,9 @@ class Responses(BaseHTTPRequestHandler):
         url = urlsplit(self.path)
         path = list(map(unquote, url.path.split("/")[1:]))
         subject = path[1] if path[0] == "subjects" and path[1:] else parse_qs(url.query).get("subject", [""])[0]
-        client = self.server.contexts[context_of(subject)]
+        client = self.server.contexts[extract_context(subject)]
         is_known = subject in client.get_subjects()
-        subject = "" if subject == context_of(subject) else subject
+        subject = "" if subject == extract_context(subject) else subject
         try:
             match path:
                 case ["subjects"]:

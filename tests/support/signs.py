@@ -33,7 +33,10 @@ async def still_waits(call: asyncio.Future[Any], notifications: Notifications) -
 
     def has_waiter() -> bool:
         waiters = [
-            each for channel in notifications._channels.values() if channel.confirmed for each in channel.waiters
+            each
+            for channel in notifications._channels.values()
+            if channel.subscription_number
+            for each in channel.waiters
         ]
         return any(not (isinstance(each, WaitingTask) and each.woken.done()) for each in waiters)
 

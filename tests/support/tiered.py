@@ -113,5 +113,5 @@ async def read_all(engine: Engine, topic: Topic, offset: int = 0, *, nbytes: int
 
 async def local_range(engine: Engine, topic: Topic) -> tuple[int, int, int]:
     """The log start offset, the first offset in Redis, and the log end offset."""
-    state = await engine.log.partitions.state(engine.log.partitions.get(topic, 0))
+    state = await engine.log.partitions.load_state(engine.log.partitions.get(topic, 0))
     return state.log_start_offset, state.local_start_offset, state.log_end_offset

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from redbroker.base.backoff import Backoff
-from redbroker.base.errors import KafkaError, raised
+from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.client.connection import Connection
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
@@ -48,7 +48,7 @@ class TransactionalProducer:
         return await result
 
     async def _append(self, entry: Append) -> Appended:
-        return raised(await self.engine.transactional_writes.append(self.name, 0, entry, 5_000))
+        return value_or_raise(await self.engine.transactional_writes.append(self.name, 0, entry, 5_000))
 
     async def commit_offset(self, group: str, commit: Commit) -> None:
         """Commit an offset in the transaction."""

@@ -7,7 +7,7 @@ import itertools
 import ssl
 from typing import Any
 
-from redbroker.broker.api import Api, load
+from redbroker.broker.api import Api, load_apis
 from redbroker.wire.schema import Struct
 from tests.support.worker import request_frame, response_of
 
@@ -24,7 +24,7 @@ class WireClient:
         self._stream: Stream | None = None
         self._turn = asyncio.Lock()
         self._numbers = itertools.count(1)
-        self._apis = {each.name: each for each in load().values()}
+        self._apis = {each.name: each for each in load_apis().values()}
 
     def api(self, name: str) -> Api:
         """Return an API by Kafka's name of it."""

@@ -65,14 +65,14 @@ def request_frame(api: Api, version: int, number: int, client_id: bytes = b"test
         client_id,
         b"\0" if flexible else b"",
     ]
-    schema.encoder(api.request, version, flexible)(api.Request(**fields), parts.append)
+    schema.get_encoder(api.request, version, flexible)(api.Request(**fields), parts.append)
     return b"".join(parts)
 
 
 def response_of(api: Api, version: int, body: bytes) -> Any:
     """Return the decoded response. `body` begins after the correlation id."""
     flexible = version >= api.flexible
-    decoded, end = schema.decoder(api.response, version, flexible)(body, int(flexible and not api.plain_header))
+    decoded, end = schema.get_decoder(api.response, version, flexible)(body, int(flexible and not api.plain_header))
     assert end == len(body)
     return decoded
 

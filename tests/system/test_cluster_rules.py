@@ -141,7 +141,7 @@ async def test_own_settings_are_logged_listed_and_compared(engine: Engine, caplo
         return [(each["sentence"], each["fix"]) for each in findings if "num_partitions" in each["sentence"]]
 
     caplog.set_level(logging.INFO)
-    engine.own_rules.announce("worker 127.0.0.1:19092")
+    engine.own_rules.publish("worker 127.0.0.1:19092")
     await until(engine.own_rules.read)
     move = "redbroker cluster config --set num.partitions="
     assert f"num_partitions=2 applies only to this process. For all: {move}2" in caplog.messages
@@ -178,12 +178,12 @@ async def test_entries_of_killed_processes_expire_and_unknown_ones_are_skipped(e
     killed = '1 {"process": "app", "rules": {"num.partitions": "3"}}'
     valkey.command("HSET", "rb:{meta}:own_rules", "killed", killed, "later", "99999999999999 []")
     assert await engine.own_rules.read() == {}
-    engine.own_rules.announce("worker")
+    engine.own_rules.publish("worker")
     await until(lambda: sorted(valkey.command("HKEYS", "rb:{meta}:own_rules")) == [b"later", b"worker"])
 
 
 async def test_a_worker_of_an_older_version_is_reported(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("redbroker.engine.metadata.workers.ANNOUNCED", ())
+    monkeypatch.setattr("redbroker.engine.metadata.workers.PUBLISHED_LEVELS", ())
     await engine.workers.refresh()
     assert "does not use the rules" not in (await run("doctor")).out
     assert "until you update them: 127.0.0.1:19092" in (await run("cluster config --set num.partitions=3")).err

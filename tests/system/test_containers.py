@@ -17,7 +17,7 @@ from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient
 
 from examples.clients import QUIET, create_topic, leaders
-from redbroker.broker.listeners import listeners_of
+from redbroker.broker.listeners import load_checked_listeners
 from redbroker.settings.config import ENV_PREFIX, Settings
 from tests.support.clusters import Cluster
 from tests.support.servers import Server, free_port, started, wait_until
@@ -77,7 +77,7 @@ def test_the_secure_workers_accept_no_client_without_login_or_tls(monkeypatch: p
         assert not (settings.allow_anonymous or settings.http_allow_anonymous)
         assert settings.http_tls
         assert settings.http_tokens_file
-        assert [listener.protocol for listener in listeners_of(settings)] == ["sasl_ssl"]
+        assert [listener.protocol for listener in load_checked_listeners(settings)] == ["sasl_ssl"]
 
 
 def test_hadolint_accepts_the_dockerfile() -> None:

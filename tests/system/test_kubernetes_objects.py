@@ -13,7 +13,7 @@ import yaml
 
 from deploy.kubernetes.single_files import build, files, package
 from redbroker import __version__
-from redbroker.base.units import size_bytes
+from redbroker.base.units import parse_size_bytes
 from redbroker.broker.memory_limit import RECENT_SHARE
 from redbroker.console.__main__ import MEMORY_BYTES_MAX as CONSOLE_BYTES_MAX
 from redbroker.settings.config import Settings
@@ -118,7 +118,7 @@ def test_a_worker_may_use_all_the_memory_that_its_own_limits_allow() -> None:
     workers = [each for pod in templates() for each in pod["spec"]["containers"] if "9644" in str(each.get("ports"))]
     assert len(workers) > 2
     for each in workers:
-        limit = size_bytes(each["resources"]["limits"]["memory"])
+        limit = parse_size_bytes(each["resources"]["limits"]["memory"])
         assert limit > requests + responses + others + limit // RECENT_SHARE
 
 

@@ -58,7 +58,7 @@ async def test_subscriptions_move_to_the_new_master(address: MovingAddress) -> N
 
             async def receives() -> bool:
                 address.master.command("SPUBLISH", TAIL.decode(), "1 7")
-                return notifications.counter(TAIL) == 7
+                return notifications.get_counter(TAIL) == 7
 
             await until(receives)
             assert not address.replica.command("PUBSUB", "SHARDCHANNELS")

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import redbroker
-from redbroker.base.errors import install_fix
+from redbroker.base.errors import format_install_advice
 from tests.support.programs import ROOT
 
 FULL, THIN = (tomllib.loads((ROOT / each / "pyproject.toml").read_text()) for each in (".", "sdk"))
@@ -77,7 +77,7 @@ def test_the_command_that_installs_fits_the_package(
         (tmp_path / f"{name}-0.7.0.dist-info").mkdir()
     with monkeypatch.context() as patched:
         patched.setattr(sys, "path", [*(each for each in sys.path if "-packages" not in each), str(tmp_path)])
-        found = [install_fix(each).split("`")[1].split()[-1] for each in ("test", "schemas", "tier")]
+        found = [format_install_advice(each).split("`")[1].split()[-1] for each in ("test", "schemas", "tier")]
     assert found == [test, schemas, '".[tier]"']
 
 

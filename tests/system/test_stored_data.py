@@ -13,7 +13,7 @@ import pytest
 
 from redbroker.broker.api.describe_client_quotas import API as DESCRIBE_QUOTAS
 from redbroker.engine import Engine
-from redbroker.engine.groups.offsets import partition_of
+from redbroker.engine.groups.offsets import parse_partition_field
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.quorum.voter_file import Member, VoterFile
 from redbroker.machines.quorum.state import QuorumState
@@ -111,7 +111,7 @@ def test_a_lost_redis_is_restored_from_the_bucket(archive: Path, valkey: Server)
         async with Engine.open(Settings(storage_url=valkey.url)) as engine:
             await engine.security.load()
             [bounds] = await engine.log.bounds([(engine.topics.all()["tiered"], 0)])
-            offsets = {name: await engine.offsets.entries(name) for name in groups}
+            offsets = {name: await engine.offsets.load_entries(name) for name in groups}
             return engine.topics.all(), bounds, offsets, engine.security.acls
 
     with a_folder() as folder:
@@ -127,7 +127,7 @@ def test_a_lost_redis_is_restored_from_the_bucket(archive: Path, valkey: Server)
         assert topics[name].configs.items() >= TOPICS[name][1].items()
     assert (bounds.log_start_offset, bounds.log_end_offset) == (0, stored["end"]["tiered 0"])
     for name, entries in offsets.items():  # `orders` is not tiered: its records are lost, so the offsets have moved
-        found = sorted([*partition_of(field), each.metadata.rstrip("\0")] for field, _, each in entries)
+        found = sorted([*parse_partition_field(field), each.metadata.rstrip("\0")] for field, _, each in entries)
         assert found == [[*each[:2], each[3]] for each in stored["groups"][name]["offsets"]]
     assert len(acls) == len(stored["acls"])
 

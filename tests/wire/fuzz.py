@@ -17,11 +17,11 @@ from typing import Any
 from fastcrc import crc32
 
 from redbroker.base.errors import KafkaError
-from redbroker.broker.api import load
+from redbroker.broker.api import load_apis
 from redbroker.wire.compression import CODECS, compress, decompress
 from redbroker.wire.frame import read_request_header
 from redbroker.wire.records import HEADER_BYTES, Record, build_batch, iter_records
-from redbroker.wire.schema import MalformedMessage, Struct, decoder
+from redbroker.wire.schema import MalformedMessage, Struct, get_decoder
 from redbroker.wire.validation import check_produced
 from tests.wire.samples import encoded, malformed, object_of
 
@@ -29,7 +29,7 @@ from tests.wire.samples import encoded, malformed, object_of
 def fuzz_message(dice: random.Random, shape: Struct, version: int, flexible: bool) -> None:
     """Decode a valid message after changing some of its bytes."""
     valid = encoded(shape, version, flexible, object_of(dice, shape, version))
-    decode = decoder(shape, version, flexible)
+    decode = get_decoder(shape, version, flexible)
     for _ in range(10):
         data = malformed(dice, valid)
         with contextlib.suppress(MalformedMessage):
@@ -70,7 +70,7 @@ def main(seconds: float, seed: int) -> None:
     dice = random.Random(seed)
     targets: list[Any] = [
         (side, version, version >= api.flexible)
-        for api in load().values()
+        for api in load_apis().values()
         for side in (api.request, api.response)
         for version in range(api.low, api.high + 1)
     ]

@@ -6,7 +6,7 @@ import random
 from typing import Any
 from uuid import UUID
 
-from redbroker.wire.schema import NULL_UUID, Field, Struct, encoder
+from redbroker.wire.schema import NULL_UUID, Field, Struct, get_encoder
 
 SIZES = {"i8": 7, "i16": 15, "i32": 31, "i64": 63, "u16": 16, "u32": 32}
 TEXTS = ("", "a", "orders", "naïve ☃ 𝄞", "x" * 126, "y" * 127, "z" * 300)
@@ -66,7 +66,7 @@ def value_of(dice: random.Random, line: Field, version: int, tame: bool = False)
     kind = line.type
     if line.is_nullable(version) and not (tame and kind == "records") and dice.random() < 0.3:
         return None
-    if line.array:
+    if line.is_array:
         return [value_of(dice, line.item, version, tame) for _ in range(dice.choice((0, 1, 1, 2, 3)))]
     if line.struct is not None:
         return object_of(dice, line.struct, version, tame)
@@ -97,7 +97,7 @@ def object_of(dice: random.Random, struct: Struct, version: int, tame: bool = Fa
 
 def encoded(struct: Struct, version: int, flexible: bool, value: Any) -> bytes:
     parts: list[Any] = []
-    encoder(struct, version, flexible)(value, parts.append)
+    get_encoder(struct, version, flexible)(value, parts.append)
     return b"".join(parts)
 
 

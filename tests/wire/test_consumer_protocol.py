@@ -14,7 +14,7 @@ from redbroker.wire.consumer_protocol import (
     read_subscription,
     write_assignment,
 )
-from redbroker.wire.schema import MalformedMessage, encoder
+from redbroker.wire.schema import MalformedMessage, get_encoder
 
 Owned = SUBSCRIPTION.struct("owned_partitions")
 
@@ -37,7 +37,7 @@ def test_every_version_of_a_subscription_is_decoded() -> None:
     found = []
     for version in range(4):
         parts: list[bytes] = [version.to_bytes(2, "big")]
-        encoder(SUBSCRIPTION, version, False)(value, parts.append)
+        get_encoder(SUBSCRIPTION, version, False)(value, parts.append)
         found.append(read_subscription(b"".join(parts)))
     owned = (TopicPartition("a", 0), TopicPartition("a", 2))
     assert found == [

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from redbroker.wire.frame import RequestHeader, peek, read_request_header
+from redbroker.wire.frame import RequestHeader, peek_request_header, read_request_header
 from redbroker.wire.schema import MalformedMessage
 
 FIXED = "0003 000c 00000007"
@@ -21,7 +21,7 @@ def hexed(text: str) -> bytes:
 def test_a_request_header_has_api_version_correlation_id_and_client_id() -> None:
     buffer = hexed(FIXED + "0002 6869 ff")
     assert read_request_header(buffer, flexible=False) == (RequestHeader(3, 12, 7, "hi"), 12)
-    assert peek(buffer) == (3, 12, 7)
+    assert peek_request_header(buffer) == (3, 12, 7)
 
 
 @pytest.mark.parametrize("kind", [bytes, bytearray, memoryview])
@@ -50,7 +50,7 @@ def test_a_flexible_header_without_tagged_section_is_malformed() -> None:
 
 def test_peek_rejects_a_request_without_a_header() -> None:
     with pytest.raises(MalformedMessage):
-        peek(b"1234567")
+        peek_request_header(b"1234567")
 
 
 @given(st.binary(max_size=40), st.booleans())

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from redbroker.wire.schema import NULL_UUID, MalformedMessage, Struct, decoder, encoder, parse
+from redbroker.wire.schema import NULL_UUID, MalformedMessage, Struct, get_decoder, get_encoder, parse
 from tests.wire.samples import EVERYTHING, encoded, malformed, object_of
 
 ROOT = parse(EVERYTHING, "Everything")
@@ -20,7 +20,7 @@ at_every_version = pytest.mark.parametrize(("version", "flexible"), VERSIONS)
 
 
 def decoded(struct: Struct, version: int, flexible: bool, data: Any) -> Any:
-    value, pos = decoder(struct, version, flexible)(data, 0)
+    value, pos = get_decoder(struct, version, flexible)(data, 0)
     assert pos == len(data)
     return value
 
@@ -51,14 +51,14 @@ def test_every_type_of_buffer_can_be_decoded(version: int, flexible: bool, kind:
 def test_decoding_begins_at_a_position_and_returns_the_next(version: int, flexible: bool) -> None:
     message = object_of(random.Random(5), ROOT, version)
     data = encoded(ROOT, version, flexible, message)
-    assert decoder(ROOT, version, flexible)(b"head" + data + b"tail", 4) == (message, 4 + len(data))
+    assert get_decoder(ROOT, version, flexible)(b"head" + data + b"tail", 4) == (message, 4 + len(data))
 
 
 @at_every_version
 def test_a_truncated_message_is_malformed(version: int, flexible: bool) -> None:
     dice = random.Random(4)
     data = encoded(ROOT, version, flexible, object_of(dice, ROOT, version))
-    decode = decoder(ROOT, version, flexible)
+    decode = get_decoder(ROOT, version, flexible)
     for stop in range(len(data)):
         with pytest.raises(MalformedMessage):
             decode(data[:stop], 0)
@@ -77,7 +77,7 @@ def test_segments_of_records_are_not_copied(flexible: bool) -> None:
     struct = parse("records records", "Segments")
     segments = [b"ab", memoryview(b"cde"), bytearray(b"f")]
     parts: list[Any] = []
-    encoder(struct, 0, flexible)(struct.cls(records=segments), parts.append)
+    get_encoder(struct, 0, flexible)(struct.cls(records=segments), parts.append)
     assert all(any(part is segment for part in parts) for segment in segments)
     assert b"".join(parts) == encoded(struct, 0, flexible, struct.cls(records=b"abcdef"))
 
@@ -180,7 +180,7 @@ def test_text_that_is_not_utf8_is_malformed() -> None:
 def test_a_too_large_array_is_rejected_before_it_is_built(table: str, claim: str, flexible: bool) -> None:
     data = claim + "00" * 40
     one_field = parse(table, "Claim")
-    decode = decoder(one_field, 0, flexible)
+    decode = get_decoder(one_field, 0, flexible)
     tracemalloc.start()
     try:
         with pytest.raises(MalformedMessage, match="more items than bytes"):
@@ -202,14 +202,14 @@ def test_a_value_longer_than_the_message_is_malformed(kind: str, flexible: bool)
 @given(data=st.binary(max_size=300))
 def test_random_bytes_are_malformed_or_a_message(version: int, flexible: bool, data: bytes) -> None:
     with contextlib.suppress(MalformedMessage):
-        _, pos = decoder(ROOT, version, flexible)(data, 0)
+        _, pos = get_decoder(ROOT, version, flexible)(data, 0)
         assert pos <= len(data)
 
 
 @at_every_version
 def test_malformed_messages_use_little_memory(version: int, flexible: bool) -> None:
     dice = random.Random(version)
-    decode = decoder(ROOT, version, flexible)
+    decode = get_decoder(ROOT, version, flexible)
     valid = [encoded(ROOT, version, flexible, object_of(dice, ROOT, version)) for _ in range(20)]
     tracemalloc.start()
     try:
@@ -225,13 +225,13 @@ def test_malformed_messages_use_little_memory(version: int, flexible: bool) -> N
 
 
 def test_codecs_are_compiled_once() -> None:
-    assert decoder(ROOT, 1, False) is decoder(ROOT, 1, False)
-    assert encoder(ROOT, 1, False) is not encoder(ROOT, 2, True)
+    assert get_decoder(ROOT, 1, False) is get_decoder(ROOT, 1, False)
+    assert get_encoder(ROOT, 1, False) is not get_encoder(ROOT, 2, True)
 
 
 def test_a_message_with_too_many_items_is_rejected() -> None:
     root = parse("topics []\n    name str\n    parts []\n        index i8", "Many")
-    decode = decoder(root, 0, False)
+    decode = get_decoder(root, 0, False)
     parts = b"\x00\x00\x00\x64" + bytes(100)
     message = (3_000).to_bytes(4, "big") + (b"\x00\x01x" + parts) * 3_000  # 303,000 small items
     with pytest.raises(MalformedMessage, match="more than 200000 items"):

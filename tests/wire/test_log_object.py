@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from redbroker.base.errors import KafkaError
 from redbroker.wire.log_object import BLOCK_BYTES, HEAD_BYTES, AbortedRange, ObjectWriter, check_blocks, read_head
-from redbroker.wire.records import Record, build_batch, read_headers
+from redbroker.wire.records import Record, build_batch, iter_batch_headers
 
 TOPIC = uuid.UUID(int=7)
 sizes = st.lists(st.integers(0, 2 * BLOCK_BYTES), min_size=1, max_size=12)
@@ -43,17 +43,17 @@ def test_each_block_has_whole_batches_in_their_order(batch_sizes: list[int], abo
     for index, block in enumerate(head.blocks):
         batches = memoryview(data)[block.position : block.end]
         check_blocks([block], batches)
-        headers = list(read_headers(batches))
+        headers = list(iter_batch_headers(batches))
         assert len(headers) == 1 or block.nbytes <= BLOCK_BYTES
         assert headers[0].base_offset == block.first_offset
-        assert head.end_of(index) == headers[-1].base_offset + 2
+        assert head.get_block_end_offset(index) == headers[-1].base_offset + 2
         assert block.max_timestamp == max(header.max_timestamp for header in headers)
         found += headers
     assert [header.base_offset for header in found] == list(range(100, offset, 2))
     assert {header.partition_leader_epoch for header in found} == {9}
     for wanted in range(100, offset):
-        index = head.block_of(wanted)
-        assert head.blocks[index].first_offset <= wanted < head.end_of(index)
+        index = head.find_block_index(wanted)
+        assert head.blocks[index].first_offset <= wanted < head.get_block_end_offset(index)
 
 
 @given(st.integers(0, HEAD_BYTES + 500), st.integers(1, 255))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from redbroker.wire.partitioner import murmur2, partition_of
+from redbroker.wire.partitioner import choose_partition, murmur2
 
 # From Kafka's UtilsTest.testMurmur2, which uses signed numbers.
 VECTORS = {
@@ -27,4 +27,4 @@ def test_the_partition_is_the_same_as_in_kafka_python() -> None:
 
     for number in range(500):
         key = bytes(range(number % 37)) + str(number).encode()
-        assert partition_of(key, 7) == (kafkas(key) & 0x7FFFFFFF) % 7
+        assert choose_partition(key, 7) == (kafkas(key) & 0x7FFFFFFF) % 7

@@ -13,10 +13,10 @@ from redbroker.wire import record_set
 from redbroker.wire.record_set import (
     Record,
     decode_records,
-    join_columns,
+    encode_columns,
+    iter_decoded_records,
     join_records,
     read_varint,
-    split_records,
     to_varint,
 )
 
@@ -48,7 +48,7 @@ def test_varints_are_zig_zag_coded(value: int, data: str) -> None:
 @given(st.lists(records, max_size=5))
 def test_encoded_records_can_be_decoded(batch: list[Record]) -> None:
     data, count, last_delta, first_ms, max_ms = join_records(batch, 0)
-    assert list(split_records(data, count, 0, first_ms)) == batch
+    assert list(iter_decoded_records(data, count, 0, first_ms)) == batch
     assert (count, last_delta) == (len(batch), batch[-1].offset if batch else -1)
     assert max_ms == max((r.timestamp for r in batch), default=-1)
 
@@ -56,7 +56,7 @@ def test_encoded_records_can_be_decoded(batch: list[Record]) -> None:
 def test_offsets_are_relative_to_the_base_offset() -> None:
     data, count, last_delta, first_ms, _ = join_records([Record(105, 1000, None, b"v")], 100)
     assert last_delta == 5
-    assert list(split_records(data, count, 200, first_ms)) == [Record(205, 1000, None, b"v")]
+    assert list(iter_decoded_records(data, count, 200, first_ms)) == [Record(205, 1000, None, b"v")]
 
 
 @given(
@@ -89,12 +89,12 @@ def check_columns(values: list[bytes], keys: list[bytes | None] | None, since: l
         )
         for place, value in enumerate(values)
     ]
-    assert join_columns(values, keys, headers, since, times_ms) == join_records(rows, 0)[0]
+    assert encode_columns(values, keys, headers, since, times_ms) == join_records(rows, 0)[0]
 
 
 def test_append_time_replaces_the_timestamps_of_records() -> None:
     data, count, _, first_ms, _ = join_records([Record(0, 5, b"k", None), Record(1, 9, None, b"v")], 0)
-    assert [r.timestamp for r in split_records(data, count, 0, first_ms, append_time_ms=77)] == [77, 77]
+    assert [r.timestamp for r in iter_decoded_records(data, count, 0, first_ms, append_time_ms=77)] == [77, 77]
 
 
 def test_malformed_records_raise_only_corrupt_message() -> None:
@@ -111,7 +111,7 @@ def test_malformed_records_raise_only_corrupt_message() -> None:
         malformed[dice.randrange(len(malformed))] ^= 1 << dice.randrange(8)
         del malformed[dice.randrange(1, 3 * len(malformed)) :]
         try:
-            list(split_records(bytes(malformed), count, 0, first_ms))
+            list(iter_decoded_records(bytes(malformed), count, 0, first_ms))
         except KafkaError as error:
             assert error.code == ErrorCode.CORRUPT_MESSAGE
 
@@ -120,7 +120,7 @@ def test_malformed_records_raise_only_corrupt_message() -> None:
 def test_a_wrong_record_count_is_corrupt(count: int) -> None:
     data, _, _, first_ms, _ = join_records([Record(i, i, b"key", b"value") for i in range(4)], 0)
     with pytest.raises(KafkaError):
-        list(split_records(data, count, 0, first_ms))
+        list(iter_decoded_records(data, count, 0, first_ms))
 
 
 @pytest.mark.parametrize(
@@ -137,7 +137,7 @@ def test_a_wrong_record_count_is_corrupt(count: int) -> None:
 )
 def test_the_error_contains_the_reason(record: str, why: str) -> None:
     with pytest.raises(KafkaError, match=why):
-        list(split_records(bytes.fromhex(record), 1, 0, 0))
+        list(iter_decoded_records(bytes.fromhex(record), 1, 0, 0))
 
 
 def test_a_too_large_count_uses_no_memory() -> None:
@@ -149,7 +149,7 @@ def test_a_too_large_count_uses_no_memory() -> None:
 def test_offsets_and_times_above_64_bits_are_corrupt(base_offset: int, first_ms: int) -> None:
     data, *_ = join_records([Record(0, 1, None, b"v"), Record(1, 2, None, b"v")], 0)
     with pytest.raises(KafkaError, match="exceeds 64 bits"):
-        list(split_records(data, 2, base_offset, first_ms))
+        list(iter_decoded_records(data, 2, base_offset, first_ms))
 
 
 def test_without_the_compiled_decoder_python_decodes(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,13 +23,13 @@ from redbroker.client.types import ConsumerRecord
 from redbroker.wire import record_set
 from redbroker.wire.record_set import (
     Record,
-    Shape,
+    RecordShape,
     decode_records,
+    encode_columns,
     is_compiled,
-    join_columns,
+    iter_decoded_records,
     join_records,
     newest_time,
-    split_records,
     to_varint,
 )
 from tests.support.tools import need_compiled
@@ -37,8 +37,8 @@ from tests.support.tools import need_compiled
 need_compiled(is_compiled())
 from redbroker.wire import _record_set  # noqa: E402
 
-SHAPE: Shape = (ConsumerRecord, ("flights", 2), (9,))
-BARE: Shape = (Record, (), ())
+SHAPE: RecordShape = (ConsumerRecord, ("flights", 2), (9,))
+BARE: RecordShape = (Record, (), ())
 INT64_MIN = -(2**63)
 INT64_MAX = 2**63 - 1
 EDGES = sorted(
@@ -77,10 +77,10 @@ def agreed(
     base_offset: int = 100,
     first_ms: int = 1_000,
     append_time_ms: int | None = None,
-    shape: Shape = SHAPE,
+    shape: RecordShape = SHAPE,
 ) -> list[tuple[Any, ...]] | tuple[ErrorCode, str]:
     """Decode with both decoders, and return their result: records or an error."""
-    plain = tried(lambda: list(split_records(data, count, base_offset, first_ms, append_time_ms, shape)))
+    plain = tried(lambda: list(iter_decoded_records(data, count, base_offset, first_ms, append_time_ms, shape)))
     assert tried(lambda: decode_records(data, count, base_offset, first_ms, append_time_ms, shape)) == plain
     with pytest.MonkeyPatch.context() as patch:
         stated = record_set.count_headers(data)
@@ -134,7 +134,7 @@ def joined(batch: list[Record]) -> bytes:
     st.lists(records, max_size=5), int64s, int64s, st.none() | st.integers(0, INT64_MAX), st.sampled_from([SHAPE, BARE])
 )
 def test_valid_batches_return_the_same_records(
-    batch: list[Record], base_offset: int, first_ms: int, append_time_ms: int | None, shape: Shape
+    batch: list[Record], base_offset: int, first_ms: int, append_time_ms: int | None, shape: RecordShape
 ) -> None:
     data = joined(batch)
     found = agreed(data, len(batch), 100, 0, None, BARE)
@@ -148,7 +148,7 @@ def test_the_newest_time_is_the_same(batch: list[Record], first_ms: int, draw: s
     data = bytearray(joined(batch))
     if draw.draw(st.booleans()):
         data[draw.draw(st.integers(0, len(data) - 1))] = draw.draw(st.integers(0, 255))
-    plain = tried(lambda: [(max(each.timestamp for each in split_records(data, len(batch), 0, first_ms)),)])
+    plain = tried(lambda: [(max(each.timestamp for each in iter_decoded_records(data, len(batch), 0, first_ms)),)])
     if "UTF-8" not in str(plain):  # newest_time does not check text
         assert tried(lambda: [(newest_time(data, len(batch), first_ms),)]) == plain
 
@@ -158,7 +158,7 @@ def test_the_fields_of_a_record_have_the_same_types() -> None:
     data += framed(b"\0\0\x04\x01\x01\x80\0")  # the count of headers is zero, in more bytes than needed
     for one, other in zip(
         decode_records(data, count + 1, 0, 5, None, SHAPE),
-        split_records(data, count + 1, 0, 5, None, SHAPE),
+        iter_decoded_records(data, count + 1, 0, 5, None, SHAPE),
         strict=True,
     ):
         assert type(one) is type(other) is ConsumerRecord
@@ -381,7 +381,7 @@ def test_the_garbage_collector_does_not_track_records_without_headers() -> None:
     assert gc.is_tracked(found)
     assert [gc.is_tracked(each) for each in found] == [bool(each.headers) for each in found]
     gc.collect()
-    assert found == list(split_records(data, count, 0, 0, None, SHAPE))
+    assert found == list(iter_decoded_records(data, count, 0, 0, None, SHAPE))
 
 
 def test_a_cycle_through_a_record_is_collected() -> None:
@@ -422,7 +422,7 @@ def test_the_garbage_collector_never_returns_incomplete_objects() -> None:
 
 def test_threads_can_decode_at_the_same_time() -> None:
     data, count = many()
-    wanted = list(split_records(data, count, 0, 0, None, SHAPE))
+    wanted = list(iter_decoded_records(data, count, 0, 0, None, SHAPE))
     buffer = bytearray(data)
     results: list[bool] = []
 
@@ -453,10 +453,10 @@ def test_both_encoders_write_the_same_bytes(rows: list[Any], data: st.DataObject
     near = st.integers(-(2**62), 2**62)  # the difference of two has 64 bits
     times_ms = data.draw(st.lists(near, min_size=len(since), max_size=len(since)))
     columns = values, keys if data.draw(st.booleans()) else None, dict(enumerate(some)), since, times_ms
-    compiled = join_columns(*columns)
+    compiled = encode_columns(*columns)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(record_set, "compiled", None)
-        assert join_columns(*columns) == compiled
+        assert encode_columns(*columns) == compiled
 
 
 @pytest.mark.parametrize(

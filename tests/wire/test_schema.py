@@ -17,11 +17,11 @@ import pytest
 from kio import index as kio_index
 from kio import serial as kio_serial
 
-from redbroker.broker.api import APIS, load
-from redbroker.wire.schema import Field, MalformedMessage, Struct, decoder
+from redbroker.broker.api import APIS, load_apis
+from redbroker.wire.schema import Field, MalformedMessage, Struct, get_decoder
 from tests.wire.samples import encoded, malformed, object_of
 
-load()
+load_apis()
 MESSAGES_EACH = 12
 BROKEN_MESSAGES_EACH = 30
 KAFKA_PYTHON = [
@@ -57,7 +57,7 @@ def as_kafka_python(struct: Struct, value: Any, cls: Any, version: int, flexible
 
 
 def is_default(line: Field, value: Any) -> bool:
-    if line.struct is not None and not line.array and line.nullable_versions is None:
+    if line.struct is not None and not line.is_array and line.nullable_versions is None:
         return bool(value == line.struct.cls())
     return bool(value == line.default)
 
@@ -65,7 +65,7 @@ def is_default(line: Field, value: Any) -> bool:
 def convert(line: Field, value: Any, theirs: Any, version: int, flexible: bool) -> Any:
     if value is None or line.struct is None:
         return value
-    if line.array:
+    if line.is_array:
         return [as_kafka_python(line.struct, item, theirs.data_class, version, flexible) for item in value]
     return as_kafka_python(line.struct, value, theirs.data_class, version, flexible)
 
@@ -84,7 +84,7 @@ def same(struct: Struct, mine: Any, theirs: Any, version: int, flexible: bool) -
 def compare(line: Field, mine: Any, theirs: Any, version: int, flexible: bool) -> None:
     if mine is None or (line.type == "uuid" and mine.int == 0):
         assert theirs is None or theirs.int == 0, line.name
-    elif line.array:
+    elif line.is_array:
         assert len(mine) == len(theirs), line.name
         for left, right in zip(mine, theirs, strict=True):
             compare(line.item, left, right, version, flexible)
@@ -116,7 +116,7 @@ def test_kafka_python_writes_the_same_bytes(api: Any, side: str) -> None:
             data = encoded(struct, version, flexible, message)
             theirs = as_kafka_python(struct, message, cls, version, flexible)
             assert data == bytes(theirs.encode(version=version)), f"v{version} {message}"
-            again, pos = decoder(struct, version, flexible)(data, 0)
+            again, pos = get_decoder(struct, version, flexible)(data, 0)
             assert pos == len(data)
             assert encoded(struct, version, flexible, again) == data
 
@@ -155,7 +155,7 @@ def test_malformed_messages_raise_only_malformed_message(api: Any, side: str) ->
     dice = random.Random(struct.name)
     for version in range(api.low, api.high + 1):
         flexible = version >= api.flexible
-        decode = decoder(struct, version, flexible)
+        decode = get_decoder(struct, version, flexible)
         valid = [encoded(struct, version, flexible, object_of(dice, struct, version)) for _ in range(3)]
         for _ in range(BROKEN_MESSAGES_EACH):
             data = malformed(dice, dice.choice(valid))

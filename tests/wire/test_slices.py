@@ -16,7 +16,7 @@ from redbroker.wire.records import (
     read_header,
     with_append_time,
 )
-from redbroker.wire.slices import keep_slices, slices
+from redbroker.wire.slices import build_batch_from_slices, iter_slices
 
 RECORDS = st.lists(
     st.tuples(
@@ -39,25 +39,25 @@ def test_the_new_batch_has_exactly_the_kept_records(rows: list[tuple], codec: st
         batch = with_append_time(batch, 77)
     header = read_header(batch)
     payload = decompress(header.codec, batch[HEADER_BYTES:], 1 << 20)
-    found = list(slices(payload, header.count))
+    found = list(iter_slices(payload, header.count))
     records = list(iter_records(batch))
-    assert [(each.key, each.delta, each.tombstone) for each in found] == [
+    assert [(each.key, each.offset_delta, each.is_tombstone) for each in found] == [
         (record.key, record.offset, record.value is None) for record in records
     ]
-    kept = [each for each in found if mask >> each.delta & 1] or found[:1]
-    smaller = keep_slices(header, payload, kept)
-    assert list(iter_records(smaller)) == [records[each.delta] for each in kept]
+    kept = [each for each in found if mask >> each.offset_delta & 1] or found[:1]
+    smaller = build_batch_from_slices(header, payload, kept)
+    assert list(iter_records(smaller)) == [records[each.offset_delta] for each in kept]
     after = read_header(smaller)
     assert after.last_offset_delta == header.last_offset_delta
     assert after[9:12] == header[9:12]
     assert after.attributes == header.attributes
-    assert after.max_timestamp == max(records[each.delta].timestamp for each in kept)
+    assert after.max_timestamp == max(records[each.offset_delta].timestamp for each in kept)
 
 
 @given(st.binary(max_size=60), st.integers(0, 5))
 def test_malformed_payloads_are_corrupt(data: bytes, count: int) -> None:
     try:
-        list(slices(data, count))
+        list(iter_slices(data, count))
     except KafkaError as malformed:
         assert malformed.code is ErrorCode.CORRUPT_MESSAGE
 
@@ -65,4 +65,4 @@ def test_malformed_payloads_are_corrupt(data: bytes, count: int) -> None:
 def test_a_payload_with_too_many_records_is_corrupt() -> None:
     batch = build_batch([Record(0, 1, b"k", b"v", []), Record(1, 1, b"k", b"v", [])])
     with pytest.raises(KafkaError):
-        list(slices(batch[HEADER_BYTES:], 1))
+        list(iter_slices(batch[HEADER_BYTES:], 1))

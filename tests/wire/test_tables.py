@@ -32,7 +32,7 @@ def test_every_option_is_parsed() -> None:
     assert 1 not in strict.versions and 2 in strict.versions
     assert rack.versions == Versions(1, 3)
     assert not rack.is_nullable(1) and rack.is_nullable(2)
-    assert topics.array and topics.struct is not None
+    assert topics.is_array and topics.struct is not None
     assert [f.name for f in topics.struct.fields] == ["name", "partitions"]
     assert (cursor.tag, maybe.tag) == (None, 4)
 

@@ -14,8 +14,15 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.wire import validation
 from redbroker.wire.compression import CODECS
 from redbroker.wire.record_set import is_compiled
-from redbroker.wire.records import HEADER_BYTES, Record, batch_of_payload, build_batch, iter_records, read_header
-from redbroker.wire.validation import FRESH_MS, check_produced, largest_timestamp, recompress
+from redbroker.wire.records import (
+    HEADER_BYTES,
+    Record,
+    build_batch,
+    build_batch_from_payload,
+    iter_records,
+    read_header,
+)
+from redbroker.wire.validation import FRESH_MS, check_produced, find_max_timestamp, recompress
 from tests.support.errors import raises_code
 from tests.support.tools import need_compiled
 
@@ -149,7 +156,7 @@ def batch_with(max_ms: int, codec: str, *times_ms: int, count: int | None = None
 
 
 def largest(batch: bytes) -> int:
-    return largest_timestamp(batch, read_header(batch), NOW_MS)
+    return find_max_timestamp(batch, read_header(batch), NOW_MS)
 
 
 @every_codec
@@ -195,7 +202,7 @@ def test_a_wrong_record_count_is_rejected(codec: str, count: int) -> None:
 
 @pytest.mark.parametrize("count", [1_000, 2**31 - 1])
 def test_a_compressed_batch_cannot_claim_many_records(count: int) -> None:
-    batch = batch_of_payload(b"garbage", count, count - 1, NOW_MS - 1, NOW_MS, "gzip")
+    batch = build_batch_from_payload(b"garbage", count, count - 1, NOW_MS - 1, NOW_MS, "gzip")
     with raises_code(ErrorCode.INVALID_RECORD):
         largest(batch)
 

@@ -9,12 +9,12 @@ import orjson
 
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.remote.brokers import Brokers, checked, is_lost
+from redbroker.remote.brokers import Brokers, is_lost, raise_if_error
 
 if TYPE_CHECKING:
     from redbroker.admin.reports import PartitionRange
     from redbroker.admin.reports.catalog import Report, Result
-    from redbroker.remote.leaders import Part, Shape
+    from redbroker.remote.leaders import Part, PartitionApi
     from redbroker.security.permissions import Permission
 
 RETRY_S = 30.0
@@ -51,17 +51,17 @@ class PortConnection:
                 raise KafkaError(error.code, f"{error.message} The change may be stored: look first.") from None
             raise
 
-    async def ask_about_partitions(self, shape: Shape, parts: Sequence[Part], /, **fields: Any) -> list[Any]:
+    async def ask_about_partitions(self, shape: PartitionApi, parts: Sequence[Part], /, **fields: Any) -> list[Any]:
         """Send a request about partitions of one topic. Return for each its struct of the response, or its error.
 
         `shape` names the API, and how it lists partitions. Each of `parts` is a topic, a partition, and its fields in
         the request. The request may be repeated. An error of the whole response is raised.
         """
-        response = await self.ask(shape.api, **shape.fields(parts), **fields)
+        response = await self.ask(shape.api, **shape.build_fields(parts), **fields)
         if hasattr(response, "error_code"):
-            checked(response)
+            raise_if_error(response)
         results = []
-        for result in shape.results(self.brokers, parts, response):
+        for result in shape.parse_results(self.brokers, parts, response):
             if isinstance(result, KafkaError):
                 topic = parts[0][0]
                 result = _add_message(result, topic.name)
@@ -83,7 +83,7 @@ class PortConnection:
         range_structs = [{"partition": partition, "start": start, "end": end} for partition, start, end in ranges]
         option_structs = [{"name": key, "value": value} for key, value in options.items()]
         response = await self.ask("report", report=report.name, name=name, ranges=range_structs, options=option_structs)
-        return cast("Result", orjson.loads(checked(response).json))
+        return cast("Result", orjson.loads(raise_if_error(response).json))
 
     def parse_error(self, result: Any, permission: Permission, name: str) -> KafkaError | None:
         """Return the error in a struct of a response, or None if it has none.
@@ -91,12 +91,12 @@ class PortConnection:
         Some APIs have no error messages. So if the worker has denied the request, the message is built here, and says
         that the client lacks `permission` on the resource `name`.
         """
-        error = self.brokers.error(result, (permission, name))
+        error = self.brokers.find_error(result, (permission, name))
         return _add_message(error, name) if error else None
 
     def build_permission_error(self, permission: Permission, name: str) -> KafkaError:
         """Return the error that a worker sends if the client lacks this permission on the resource `name`."""
-        return self.brokers.refusal(permission, name)
+        return self.brokers.make_permission_error(permission, name)
 
 
 def _add_message(error: KafkaError, topic_name: str) -> KafkaError:

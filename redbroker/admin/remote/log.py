@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.admin.reports import catalog
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Bounds, Read, ReadResult
-from redbroker.remote.fetches import FETCH, part_of, result_of
+from redbroker.remote.fetches import FETCH, make_fetch_part, parse_fetch_result
 from redbroker.remote.log import ARRIVING_MS, DELETE_RECORDS, LIST_OFFSETS, TIMEOUT_MS
 
 if TYPE_CHECKING:
@@ -77,7 +77,7 @@ class RecordRequests:
         """Send a Fetch that waits up to `wait_ms` for a record. Return the struct or the error of each partition."""
         return await self.connection.ask_about_partitions(
             FETCH,
-            [part_of(read) for read in reads],
+            [make_fetch_part(read) for read in reads],
             max_wait_ms=wait_ms,
             min_bytes=1,
             max_bytes=max_bytes,
@@ -111,4 +111,4 @@ def _parse_fetch_result(read: Read, result: Any) -> ReadResult | KafkaError:
         )
     if code is ErrorCode.THROTTLING_QUOTA_EXCEEDED:
         return OMITTED_RESULT
-    return result_of(read, result)
+    return parse_fetch_result(read, result)

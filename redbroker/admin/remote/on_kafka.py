@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from redbroker.admin.remote.connection import RETRY_S
 from redbroker.admin.remote.through_engine import ThroughEngine
 from redbroker.admin.reports import catalog
-from redbroker.admin.topics import bounds_of
+from redbroker.admin.topics import load_all_bounds
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.groups.errors import check_group_id
-from redbroker.remote.brokers import GROUP, checked
+from redbroker.remote.brokers import GROUP_KEY_TYPE, raise_if_error
 from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.types import ConfigSource
 from redbroker.wire.consumer_protocol import read_assignment
@@ -84,13 +84,13 @@ class OnKafka(ThroughEngine):
             return None
         offsets = await self._load_offsets(group)
         topic_names = {topic for topic, _ in offsets} | _list_assigned_topics(group)
-        existing_topics = self.topics()
+        existing_topics = self.get_topics()
         lag = 0
         for topic_name in topic_names:
             topic = existing_topics.get(topic_name)
             if topic is None:
                 continue
-            for partition, bounds in enumerate(await bounds_of(self, topic)):
+            for partition, bounds in enumerate(await load_all_bounds(self, topic)):
                 next_offset = max(bounds.log_start_offset, offsets.get((topic_name, partition), 0))
                 lag += max(0, bounds.high_watermark - next_offset)
         members = [{"member": member.member_id, "client": member.client_id} for member in group.description.members]
@@ -107,7 +107,7 @@ class OnKafka(ThroughEngine):
 
     async def _load_configs(self, name: str) -> tuple[Mapping[str, str], Mapping[str, str]]:
         """Return the configs that are set on a topic, and the defaults of the others, from DescribeConfigs."""
-        configs = [config for config in await self.described_configs(name) if config.value is not None]
+        configs = [config for config in await self.describe_configs(name) if config.value is not None]
         own_configs = {config.name: config.value for config in configs if config.config_source == ConfigSource.TOPIC}
         defaults = dict(self._topics[name].defaults or {})
         defaults |= {config.name: config.value for config in configs if config.name not in own_configs}
@@ -115,7 +115,7 @@ class OnKafka(ThroughEngine):
 
     async def _change_group(self, api: str, name: str, /, **fields: Any) -> Any:
         """Send a request that changes a group to its coordinator, once, and return the response."""
-        async with self.engine.brokers.coordinator(GROUP, name) as coordinator:
+        async with self.engine.brokers.use_coordinator(GROUP_KEY_TYPE, name) as coordinator:
             return await self.connection.ask_once(api, to=coordinator, **fields)
 
     async def _find_group(self, name: str) -> _KafkaGroup | None:
@@ -141,7 +141,7 @@ class OnKafka(ThroughEngine):
         offsets = {}
         for topic in result.topics:
             for partition in topic.partitions:
-                if checked(partition).start_offset >= 0:
+                if raise_if_error(partition).start_offset >= 0:
                     offsets[topic.topic_name, partition.partition_index] = partition.start_offset
         return offsets
 
@@ -150,7 +150,7 @@ class OnKafka(ThroughEngine):
         brokers = self.engine.brokers
 
         async def ask() -> Any:
-            async with brokers.coordinator(GROUP, name) as coordinator:
+            async with brokers.use_coordinator(GROUP_KEY_TYPE, name) as coordinator:
                 response = await brokers.ask(api, to=coordinator, **fields)
                 return brokers.check(response.groups[0], (Permission.DESCRIBE_GROUP, name))
 

@@ -13,22 +13,22 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.admin.remote.connection import RETRY_S
 from redbroker.base.backoff import Backoff
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine.log.compression import AutoCompression, compressed_batch
+from redbroker.engine.log.compression import AutoCompression, build_compressed_batch
 from redbroker.remote.appends import PRODUCE
-from redbroker.remote.brokers import checked, is_lost
+from redbroker.remote.brokers import is_lost, raise_if_error
 from redbroker.security.permissions import Permission
 from redbroker.security.quotas import PRODUCER_BYTES
-from redbroker.wire.partitioner import partition_of
+from redbroker.wire.partitioner import choose_partition
 from redbroker.wire.record_set import join_records
 from redbroker.wire.records import HEADER_BYTES, Record, build_batch
-from redbroker.wire.validation import too_large
+from redbroker.wire.validation import format_too_large
 
 if TYPE_CHECKING:
     from redbroker.admin.remote.through_port import ThroughPort
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 BATCH_BYTES = 256 << 10
 QUOTA_WAIT_S = 600.0
@@ -100,17 +100,19 @@ class PortProducer:
         """
         time_ms = time.time_ns() // 1_000_000 if timestamp_ms is None else timestamp_ms
         record = Record(0, time_ms, key, value, headers)  # it gets its offset in the batch later
-        metadata = self._port.topics()[topic]
+        metadata = self._port.get_topics()[topic]
         bytes_max = metadata.max_message_bytes
         may_be_too_large = 2 * _estimate_bytes(record) + HEADER_BYTES > bytes_max
         if may_be_too_large:  # only then is the exact size worth an encoding
             batch_bytes = len(build_batch([record]))
             if batch_bytes > bytes_max:
-                raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, too_large("A record", batch_bytes, bytes_max, topic))
+                raise KafkaError(
+                    ErrorCode.MESSAGE_TOO_LARGE, format_too_large("A record", batch_bytes, bytes_max, topic)
+                )
         if metadata.compacted and key is None:
             raise KafkaError(ErrorCode.INVALID_RECORD, f"{topic} is compacted, so its records need a key.")
         if partition is None and key is not None:
-            partition = partition_of(bytes(key), metadata.partitions)
+            partition = choose_partition(bytes(key), metadata.partitions)
         elif partition is None:
             partition = (self._keyless_rotation + self._keyless_bytes // BATCH_BYTES) % metadata.partitions
             self._keyless_bytes += _estimate_bytes(record)
@@ -218,16 +220,16 @@ class PortProducer:
         """Send records as one idempotent batch, after getting a producer id if there is none. Raises `KafkaError`."""
         topic_name, partition = partition_key
         connection = self._port.connection
-        topic = self._port.topics()[topic_name]
+        topic = self._port.get_topics()[topic_name]
         if self._identity is None:
             response = await connection.ask("init_producer_id", transactional_id=None)
             if response.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:  # the user may write to no topic
                 raise connection.build_permission_error(Permission.WRITE_TOPIC, topic.name)
-            self._identity = checked(response)
+            self._identity = raise_if_error(response)
             self._next_sequences.clear()
         numbered_records = (record._replace(offset=index) for index, record in enumerate(records))
         payload, count, _, first_ms, max_ms = join_records(numbered_records, 0)
-        batch = compressed_batch(
+        batch = build_compressed_batch(
             payload,
             count,
             first_ms,

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.admin.cluster import ClusterSecurity
 from redbroker.base.errors import KafkaError
-from redbroker.remote.brokers import checked, is_lost
+from redbroker.remote.brokers import is_lost, raise_if_error
 from redbroker.security.acls import AclBinding, AclFilter, Operation, PatternType, PermissionType, ResourceType
-from redbroker.security.quotas import QuotaEntity, Quotas, entity_of, names_of
+from redbroker.security.quotas import QuotaEntity, Quotas, build_entity, get_entity_names
 from redbroker.security.scram import ITERATIONS_NEW, SALT_BYTES, Mechanism
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ class PortSecurity(ClusterSecurity):
         self._connection = connection
 
     async def load_users(self) -> dict[str, list[Mechanism]]:
-        response = checked(await self._connection.ask("describe_user_scram_credentials"))
+        response = raise_if_error(await self._connection.ask("describe_user_scram_credentials"))
         users = {}
         for result in response.results:
             users[result.user] = [Mechanism(info.mechanism) for info in result.credential_infos]
@@ -81,7 +81,7 @@ class PortSecurity(ClusterSecurity):
             fields = _build_credential_change(name, mechanism, new_passwords.get(mechanism))
             try:
                 response = await self._connection.ask_once("alter_user_scram_credentials", **fields)
-                checked(response.results[0])
+                raise_if_error(response.results[0])
             except KafkaError as error:
                 # The worker closes the connection at once, so a lost login shows that the change has succeeded.
                 ends_login = name == login.user and mechanism is mechanisms[-1]
@@ -94,7 +94,7 @@ class PortSecurity(ClusterSecurity):
 
     async def load_acls(self) -> list[AclBinding]:
         match_all = _build_filter_fields(AclFilter())
-        response = checked(await self._connection.ask("describe_acls", **match_all))
+        response = raise_if_error(await self._connection.ask("describe_acls", **match_all))
         bindings = []
         for resource in response.resources:
             bindings += [_parse_acl(resource, acl) for acl in resource.acls]
@@ -104,25 +104,25 @@ class PortSecurity(ClusterSecurity):
         creations = [dict(zip(CREATION_FIELDS, acl, strict=True)) for acl in acls]
         response = await self._connection.ask("create_acls", creations=creations)
         for result in response.results:
-            checked(result)
+            raise_if_error(result)
 
     async def remove_acls(self, acls: Collection[AclBinding]) -> None:
         filters = [_build_filter_fields(AclFilter(*acl)) for acl in acls]
         response = await self._connection.ask("delete_acls", filters=filters)
         for result in response.filter_results:
-            checked(result)
+            raise_if_error(result)
 
     async def load_quotas(self) -> Quotas:
-        response = checked(await self._connection.ask("describe_client_quotas"))
+        response = raise_if_error(await self._connection.ask("describe_client_quotas"))
         quotas = {}
         for entry in response.entries:
-            entity = entity_of({part.entity_type: part.entity_name for part in entry.entity})
+            entity = build_entity({part.entity_type: part.entity_name for part in entry.entity})
             quotas[entity] = {quota.key: quota.value for quota in entry.values}
         return quotas
 
     async def change_quotas(self, entity: QuotaEntity, values: Mapping[str, float | None]) -> None:
         entity_parts = [
-            {"entity_type": entity_type, "entity_name": name} for entity_type, name in names_of(entity).items()
+            {"entity_type": entity_type, "entity_name": name} for entity_type, name in get_entity_names(entity).items()
         ]
         operations = [
             {"key": key, "value": float(value or 0), "remove": value is None} for key, value in values.items()
@@ -130,7 +130,7 @@ class PortSecurity(ClusterSecurity):
         response = await self._connection.ask(
             "alter_client_quotas", entries=[{"entity": entity_parts, "ops": operations}]
         )
-        checked(response.entries[0])
+        raise_if_error(response.entries[0])
 
 
 def _build_credential_change(name: str, mechanism: Mechanism, password: str | None) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.offsets import Committed
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS
-from redbroker.remote.topics import SPREAD_S, TOPIC
+from redbroker.remote.topics import SPREAD_S, TOPIC_RESOURCE_TYPE
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -39,15 +39,15 @@ class ThroughEngine(ThroughPort):
         super().__init__(engine.settings, PortConnection(engine.brokers))
         self.engine = engine
 
-    async def described_configs(self, name: str) -> list[Any]:
+    async def describe_configs(self, name: str) -> list[Any]:
         """Load all configs of a topic, as the structs of a DescribeConfigs response."""
-        resources = [{"resource_type": TOPIC, "resource_name": name, "configuration_keys": None}]
+        resources = [{"resource_type": TOPIC_RESOURCE_TYPE, "resource_name": name, "configuration_keys": None}]
         response = await self.connection.ask("describe_configs", resources=resources)
         [result] = response.results
         self.engine.brokers.check(result, (Permission.DESCRIBE_CONFIGS_TOPIC, name))
         return list(result.configs)
 
-    async def committed(self, name: str) -> Mapping[TopicPartition, Committed]:
+    async def load_committed_offsets(self, name: str) -> Mapping[TopicPartition, Committed]:
         """Load where a group of any type continues in each partition. Those of a share group have only an offset."""
         report = await self.load_report(catalog.GROUP_OFFSETS, name)
         if report and report["share"]:
@@ -57,7 +57,7 @@ class ThroughEngine(ThroughPort):
             }
         return await self.engine.offsets.fetch(name)
 
-    async def groups(self, types: Collection[str] = ()) -> list[ListedGroup]:
+    async def list_groups(self, types: Collection[str] = ()) -> list[ListedGroup]:
         groups = await Backoff(0.05, 1.0).retry(lambda: self.engine.groups.list(types), within_s=RETRY_S)
         return list(groups)
 
@@ -114,4 +114,4 @@ class ThroughEngine(ThroughPort):
                 await self.engine.topics.reload()
                 if has_change(self.engine.topics.all().get(name)):
                     return
-            await backoff.pause()
+            await backoff.sleep()

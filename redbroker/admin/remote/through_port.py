@@ -14,7 +14,7 @@ from redbroker.admin.remote.security import PortSecurity
 from redbroker.admin.remote.topics import TopicRequests
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.groups.group_list import ListedGroup
-from redbroker.remote.brokers import Brokers, checked
+from redbroker.remote.brokers import Brokers, raise_if_error
 from redbroker.remote.target import Target
 from redbroker.security.permissions import Permission
 
@@ -38,7 +38,7 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
     @asynccontextmanager
     async def open(cls, settings: Settings, password: Callable[[], str]) -> AsyncIterator[ThroughPort]:
         """Connect to a worker, log in, and read the topics. The connection is closed at the end of the block."""
-        brokers = Brokers(Target.of(settings, password), only_one=True)
+        brokers = Brokers(Target.from_settings(settings, password), only_one=True)
         try:
             await brokers.open()
             port = cls(settings, PortConnection(brokers))
@@ -60,8 +60,8 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
         """Return no ids: only Redis lists stream applications."""
         return ()
 
-    async def groups(self, types: Collection[str] = ()) -> list[ListedGroup]:
-        response = checked(await self.connection.ask("list_groups", types_filter=list(types)))
+    async def list_groups(self, types: Collection[str] = ()) -> list[ListedGroup]:
+        response = raise_if_error(await self.connection.ask("list_groups", types_filter=list(types)))
         return [
             ListedGroup(group.group_id, group.group_type, group.protocol_type, group.group_state)
             for group in response.groups
@@ -100,7 +100,7 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
         structs = [_build_offsets_struct(topic, offsets, share=share) for topic in topics.values()]
         if share:
             response = await self._change_group("alter_share_group_offsets", name, group_id=name, topics=structs)
-            topic_results = checked(response).responses
+            topic_results = raise_if_error(response).responses
         else:
             response = await self._change_group("offset_commit", name, group_id=name, topics=structs)
             topic_results = response.topics
@@ -113,13 +113,13 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
 
     async def change_queue(self, queue: str, change: QueueChange, job: str = "") -> str:
         response = await self.connection.ask_once("change_queue", queue=queue, change=change, job=job)
-        return str(checked(response).outcome)
+        return str(raise_if_error(response).outcome)
 
     async def abort_transaction(self, transactional_id: str, number: int) -> bool:
         response = await self.connection.ask_once(
             "abort_transaction", transactional_id=transactional_id, transaction=number
         )
-        return bool(checked(response).aborted)
+        return bool(raise_if_error(response).aborted)
 
 
 def _build_offsets_struct(topic: Topic, offsets: Mapping[TopicPartition, int], *, share: bool) -> dict[str, Any]:

@@ -9,20 +9,20 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from redbroker.admin.reports import catalog
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS, Topic, check_name
-from redbroker.remote.brokers import checked
+from redbroker.remote.brokers import raise_if_error
 from redbroker.remote.log import TIMEOUT_MS
-from redbroker.remote.topics import MISSING, TOPIC
+from redbroker.remote.topics import MISSING_TOPIC_ERRORS, TOPIC_RESOURCE_TYPE
 from redbroker.security.permissions import Permission
-from redbroker.settings.kafka_configs.values import as_text, parse_configs, topic_defaults
+from redbroker.settings.kafka_configs.values import format_config_value, parse_topic_configs, resolve_topic_defaults
 
 if TYPE_CHECKING:
     from redbroker.admin.remote.connection import PortConnection
     from redbroker.settings.kafka_configs.values import ConfigValue
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 THROTTLED_ATTEMPTS_MAX = 10
 INT32_MAX = 2**31 - 1
@@ -43,7 +43,7 @@ class TopicRequests:
         self._allowed_operations: dict[str, int] = {}  # what the user may do with each topic, one bit per operation
         self._topics_with_configs: set[str] = set()  # those whose configs are loaded
 
-    def topics(self) -> Mapping[str, Topic]:
+    def get_topics(self) -> Mapping[str, Topic]:
         return self._topics
 
     def get_default_config(self, name: str) -> str:
@@ -66,7 +66,7 @@ class TopicRequests:
         self._topics = {}
         self._topics_with_configs = set()
         for metadata in await self._load_metadata(topics=None):
-            self._remember_topic(checked(metadata))
+            self._remember_topic(raise_if_error(metadata))
 
     async def find_topic(self, name: str) -> Topic | None:
         """Return a topic, with its configs if the user may see them, or None. Only what is not known is requested."""
@@ -74,7 +74,7 @@ class TopicRequests:
             return None
         if name not in self._topics:
             [metadata] = await self._load_metadata([{"name": name}])
-            if metadata.error_code in MISSING:
+            if metadata.error_code in MISSING_TOPIC_ERRORS:
                 return None
             if error := self.connection.parse_error(metadata, Permission.DESCRIBE_TOPIC, name):
                 raise error
@@ -88,7 +88,7 @@ class TopicRequests:
     async def _load_configs(self, name: str) -> tuple[Mapping[str, str], Mapping[str, str]]:
         """Return the configs that are set on a topic, and the defaults."""
         report = await self.connection.load_report(catalog.TOPIC_CONFIGS, name)
-        return report["own"], topic_defaults(report["dynamic"], report["static"])
+        return report["own"], resolve_topic_defaults(report["dynamic"], report["static"])
 
     async def _load_metadata(self, topics: list[dict[str, str]] | None) -> list[Any]:
         """Return the structs of these topics in a Metadata response. None asks for all topics.
@@ -99,7 +99,7 @@ class TopicRequests:
             "metadata", topics=topics, allow_auto_topic_creation=False, include_topic_authorized_operations=True
         )
         includes_internal = topics or self.connection.brokers.are_workers
-        return [topic for topic in checked(response).topics if includes_internal or not topic.is_internal]
+        return [topic for topic in raise_if_error(response).topics if includes_internal or not topic.is_internal]
 
     def _remember_topic(self, metadata: Any) -> None:
         """Keep a topic of a Metadata response, still without its configs, and what the user may do with it."""
@@ -111,7 +111,7 @@ class TopicRequests:
         self, name: str, partitions: int | None, configs: Mapping[str, ConfigValue], *, validate_only: bool = False
     ) -> Topic:
         check_name(name)
-        parsed_configs = parse_configs(configs)
+        parsed_configs = parse_topic_configs(configs)
         struct = {
             "name": name,
             "num_partitions": USE_DEFAULT if partitions is None else min(partitions, INT32_MAX),
@@ -143,7 +143,7 @@ class TopicRequests:
             delay_s = response.throttle_time_ms / 1_000
             log.warning("The quota for topic changes is used up: waiting for %.0f s.", delay_s)
             await asyncio.sleep(delay_s)
-        return checked(result)
+        return raise_if_error(result)
 
     async def ensure_topic(self, name: str) -> Topic:
         check_name(name)
@@ -176,15 +176,15 @@ class TopicRequests:
         self, name: str, put: Mapping[str, ConfigValue], unset: Collection[str], *, validate_only: bool = False
     ) -> Topic:
         topic = await self._require_topic(name)
-        new_values = dict.fromkeys(unset) | {key: as_text(value) for key, value in put.items()}
+        new_values = dict.fromkeys(unset) | {key: format_config_value(value) for key, value in put.items()}
         operations = [
             {"name": key, "config_operation": DELETE if value is None else SET, "value": value}
             for key, value in new_values.items()
         ]
-        resources = [{"resource_type": TOPIC, "resource_name": name, "configs": operations}]
+        resources = [{"resource_type": TOPIC_RESOURCE_TYPE, "resource_name": name, "configs": operations}]
         response = await self.connection.ask(
             "incremental_alter_configs", resources=resources, validate_only=validate_only
         )
-        checked(response.responses[0])
+        raise_if_error(response.responses[0])
         unchanged_configs = {key: value for key, value in topic.configs.items() if key not in new_values}
-        return replace(topic, configs=unchanged_configs | parse_configs(put))
+        return replace(topic, configs=unchanged_configs | parse_topic_configs(put))

@@ -27,7 +27,7 @@ def allow_all(*_: object) -> bool:
     return True
 
 
-class Question(NamedTuple):
+class ReportRequest(NamedTuple):
     """A request for a report: what it is about, and what its reader may see. By default, that is everything."""
 
     name: str = ""
@@ -38,7 +38,7 @@ class Question(NamedTuple):
     sees_transaction: Callable[[str], bool] = allow_all
     listener: str | None = None
     """The listener whose addresses of the workers the report shows."""
-    shown: Callable[[str], str] = str
+    redact_error: Callable[[str], str] = str
     """Return the message of an error without what the reader may not know, such as the addresses of Redis."""
     allows: Callable[[Permission, str], bool] = allow_all
     options: Mapping[str, str] = {}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from redbroker.base.errors import ErrorCode, KafkaError, did_you_mean
+from redbroker.base.errors import ErrorCode, KafkaError, suggest_similar_name
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -27,7 +27,7 @@ async def described(engine: Engine, name: str) -> Application:
     description_json = await store.read(name)
     if description_json is None:
         names = await store.all()
-        suggestion = did_you_mean(name, names, "; `redbroker streams list` shows all applications.")
+        suggestion = suggest_similar_name(name, names, "; `redbroker streams list` shows all applications.")
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"there is no stream application {name}{suggestion}")
     return read_application(name, description_json)
 

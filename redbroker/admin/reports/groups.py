@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict, TypeGuard
 
 from redbroker.admin.reports.applications import get_application_store
 from redbroker.admin.reports.lag import drop_hidden_topics
-from redbroker.base.errors import KafkaError, raised
-from redbroker.engine.groups.group_types import owners_of
+from redbroker.base.errors import KafkaError, value_or_raise
+from redbroker.engine.groups.group_types import find_partition_owners
 from redbroker.engine.groups.maintenance import require_empty
 from redbroker.machines.later_group import LaterGroup
 from redbroker.machines.share_group import ShareGroup
-from redbroker.machines.subscriptions import resolve
+from redbroker.machines.subscriptions import resolve_subscriptions
 
 if TYPE_CHECKING:
-    from redbroker.admin.reports import Question
+    from redbroker.admin.reports import ReportRequest
     from redbroker.base.types import TopicPartition
     from redbroker.engine import Engine
     from redbroker.engine.groups.lag import Lag
@@ -98,22 +98,22 @@ class GroupSnapshot(TypedDict):
     members: list[MemberRow]
 
 
-async def load_offsets(engine: Engine, request: Question) -> GroupOffsets | None:
+async def load_offsets(engine: Engine, request: ReportRequest) -> GroupOffsets | None:
     """Return a group's offsets in the topics that the reader may see, or None if the group does not exist."""
     group = await engine.groups.get(request.name)
     if group is None:
         return None
-    commits = await committed(engine, request.name, group)
+    commits = await load_committed_offsets(engine, request.name, group)
     offsets = [
         (topic, partition, commit.offset) for (topic, partition), commit in commits.items() if request.sees_topic(topic)
     ]
     internal_topics = []
     if _is_streams_group(group):
-        internal_topics = sorted(filter(request.sees_topic, group.topology.internal))
+        internal_topics = sorted(filter(request.sees_topic, group.topology.internal_topics))
     return {"share": isinstance(group, ShareGroup), "offsets": offsets, "internal": internal_topics}
 
 
-async def committed(engine: Engine, name: str, group: Group | None) -> Mapping[TopicPartition, Committed]:
+async def load_committed_offsets(engine: Engine, name: str, group: Group | None) -> Mapping[TopicPartition, Committed]:
     """Load where a group continues in each partition that it has begun to read.
 
     A share group commits no offsets, so its offset is that of the first record that is not finished.
@@ -122,33 +122,33 @@ async def committed(engine: Engine, name: str, group: Group | None) -> Mapping[T
         return await engine.offsets.fetch(name)
     [group_lag] = await engine.lags.read([name])
     commits = {}
-    for partition, lag in raised(group_lag).partitions.items():
-        commit = raised(lag).committed
+    for partition, lag in value_or_raise(group_lag).partitions.items():
+        commit = value_or_raise(lag).committed
         if commit.offset >= 0:
             commits[partition] = commit
     return commits
 
 
-async def require_no_members(engine: Engine, request: Question) -> None:
+async def require_no_members(engine: Engine, request: ReportRequest) -> None:
     """Raise NON_EMPTY_GROUP if the requested group has members."""
     await require_empty(engine.groups, engine.settings, request.name)
 
 
-async def is_application(engine: Engine, request: Question) -> bool:
+async def is_application(engine: Engine, request: ReportRequest) -> bool:
     """Return whether a stream application has the requested name."""
     return await get_application_store(engine).read(request.name) is not None
 
 
-async def load_snapshot(engine: Engine, request: Question) -> GroupSnapshot | None:
+async def load_snapshot(engine: Engine, request: ReportRequest) -> GroupSnapshot | None:
     """Return the current state of a group, without the topics that the reader may not see. None if it does not exist.
 
     Raises `KafkaError` if the group or one of these partitions cannot be read.
     """
     [group_lag] = await engine.lags.read([request.name])
-    group, lags_or_errors = drop_hidden_topics(raised(group_lag), request)
+    group, lags_or_errors = drop_hidden_topics(value_or_raise(group_lag), request)
     if group is None:
         return None
-    lags = {partition: raised(lag) for partition, lag in lags_or_errors.items()}
+    lags = {partition: value_or_raise(lag) for partition, lag in lags_or_errors.items()}
     partition_rows = _build_partition_rows(group, lags)
     member_rows = _build_member_rows(group, lags.values(), partition_rows, request)
     return {
@@ -166,7 +166,7 @@ async def load_snapshot(engine: Engine, request: Question) -> GroupSnapshot | No
     }
 
 
-def _find_coordinator(engine: Engine, request: Question) -> str | None:
+def _find_coordinator(engine: Engine, request: ReportRequest) -> str | None:
     """Return the address of the worker that clients of the group connect to, or None if no worker runs."""
     if not engine.workers.live():
         return None
@@ -177,7 +177,7 @@ def _find_coordinator(engine: Engine, request: Question) -> str | None:
 def _build_partition_rows(group: Group, lags: Mapping[TopicPartition, Lag]) -> list[GroupPartitionRow]:
     """Return a row for each partition in `lags`, with the member of the group that owns it."""
     members = list(group.members.values())
-    owners = {key: _find_member(owner, members) for key, owner in owners_of(group).items()}
+    owners = {key: _find_member(owner, members) for key, owner in find_partition_owners(group).items()}
     rows: list[GroupPartitionRow] = []
     for (topic, partition), lag in lags.items():
         member = owners.get(f"{topic}:{partition}")
@@ -212,7 +212,7 @@ def _find_member(owner: str, members: Iterable[Any]) -> Any:
 
 
 def _build_member_rows(
-    group: Group, lags: Iterable[Lag], partition_rows: list[GroupPartitionRow], request: Question
+    group: Group, lags: Iterable[Lag], partition_rows: list[GroupPartitionRow], request: ReportRequest
 ) -> list[MemberRow]:
     """Return a row for each member of a group, sorted by member id."""
     locked_by_member = Counter[str]()
@@ -239,7 +239,7 @@ def _build_member_rows(
 
 
 def _list_assigned_partitions(
-    group: Group, member: Any, partition_rows: Iterable[GroupPartitionRow], request: Question
+    group: Group, member: Any, partition_rows: Iterable[GroupPartitionRow], request: ReportRequest
 ) -> dict[str, list[int]]:
     """Return the partitions of a member by topic, as far as the reader may see them."""
     if isinstance(group, ShareGroup):  # its partitions can have several members, so the rows name none
@@ -263,36 +263,38 @@ def _is_streams_group(group: Group) -> TypeGuard[StreamsGroup]:
     return group.type == "streams" and not isinstance(group, LaterGroup)
 
 
-def _list_standby_partitions(group: Group, member: Any, request: Question) -> dict[str, list[int]]:
+def _list_standby_partitions(group: Group, member: Any, request: ReportRequest) -> dict[str, list[int]]:
     """Return the visible partitions of a member's standby tasks by topic. Only streams groups have such tasks."""
     if not _is_streams_group(group) or not member.assigned.standby:
         return {}
-    from redbroker.machines.streams.group import partitions_of
+    from redbroker.machines.streams.group import list_task_partitions
 
-    partitions_by_topic = partitions_of(member.assigned.standby, group.sources())
+    partitions_by_topic = list_task_partitions(member.assigned.standby, group.collect_sources())
     return {topic: partitions for topic, partitions in partitions_by_topic.items() if request.sees_topic(topic)}
 
 
-def _describe_streams_problem(engine: Engine, group: Group, request: Question) -> str | None:
+def _describe_streams_problem(engine: Engine, group: Group, request: ReportRequest) -> str | None:
     """Return why the members of a streams group get no tasks. None if there is no problem, and for other groups.
 
     Most problems stop the application. So for an empty group, this is the problem that the next member would find.
     """
     if not _is_streams_group(group):
         return None
-    from redbroker.machines.streams.group import configured_with
+    from redbroker.machines.streams.group import configure_topology
     from redbroker.machines.streams.internal_topics import Status
 
     problem = group.configured.problem
     if problem and not group.members:  # the topics may have changed since the last member left
         with contextlib.suppress(KafkaError):
-            topics, _ = resolve(group.topology.topics, (), engine.topics.all())
-            problem = configured_with(group.topology, topics).problem
+            topics, _ = resolve_subscriptions(group.topology.topics, (), engine.topics.all())
+            problem = configure_topology(group.topology, topics).problem
     if problem is None:
         return None
     status, message = problem
     if not group.members and status is Status.MISSING_INTERNAL_TOPICS:
         return None
-    if not all(map(request.sees_topic, group.topology.names)):  # the message can name any topic of the topology
+    if not all(
+        map(request.sees_topic, group.topology.all_topic_names)
+    ):  # the message can name any topic of the topology
         return "A topic is missing, or has the wrong number of partitions. You may not describe all of them."
     return message

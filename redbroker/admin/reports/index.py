@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING
 
-from redbroker.admin.reports import Question, catalog, groups, lag, memory, queues, topics, transactions, work
+from redbroker.admin.reports import ReportRequest, catalog, groups, lag, memory, queues, topics, transactions, work
 from redbroker.admin.reports.catalog import Report, Result
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
 
-Builder = Callable[["Engine", Question], Awaitable[Result]]
+Builder = Callable[["Engine", ReportRequest], Awaitable[Result]]
 
 
 def _bind(report: Report[Result], build: Builder[Result]) -> tuple[str, Builder[object]]:

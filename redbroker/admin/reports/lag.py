@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, TypedDict
 
-from redbroker.base.errors import KafkaError, raised
+from redbroker.base.errors import KafkaError, value_or_raise
 
 if TYPE_CHECKING:
-    from redbroker.admin.reports import Question
+    from redbroker.admin.reports import ReportRequest
     from redbroker.engine import Engine
     from redbroker.engine.groups.lag import GroupLag
 
@@ -27,14 +27,14 @@ class LagRow(TypedDict):
     error: str | None
 
 
-async def load_group_lag(engine: Engine, request: Question) -> list[LagRow] | None:
+async def load_group_lag(engine: Engine, request: ReportRequest) -> list[LagRow] | None:
     """Return the rows of the requested group, or None if it does not exist."""
     [group_lag] = await engine.lags.read([request.name])
-    rows = _build_visible_rows(request.name, raised(group_lag), request)
+    rows = _build_visible_rows(request.name, value_or_raise(group_lag), request)
     return _redact_errors(rows, request) or None
 
 
-async def load_all_lags(engine: Engine, request: Question) -> list[LagRow]:
+async def load_all_lags(engine: Engine, request: ReportRequest) -> list[LagRow]:
     """Return the rows of all groups that the reader may see. A group that cannot be read has a row with the error."""
     groups = await engine.groups.list()
     states = {group.name: group.state for group in groups if request.sees_group(group.name)}
@@ -73,7 +73,7 @@ def build_lag_rows(name: str, group_lag: GroupLag) -> list[LagRow]:
     return list(rows.values())
 
 
-def drop_hidden_topics(group_lag: GroupLag, request: Question) -> GroupLag:
+def drop_hidden_topics(group_lag: GroupLag, request: ReportRequest) -> GroupLag:
     """Return the lag of a group without the partitions of topics that the reader may not see."""
     visible_lags = {
         partition: lag for partition, lag in group_lag.partitions.items() if request.sees_topic(partition.topic)
@@ -81,7 +81,7 @@ def drop_hidden_topics(group_lag: GroupLag, request: Question) -> GroupLag:
     return group_lag._replace(partitions=visible_lags)
 
 
-def _build_visible_rows(name: str, group_lag: GroupLag, request: Question) -> list[LagRow]:
+def _build_visible_rows(name: str, group_lag: GroupLag, request: ReportRequest) -> list[LagRow]:
     """Return a group's rows for the topics that the reader may see. If all are hidden, the lag is unknown, not 0."""
     visible_lag = drop_hidden_topics(group_lag, request)
     rows = build_lag_rows(name, visible_lag)
@@ -100,11 +100,11 @@ def _with_error(row: LagRow, error: str) -> LagRow:
     return {**row, "lag": None, "lag_s": None, "error": error}
 
 
-def _redact_errors(rows: Iterable[LagRow], request: Question) -> list[LagRow]:
+def _redact_errors(rows: Iterable[LagRow], request: ReportRequest) -> list[LagRow]:
     """Return the rows with error messages that leave out what the reader may not know."""
     redacted_rows: list[LagRow] = []
     for row in rows:
         if row["error"]:
-            row = {**row, "error": request.shown(row["error"])}
+            row = {**row, "error": request.redact_error(row["error"])}
         redacted_rows.append(row)
     return redacted_rows

@@ -15,16 +15,16 @@ from typing import TYPE_CHECKING, NamedTuple, TypedDict
 from redbroker.admin.reports.applications import get_application_store
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
-from redbroker.engine.health.memory import AT_ONCE, FEW_SAMPLES, SAMPLES, partition_memory, usage
+from redbroker.engine.health.memory import AT_ONCE, FEW_SAMPLES, SAMPLES, measure_keys, measure_partition
 from redbroker.engine.keys import PartitionKeys, TaskKeys, copies_key
 from redbroker.engine.storage import parse_info
-from redbroker.engine.streams.stored_state import StoreSize, measure, store_size, total
-from redbroker.jobs.records import level_names
+from redbroker.engine.streams.stored_state import StoreSize, measure, measure_store, sum_sizes
+from redbroker.jobs.records import list_priority_topics
 from redbroker.security.acls import CLUSTER_NAME
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
-    from redbroker.admin.reports import Question
+    from redbroker.admin.reports import ReportRequest
     from redbroker.engine import Engine
     from redbroker.streams.description import Application
 
@@ -96,7 +96,7 @@ class Part(NamedTuple):
     store: str | None = None
 
 
-async def measure_memory(engine: Engine, request: Question) -> MemoryReport:
+async def measure_memory(engine: Engine, request: ReportRequest) -> MemoryReport:
     """Measure what fills the memory of Redis, as far as the reader may see it.
 
     Raises `KafkaError` if Redis refuses MEMORY USAGE.
@@ -107,7 +107,7 @@ async def measure_memory(engine: Engine, request: Question) -> MemoryReport:
     parts = await _measure_partitions(engine, request, sees_cluster=sees_cluster)
     parts += await _measure_applications(engine, request, notes, sees_cluster=sees_cluster)
     sampled_kinds = KINDS if sees_cluster else ("results", "groups")
-    parts += await sampled(engine, sampled_kinds, SCANNED_MAX, notes)
+    parts += await sample_unlisted_keys(engine, sampled_kinds, SCANNED_MAX, notes)
     parts = _merge_visible_parts(parts, request, sees_cluster=sees_cluster)
 
     used_bytes = None
@@ -119,7 +119,7 @@ async def measure_memory(engine: Engine, request: Question) -> MemoryReport:
         max_bytes = _sum_field(infos, "maxmemory") or None  # 0 means that there is no limit
         parts = _fit_to_used_memory(parts, used_bytes, _sum_field(infos, "used_memory_overhead"))
 
-    redacted_notes = [request.shown(note) for note in notes]
+    redacted_notes = [request.redact_error(note) for note in notes]
     parts.sort(key=lambda part: -part.memory_bytes)
     return {
         "used_bytes": used_bytes,
@@ -133,7 +133,7 @@ async def _require_memory_usage(engine: Engine) -> None:
     """Raise `KafkaError` if Redis refuses the command MEMORY USAGE, as some providers do."""
     any_key = TaskKeys(engine.settings.key_prefix, "", "", 0).task
     try:
-        await usage(engine.storage, [any_key])
+        await measure_keys(engine.storage, [any_key])
     except KafkaError as error:
         raise KafkaError(error.code, f"Memory cannot be measured without MEMORY USAGE. {error.message}") from None
 
@@ -157,7 +157,7 @@ def _build_row(part: Part) -> MemoryRow:
     }
 
 
-def _merge_visible_parts(parts: Iterable[Part], request: Question, *, sees_cluster: bool) -> list[Part]:
+def _merge_visible_parts(parts: Iterable[Part], request: ReportRequest, *, sees_cluster: bool) -> list[Part]:
     """Add up the parts with the same kind, name and store, in whole bytes.
 
     A part loses its name if the reader may not see that topic or group. Parts without a name are left out unless the
@@ -213,7 +213,7 @@ def _scale_down(parts: list[Part], bytes_max: int) -> list[Part]:
     return exact_parts + scaled_parts
 
 
-async def _measure_partitions(engine: Engine, request: Question, *, sees_cluster: bool) -> list[Part]:
+async def _measure_partitions(engine: Engine, request: ReportRequest, *, sees_cluster: bool) -> list[Part]:
     """Return two parts for each partition: its records or jobs, and its delayed jobs.
 
     Hidden topics are only measured if the reader may describe the cluster.
@@ -223,13 +223,13 @@ async def _measure_partitions(engine: Engine, request: Question, *, sees_cluster
     queue_topics: set[str] = set()
     for group in await engine.groups.list(types=("share",)):
         if request.sees_group(group.name):
-            queue_topics.update(level_names(group.name))
+            queue_topics.update(list_priority_topics(group.name))
     partitions = [(topic.name, partition) for topic in topics for partition in range(topic.partitions)]
     samples = SAMPLES if len(partitions) <= FULLY_SAMPLED_PARTITIONS_MAX else FEW_SAMPLES
     prefix = engine.settings.key_prefix
     parts = []
     for chunk in split_into_chunks(partitions, AT_ONCE):
-        calls = [partition_memory(engine.storage, prefix, name, partition, samples) for name, partition in chunk]
+        calls = [measure_partition(engine.storage, prefix, name, partition, samples) for name, partition in chunk]
         measurements = await asyncio.gather(*calls)
         for (name, _), memory in zip(chunk, measurements, strict=True):
             kind = "jobs" if name in queue_topics else "records"
@@ -239,7 +239,7 @@ async def _measure_partitions(engine: Engine, request: Question, *, sees_cluster
 
 
 async def _measure_applications(
-    engine: Engine, request: Question, notes: list[str], *, sees_cluster: bool
+    engine: Engine, request: ReportRequest, notes: list[str], *, sees_cluster: bool
 ) -> list[Part]:
     """Return a part for each store of each stream application. Append to `notes` if one cannot be measured.
 
@@ -262,7 +262,7 @@ async def _measure_applications(
     return parts
 
 
-async def sampled(engine: Engine, kinds: Container[str], keys_max: int, notes: list[str]) -> list[Part]:
+async def sample_unlisted_keys(engine: Engine, kinds: Container[str], keys_max: int, notes: list[str]) -> list[Part]:
     """Estimate the memory of the keys that nothing lists, from a sample of about `keys_max` keys of all masters.
 
     These are the results of jobs, groups, transactions, metadata, and the keys of other programs. Only those of `kinds`
@@ -347,7 +347,7 @@ async def _measure_by_owner(
             owners = [captures[key] for key in keys]
         else:
             owners = [None] * len(keys)
-        sizes = await usage(storage, keys)
+        sizes = await measure_keys(storage, keys)
         for owner, nbytes in zip(owners, sizes, strict=True):
             bytes_by_owner[owner] += nbytes
     return bytes_by_owner
@@ -389,11 +389,11 @@ async def measure_stores(engine: Engine, application: Application) -> list[Store
         for store in subtopology.stores:
             sizes = sizes_by_store[store]
             for keys in task_keys:
-                sizes.append(await store_size(storage, keys, store, subtopology.stores))
+                sizes.append(await measure_store(storage, keys, store, subtopology.stores))
         outbox_sizes.append(await measure(storage, "HLEN", [keys.task for keys in task_keys]))
         outbox_sizes.append(await measure(storage, "LLEN", [keys.outbox for keys in task_keys]))
-    rows = [_build_store_row(store, total(sizes)) for store, sizes in sizes_by_store.items()]
-    rows.append(_build_store_row(OUTBOX, total(outbox_sizes)))
+    rows = [_build_store_row(store, sum_sizes(sizes)) for store, sizes in sizes_by_store.items()]
+    rows.append(_build_store_row(OUTBOX, sum_sizes(outbox_sizes)))
     return rows
 
 

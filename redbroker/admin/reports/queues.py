@@ -11,13 +11,13 @@ import contextlib
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Final, NotRequired, TypedDict, cast
 
-from redbroker.admin.reports import Question, groups
+from redbroker.admin.reports import ReportRequest, groups
 from redbroker.admin.reports.groups import GroupSnapshot
 from redbroker.admin.reports.topics import count_records_in_ranges
-from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
-from redbroker.base.logs import text_or_base64
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, value_or_raise
+from redbroker.base.logs import to_string_or_base64
 from redbroker.base.types import split_into_chunks
-from redbroker.engine.log.log import values
+from redbroker.engine.log.log import gather_results
 from redbroker.engine.log.offset_ranges import load_resent
 from redbroker.security.permissions import Permission
 from redbroker.wire.records import iter_records
@@ -125,7 +125,7 @@ class JobPage(TypedDict):
     """The option `after` for the next page, or None on the last one."""
 
 
-def topic_names(topics: Collection[str], queue: str) -> list[str]:
+def list_queue_topics(topics: Collection[str], queue: str) -> list[str]:
     """Return the name of a queue's topic, and the names of its priority topics that are among `topics`.
 
     A permission on a queue needs the same permission on all of them.
@@ -143,7 +143,7 @@ async def is_queue(engine: Engine, name: str) -> bool:
     return group is not None and group.type == "share"
 
 
-async def load_all_rows(engine: Engine, request: Question) -> list[QueueRow]:
+async def load_all_rows(engine: Engine, request: ReportRequest) -> list[QueueRow]:
     """Return a row for each queue whose group and topic the reader may see, sorted by name."""
     await engine.topics.reload()
     share_groups = await engine.groups.list(types=("share",))
@@ -152,22 +152,22 @@ async def load_all_rows(engine: Engine, request: Question) -> list[QueueRow]:
     return await load_rows(engine, sorted(visible_names), request)
 
 
-async def load_rows(engine: Engine, names: Collection[str], request: Question) -> list[QueueRow]:
+async def load_rows(engine: Engine, names: Collection[str], request: ReportRequest) -> list[QueueRow]:
     """Return a row for each of these queues. One that cannot be read has a row with the error."""
     rows: list[QueueRow] = []
     for chunk in split_into_chunks(list(names), QUEUES_AT_ONCE):
-        results = await values(_load_row(engine, name, request) for name in chunk)
+        results = await gather_results(_load_row(engine, name, request) for name in chunk)
         for name, result in zip(chunk, results, strict=True):
             if isinstance(result, KafkaError):
-                rows.append(_build_error_row(engine, name, request.shown(str(result))))
+                rows.append(_build_error_row(engine, name, request.redact_error(str(result))))
             else:
                 rows.append(result)
     return rows
 
 
-async def _load_row(engine: Engine, name: str, request: Question) -> QueueRow:
+async def _load_row(engine: Engine, name: str, request: ReportRequest) -> QueueRow:
     """Return the row of a queue. Raises `KafkaError` if it is gone, or if the reader may not see all its topics."""
-    if not all(map(request.sees_topic, topic_names(engine.topics.all(), name))):
+    if not all(map(request.sees_topic, list_queue_topics(engine.topics.all(), name))):
         raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED, "You may not describe the topics of its priorities.")
     group_snapshot = await groups.load_snapshot(engine, request._replace(name=name))
     if group_snapshot is None:
@@ -190,11 +190,11 @@ def _build_error_row(engine: Engine, name: str, error: str) -> QueueRow:
     }
 
 
-async def _summarize_group(engine: Engine, group_snapshot: GroupSnapshot, request: Question) -> QueueRow:
+async def _summarize_group(engine: Engine, group_snapshot: GroupSnapshot, request: ReportRequest) -> QueueRow:
     """Return the row of a queue: add up the partitions in the snapshot of its group, and count its dead letters."""
     name = group_snapshot["group"]
     partitions = group_snapshot["partitions"]
-    dead_letter_topic = engine.topics.configs.letters_of(name)
+    dead_letter_topic = engine.topics.configs.get_dead_letter_topic(name)
     dead_letters = None
     if request.sees_topic(dead_letter_topic):
         dead_letters = await _count_dead_letters(engine, dead_letter_topic)
@@ -220,7 +220,7 @@ async def _count_dead_letters(engine: Engine, topic_name: str) -> int:
     results = await engine.log.bounds([(topic, partition) for partition in range(topic.partitions)])
     ranges = [
         (partition, bounds.log_start_offset, bounds.high_watermark)
-        for partition, bounds in enumerate(map(raised, results))
+        for partition, bounds in enumerate(map(value_or_raise, results))
     ]
     resent_count = 0
     for partition, start, end in ranges:
@@ -230,9 +230,9 @@ async def _count_dead_letters(engine: Engine, topic_name: str) -> int:
     return stored_count - resent_count
 
 
-async def load_snapshot(engine: Engine, request: Question) -> QueueSnapshot | None:
+async def load_snapshot(engine: Engine, request: ReportRequest) -> QueueSnapshot | None:
     """Return the current state of the requested queue, or None if it does not exist."""
-    from redbroker.jobs.activity import functions_of
+    from redbroker.jobs.activity import load_function_stats
     from redbroker.jobs.changes import QueueChanges
 
     name = request.name
@@ -244,9 +244,9 @@ async def load_snapshot(engine: Engine, request: Question) -> QueueSnapshot | No
     topics = QueueChanges(engine, name).topics
     schedules = await _load_schedules(engine, topics)
     may_read_jobs = all(request.allows(Permission.READ_TOPIC, topic.name) for topic in topics)
-    configs = dict(sorted(engine.topics.configs.of_group(name).items()))
+    configs = dict(sorted(engine.topics.configs.get_group_configs(name).items()))
     row = await _summarize_group(engine, group_snapshot, request)
-    functions = cast("list[FunctionRow]", await functions_of(engine, name))
+    functions = cast("list[FunctionRow]", await load_function_stats(engine, name))
     may_see_configs = request.allows(Permission.DESCRIBE_CONFIGS_GROUP, name)
     next_delayed = await _load_next_delayed(engine, topics) if may_read_jobs else None
     return {
@@ -261,13 +261,13 @@ async def load_snapshot(engine: Engine, request: Question) -> QueueSnapshot | No
 
 async def _load_schedules(engine: Engine, topics: Collection[Topic]) -> list[ScheduleRow]:
     """Return the schedules of these topics. Those of one topic are sorted by name."""
-    from redbroker.jobs.timetable import times_of
+    from redbroker.jobs.timetable import split_timetable
 
     rows: list[ScheduleRow] = []
     for topic in topics:
-        schedules = await engine.delayed.schedules(topic)
+        schedules = await engine.delayed.load_schedules(topic)
         for name, schedule in sorted(schedules.items()):
-            every, tz = times_of(schedule.text)
+            every, tz = split_timetable(schedule.text)
             rows.append({"name": name, "topic": topic.name, "every": every, "tz": tz, "next_ms": schedule.next_ms})
     return rows
 
@@ -279,8 +279,9 @@ async def _load_next_delayed(engine: Engine, topics: Collection[Topic]) -> list[
     """
     partitions = [(topic, partition) for topic in topics for partition in range(topic.partitions)]
     from_the_beginning = (0, "")  # a time and an id before those of all jobs
-    listings = await values(
-        engine.delayed.after(topic, partition, *from_the_beginning, DELAYED_JOBS_MAX) for topic, partition in partitions
+    listings = await gather_results(
+        engine.delayed.list_waiting_after(topic, partition, *from_the_beginning, DELAYED_JOBS_MAX)
+        for topic, partition in partitions
     )
     candidates = []
     for partition_index, listing in enumerate(listings):
@@ -306,7 +307,7 @@ async def _load_delayed_job(
     is_worker = engine.workers.node_id >= 0
     bytes_max = DELAYED_JOB_BYTES_MAX if is_worker else None
     rows = []
-    for job in await engine.delayed.next(topic, partition, 1, rank):
+    for job in await engine.delayed.list_waiting(topic, partition, 1, rank):
         if job.id != job_id:
             continue
         for _, _, key, value, _ in iter_records(job.batch):
@@ -314,8 +315,8 @@ async def _load_delayed_job(
                 "due_ms": job.due_ms,
                 "id": job.id,
                 "unique": job.unique or None,
-                "key": None if key is None else text_or_base64(key[:bytes_max]),
-                "value": None if value is None else text_or_base64(value[:bytes_max]),
+                "key": None if key is None else to_string_or_base64(key[:bytes_max]),
+                "value": None if value is None else to_string_or_base64(value[:bytes_max]),
             }
             if bytes_max and max(len(key or b""), len(value or b"")) > bytes_max:
                 row["is_cut"] = True
@@ -323,7 +324,7 @@ async def _load_delayed_job(
     return rows
 
 
-async def load_jobs(engine: Engine, request: Question) -> JobPage | None:
+async def load_jobs(engine: Engine, request: ReportRequest) -> JobPage | None:
     """Return the page of a queue's jobs that the options `state`, `after` and `limit` select. None without the queue.
 
     Raises `UsageError` for a wrong option, and TOPIC_AUTHORIZATION_FAILED unless the reader may read all its topics.
@@ -336,7 +337,7 @@ async def load_jobs(engine: Engine, request: Question) -> JobPage | None:
     if not (limit.isdecimal() and len(limit) < 10):
         raise UsageError(f"a page cannot have {limit[:20] or 'no number of'} jobs")
     exists = await is_queue(engine, request.name)  # this reloads the topics, which the next check needs
-    topics = topic_names(engine.topics.all(), request.name)
+    topics = list_queue_topics(engine.topics.all(), request.name)
     if not all(request.allows(Permission.READ_TOPIC, topic) for topic in topics):
         raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED, "You may not read all topics of the queue.")
     if not exists:

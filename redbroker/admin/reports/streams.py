@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, NamedTuple, NotRequired, TypedDict
 
-from redbroker.base.errors import raised
+from redbroker.base.errors import value_or_raise
 from redbroker.base.types import split_into_chunks
 
 if TYPE_CHECKING:
@@ -91,11 +91,11 @@ class _StoredTask(NamedTuple):
 
 async def snapshot(engine: Engine, application: Application) -> ApplicationSnapshot:
     """Load the current state of a stream application. The cost does not depend on the size of its stores."""
-    from redbroker.engine.groups.group_types import owners_of
+    from redbroker.engine.groups.group_types import find_partition_owners
     from redbroker.streams.counts import read_dropped
 
     group = await engine.groups.get(application.id)
-    owners = owners_of(group) if group else {}
+    owners = find_partition_owners(group) if group else {}
     task_rows = []
     dropped = DroppedCounts()
     knows_dropped = True
@@ -211,13 +211,13 @@ async def _count_unprocessed(
     results = await engine.log.bounds(partitions)
     ranges = []
     for (topic, partition), result in zip(partitions, results, strict=True):
-        bounds = raised(result)
+        bounds = value_or_raise(result)
         start_offset = start_offsets[partition] if partition < len(start_offsets) else 0
         offset = int(fields_by_partition[partition][f"in {topic_name}"] or start_offset)
         if not bounds.log_start_offset <= offset <= bounds.log_end_offset:  # the records, or the topic, were deleted
             offset = bounds.log_start_offset
         ranges.append((topic, partition, offset, bounds.high_watermark))
-    counts = await engine.status.count(ranges)
+    counts = await engine.status.count_records(ranges)
     lags = {}
     for (_, partition, start, end), count in zip(ranges, counts, strict=True):
         lags[partition] = count.records if count else end - start  # by offsets, if the records cannot be counted

@@ -10,10 +10,10 @@ from redbroker.admin.reports.applications import load_applications_reading
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.offset_ranges import load_resent
 from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
-from redbroker.settings.kafka_configs.values import static_configs
+from redbroker.settings.kafka_configs.values import build_static_configs
 
 if TYPE_CHECKING:
-    from redbroker.admin.reports import PartitionRange, Question
+    from redbroker.admin.reports import PartitionRange, ReportRequest
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
@@ -76,14 +76,14 @@ class TopicReader(TypedDict):
     """Whether it has stores for the partitions of this topic."""
 
 
-async def load_bounds(engine: Engine, request: Question) -> list[BoundsRow | BoundsErrorRow]:
+async def load_bounds(engine: Engine, request: ReportRequest) -> list[BoundsRow | BoundsErrorRow]:
     """Return the bounds of each partition of the requested topic, or the error that reading them has caused."""
     topic = await require_topic(engine, request)
     results = await engine.log.bounds([(topic, partition) for partition in range(topic.partitions)])
     rows: list[BoundsRow | BoundsErrorRow] = []
     for result in results:
         if isinstance(result, KafkaError):
-            rows.append(BoundsErrorRow(error_code=result.code, error_message=request.shown(result.message)))
+            rows.append(BoundsErrorRow(error_code=result.code, error_message=request.redact_error(result.message)))
         else:
             rows.append(
                 BoundsRow(
@@ -99,7 +99,7 @@ async def load_bounds(engine: Engine, request: Question) -> list[BoundsRow | Bou
     return rows
 
 
-async def count_requested_records(engine: Engine, request: Question) -> list[int]:
+async def count_requested_records(engine: Engine, request: ReportRequest) -> list[int]:
     """Count the records in each range of the request. Raises INVALID_REQUEST unless each is in another partition."""
     topic = await require_topic(engine, request)
     require_valid_ranges(topic, request.ranges)
@@ -121,14 +121,14 @@ async def count_records_in_ranges(
     For a range that cannot be read, the result is its number of offsets.
     """
     topic_ranges = [(topic, partition, start, max(start, end)) for partition, start, end in ranges]
-    counts = await engine.status.count(topic_ranges, calls_max)
+    counts = await engine.status.count_records(topic_ranges, calls_max)
     return [
         end - start if count is None else count.records
         for (_, _, start, end), count in zip(topic_ranges, counts, strict=True)
     ]
 
 
-async def load_bucket_bytes(engine: Engine, request: Question) -> list[int] | None:
+async def load_bucket_bytes(engine: Engine, request: ReportRequest) -> list[int] | None:
     """Return the bytes that each partition has in the bucket, or None if the topic is not tiered.
 
     Redis can have the newest of these records, too.
@@ -136,15 +136,15 @@ async def load_bucket_bytes(engine: Engine, request: Question) -> list[int] | No
     topic = await require_topic(engine, request)
     if not topic.tiered:
         return None
-    states = await engine.status.partitions([(topic, partition) for partition in range(topic.partitions)])
+    states = await engine.status.load_partitions([(topic, partition) for partition in range(topic.partitions)])
     return [state.bucket_bytes if state else 0 for state in states]
 
 
-async def load_partition_states(engine: Engine, request: Question) -> list[PartitionState]:
+async def load_partition_states(engine: Engine, request: ReportRequest) -> list[PartitionState]:
     """Return the leader and the memory of each partition of the requested topic."""
     topic = await require_topic(engine, request)
     try:
-        sizes: Sequence[int | None] = await engine.log.memory(topic)
+        sizes: Sequence[int | None] = await engine.log.measure_memory(topic)
     except KafkaError as error:
         if error.retriable:
             raise
@@ -158,7 +158,7 @@ async def load_partition_states(engine: Engine, request: Question) -> list[Parti
     return states
 
 
-async def load_resent_offsets(engine: Engine, request: Question) -> list[str]:
+async def load_resent_offsets(engine: Engine, request: ReportRequest) -> list[str]:
     """Return for each partition the offsets of the dead letters that were resent, as `OffsetRanges` formats them."""
     topic = await require_topic(engine, request)
     partitions = [engine.log.partitions.get(topic, partition) for partition in range(topic.partitions)]
@@ -166,13 +166,13 @@ async def load_resent_offsets(engine: Engine, request: Question) -> list[str]:
     return [str(offsets) for offsets in resent_offsets]
 
 
-async def load_configs(engine: Engine, request: Question) -> TopicConfigs:
+async def load_configs(engine: Engine, request: ReportRequest) -> TopicConfigs:
     """Return the configs that are set on the requested topic, and the broker configs that are their defaults."""
     topic = await require_topic(engine, request)
     return {
         "own": dict(topic.configs),
         "dynamic": _select_topic_defaults(engine.topics.configs.broker),
-        "static": _select_topic_defaults(static_configs(engine.settings)),
+        "static": _select_topic_defaults(build_static_configs(engine.settings)),
         "copies": describe_default_copies(engine),
     }
 
@@ -191,7 +191,7 @@ def describe_default_copies(engine: Engine) -> str:
     return str(durability)
 
 
-async def load_readers(engine: Engine, request: Question) -> list[TopicReader]:
+async def load_readers(engine: Engine, request: ReportRequest) -> list[TopicReader]:
     """Return a row for each stream application that reads the requested topic."""
     rows: list[TopicReader] = []
     for application in await load_applications_reading(engine, request.name):
@@ -201,7 +201,7 @@ async def load_readers(engine: Engine, request: Question) -> list[TopicReader]:
     return rows
 
 
-async def require_topic(engine: Engine, request: Question) -> Topic:
+async def require_topic(engine: Engine, request: ReportRequest) -> Topic:
     """Return the topic that a request names, or raise UNKNOWN_TOPIC_OR_PARTITION."""
     topic = await engine.topics.find(request.name)
     if topic is None:

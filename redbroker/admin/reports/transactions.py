@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, NamedTuple, TypedDict
 from uuid import UUID
 
 from redbroker.admin.reports.topics import count_records_in_ranges
-from redbroker.base.errors import ErrorCode, KafkaError, did_you_mean, raised
+from redbroker.base.errors import ErrorCode, KafkaError, suggest_similar_name, value_or_raise
 from redbroker.machines.transaction import LATER_STATE, Transaction
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
-    from redbroker.admin.reports import Question
+    from redbroker.admin.reports import ReportRequest
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
@@ -71,15 +71,15 @@ class TransactionStart(NamedTuple):
     offset: int | None
 
 
-async def load_all_rows(engine: Engine, request: Question) -> list[TransactionRow]:
+async def load_all_rows(engine: Engine, request: ReportRequest) -> list[TransactionRow]:
     """Return a row for each transactional id that the reader may see."""
-    names = await engine.transactions.names()
+    names = await engine.transactions.list_ids()
     visible_names = [name for name in names if request.sees_transaction(name)]
     transactions = await engine.transactions.get_all(visible_names)
     return [_build_visible_row(engine, name, transaction, request) for name, transaction in transactions.items()]
 
 
-async def load_snapshot(engine: Engine, request: Question) -> TransactionSnapshot:
+async def load_snapshot(engine: Engine, request: ReportRequest) -> TransactionSnapshot:
     """Return the last transaction of the requested id, with the partitions that the reader may see.
 
     As in DescribeProducers, their offsets need the permission Read. Raises TRANSACTIONAL_ID_NOT_FOUND.
@@ -97,7 +97,7 @@ async def load_snapshot(engine: Engine, request: Question) -> TransactionSnapsho
     return {**row, "partitions": visible_partitions}
 
 
-async def load_abortable(engine: Engine, request: Question) -> AbortableTransaction:
+async def load_abortable(engine: Engine, request: ReportRequest) -> AbortableTransaction:
     """Return the number and the age of the requested transaction. Raises `KafkaError` unless it can be aborted."""
     transaction = await load_transaction(engine, request.name, request.sees_transaction)
     check_abortable(request.name, transaction)
@@ -105,7 +105,7 @@ async def load_abortable(engine: Engine, request: Question) -> AbortableTransact
     return {"number": transaction.number, "open_s": row["open_s"]}
 
 
-def _build_visible_row(engine: Engine, name: str, transaction: Transaction, request: Question) -> TransactionRow:
+def _build_visible_row(engine: Engine, name: str, transaction: Transaction, request: ReportRequest) -> TransactionRow:
     """Return the row of a transaction, without the topics and groups that the reader may not see."""
     row = build_transaction_row(engine, name, transaction)
     row["topics"] = [topic for topic in row["topics"] if request.sees_topic(topic)]
@@ -144,8 +144,8 @@ async def load_transaction(engine: Engine, name: str, is_visible: Callable[[str]
     """
     transaction = await engine.transactions.get(name)
     if transaction is None:
-        visible_names = list(filter(is_visible, await engine.transactions.names()))
-        suggestion = did_you_mean(name, visible_names, "; `redbroker transaction list` shows all.")
+        visible_names = list(filter(is_visible, await engine.transactions.list_ids()))
+        suggestion = suggest_similar_name(name, visible_names, "; `redbroker transaction list` shows all.")
         raise KafkaError(ErrorCode.TRANSACTIONAL_ID_NOT_FOUND, f"there is no transactional id {name}{suggestion}")
     return transaction
 
@@ -176,10 +176,12 @@ async def load_transaction_starts(engine: Engine, transaction: Transaction) -> l
         if topic is not None:
             partitions.append((topic, partition))
     partitions.sort(key=lambda pair: (pair[0].name, pair[1]))
-    results = await engine.log.producers(partitions, PRODUCERS_MAX)
+    results = await engine.log.load_producers(partitions, PRODUCERS_MAX)
     starts = []
     for (topic, partition), producers in zip(partitions, results, strict=True):
-        producer = next((producer for producer in raised(producers) if producer.id == transaction.producer.id), None)
+        producer = next(
+            (producer for producer in value_or_raise(producers) if producer.id == transaction.producer.id), None
+        )
         first_offset = None
         if producer is not None and producer.first_open_offset >= 0:
             first_offset = producer.first_open_offset
@@ -196,7 +198,7 @@ async def load_partition_rows(engine: Engine, transaction: Transaction) -> list[
     results = await engine.log.bounds([(start.topic, start.partition) for start in starts])
     rows: list[TransactionPartitionRow] = []
     for (topic, partition, first_offset), bounds in zip(starts, results, strict=True):
-        high_watermark = raised(bounds).high_watermark
+        high_watermark = value_or_raise(bounds).high_watermark
         ranges = [] if first_offset is None else [(partition, first_offset, high_watermark)]
         withheld = sum(await count_records_in_ranges(engine, topic, ranges))
         rows.append({"topic": topic.name, "partition": partition, "first_offset": first_offset, "withheld": withheld})

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, NotRequired, TypedDict
 
 from redbroker.admin.reports.applications import load_applications_reading
 from redbroker.admin.reports.topics import count_records_in_ranges, require_topic, require_valid_ranges
-from redbroker.base.errors import raised
-from redbroker.base.retry_topics import STEM_TOPIC_LENGTH, may_be_stem, retry_stems
+from redbroker.base.errors import value_or_raise
+from redbroker.base.retry_topics import STEM_TOPIC_LENGTH, list_retry_stems, may_be_stem
 from redbroker.base.types import TopicPartition
 from redbroker.engine.log.offset_ranges import load_resent
 from redbroker.engine.metadata.configs import DLQ, queue_of
@@ -18,7 +18,7 @@ from redbroker.machines.share_group import ShareGroup
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
-    from redbroker.admin.reports import PartitionRange, Question
+    from redbroker.admin.reports import PartitionRange, ReportRequest
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
 
@@ -57,7 +57,7 @@ class _Counts(NamedTuple):
     schedules: int = 0
 
 
-async def load_work(engine: Engine, request: Question) -> list[WorkRow]:
+async def load_work(engine: Engine, request: ReportRequest) -> list[WorkRow]:
     """Return a row for each queue, group or application that has work in a topic, counted in the requested ranges."""
     topic = await require_topic(engine, request)
     require_valid_ranges(topic, request.ranges)
@@ -78,7 +78,7 @@ async def _load_row(
     results = await engine.log.bounds([(topic, partition) for partition, _, _ in ranges], fail_fast=True)
     all_counts = []
     for (partition, start, end), result in zip(ranges, results, strict=True):
-        bounds = raised(result)
+        bounds = value_or_raise(result)
         stored_range = (partition, max(start, bounds.log_start_offset), min(end, bounds.high_watermark))
         all_counts.append(await _count_work(engine, kind, owner, topic, stored_range))
     resets_to_latest = configs.group_settings(owner).group_share_auto_offset_reset == "latest"
@@ -94,7 +94,7 @@ async def _load_row(
     }
 
 
-async def count_hidden_retries(engine: Engine, request: Question) -> dict[str, int]:
+async def count_hidden_retries(engine: Engine, request: ReportRequest) -> dict[str, int]:
     """Count the waiting records in those retry topics of a group that the reader, one of its members, may not read.
 
     The option `topic` names the topic whose records are retried. The result is empty unless the reader may read that
@@ -103,14 +103,14 @@ async def count_hidden_retries(engine: Engine, request: Question) -> dict[str, i
     source_topic = request.options.get("topic", "")
     if not request.allows(Permission.READ_TOPIC, source_topic):
         return {}
-    stems = retry_stems(source_topic, request.name)  # the names of its retry topics, without `.retry-N`
+    stems = list_retry_stems(source_topic, request.name)  # the names of its retry topics, without `.retry-N`
     waiting = Counter[str]()
     for name, topic in list(engine.topics.all().items()):
         stem, _, _ = name.rpartition(".retry-")
         if stem not in stems or request.allows(Permission.READ_TOPIC, name):
             continue
         results = await engine.log.bounds([(topic, partition) for partition in range(topic.partitions)])
-        for partition, bounds in enumerate(map(raised, results)):
+        for partition, bounds in enumerate(map(value_or_raise, results)):
             whole_log = (partition, bounds.log_start_offset, bounds.high_watermark)
             counts = await _count_work(engine, "retries", request.name, topic, whole_log)
             waiting[name] += counts.open
@@ -151,7 +151,7 @@ async def _find_owners(engine: Engine, topic: str) -> list[tuple[WorkKind, str]]
 
     configs = engine.topics.configs
     for group in configs.groups():
-        group_configs = configs.of_group(group)
+        group_configs = configs.get_group_configs(group)
         if topic in (group_configs.get(DLQ), group_configs.get("errors.deadletterqueue.topic.name")):
             owners.append(("letters", group))
     return list(dict.fromkeys(owners))
@@ -174,7 +174,7 @@ async def _find_retrying_groups(engine: Engine, stem: str) -> list[str]:
     possible_topics = [topic for topic in engine.topics.all() if may_be_stem(stem, topic)]
 
     def has_stem(group: str) -> bool:
-        return any(stem in retry_stems(topic, group) for topic in possible_topics)
+        return any(stem in list_retry_stems(topic, group) for topic in possible_topics)
 
     retrying_groups = sorted(filter(has_stem, group_names))
     if not retrying_groups and prefix_topics:
@@ -215,7 +215,7 @@ async def _count_jobs(engine: Engine, queue: str, topic: Topic, offsets: Partiti
     state = await share.describe()
     acquired_count, new_count = await _count_around(engine, topic, offsets, state.next_offset)
     held_count = 0
-    for first_held, last_held in await share.all_held():
+    for first_held, last_held in await share.load_all_held_offsets():
         overlap = min(last_held + 1, end) - max(first_held, start)
         held_count += max(0, overlap)
     cancelled_count = await share.count_cancelled(start, end - 1)

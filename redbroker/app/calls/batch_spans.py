@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from redbroker.client.tracing import opentelemetry, processing
+from redbroker.client.tracing import load_opentelemetry, processing
 from redbroker.client.types import ConsumerRecord
 
 MESSAGE_COUNT_ATTRIBUTE = "messaging.batch.message_count"
@@ -18,7 +18,7 @@ def open_batch_span(records: Sequence[ConsumerRecord], group: str) -> Iterator[A
 
     The span begins a new trace, has the first offset, and links to the trace of each record.
     """
-    api = opentelemetry()
+    api = load_opentelemetry()
     with processing(records[0]._replace(value=records, headers=()), group) as span:
         if api is not None and span.is_recording():
             span.set_attribute(MESSAGE_COUNT_ATTRIBUTE, len(records))

@@ -1,6 +1,6 @@
 """The chain around the user's functions of one subscription or queue.
 
-    Chain.attempt   log fields ─► span ─► the processor decodes the record ···► and stores what has become of it
+    Chain.run_attempt   log fields ─► span ─► the processor decodes the record ···► and stores what has become of it
     Handler.run                            └─► time limit ─► hooks ─► event loop, thread or child ─► the function
 
 So the log lines of a failure, and its copy in a retry or dead-letter topic, have the fields and the span, too.
@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from redbroker.app.calls.batch_spans import open_batch_span
 from redbroker.app.calls.handler import Arguments, Handler, InChild
-from redbroker.app.calls.log_fields import LogFields, of_record
+from redbroker.app.calls.log_fields import LogFields, describe_record
 from redbroker.app.calls.threads import Threads
 from redbroker.base.error_text import LoggedTracebacks
-from redbroker.client.tracing import has_provider, opentelemetry, processing
+from redbroker.client.tracing import has_provider, load_opentelemetry, processing
 
 if TYPE_CHECKING:
     from redbroker.app.calls.hooks import Hook
@@ -64,11 +64,11 @@ class Chain:
         self._failures = failures
         self._hooks = hooks
         self.threads = Threads()  # all functions share them: each may have a connection to a database
-        self._tracing = opentelemetry()
+        self._tracing = load_opentelemetry()
         self.counts = Counts()
         self.tracebacks = LoggedTracebacks()
 
-    async def attempt(
+    async def run_attempt(
         self,
         work: Callable[[T, Any], Awaitable[None]],
         subject: T,
@@ -81,7 +81,7 @@ class Chain:
         `span` is None if tracing is off. `job_attempt` is that of a job's attempt; other records have it in their
         headers.
         """
-        with LogFields(of_record, record, self._topic, self._group, job_attempt):
+        with LogFields(describe_record, record, self._topic, self._group, job_attempt):
             api = self._tracing
             # Without a provider, a span is only needed to pass on a trace, or to hide that of the caller.
             needs_span = api is not None and (batch or record.headers or api.context.get_current() or has_provider(api))
@@ -91,7 +91,7 @@ class Chain:
             with open_span as span:
                 return await work(subject, span)
 
-    def handler(
+    def create_handler(
         self,
         function: Callable[..., Any],
         timeout_s: float | None,
@@ -115,7 +115,7 @@ class Chain:
             in_child=in_child,
         )
 
-    def failed(self, record: ConsumerRecord, error: Exception) -> None:
+    def note_failure(self, record: ConsumerRecord, error: Exception) -> None:
         """Add a failed attempt to the `failures` of the test, if one runs."""
         if self._failures is not None:
             self._failures.append((record, error))

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.app.retries import History
 from redbroker.app.sending.blocking_sends import BlockingApp
-from redbroker.app.sending.handler_call import calls_of, sends
+from redbroker.app.sending.handler_call import get_app_loop, runs_in_app_loop
 from redbroker.client.types import ConsumerRecord, Sent
 
 if TYPE_CHECKING:
@@ -29,9 +29,9 @@ class SendingContext:
     @property
     def _calls(self) -> AppLoop | None:
         """The event loop of the app, in which `@sends` runs the calls of other threads; None without an app."""
-        return None if self.app is None else calls_of(self.app)
+        return None if self.app is None else get_app_loop(self.app)
 
-    @sends
+    @runs_in_app_loop
     async def send(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> Sent:
         """Send a record, wait until it is stored, and return its position. Raises `DeliveryError` if that fails.
 

@@ -26,11 +26,17 @@ from redbroker.app.calls.context import Context
 from redbroker.app.calls.django_connections import call_with_connections, close_broken_connections, uses_django
 from redbroker.app.calls.hooks import Hook, enter_hooks, enter_sync_hooks
 from redbroker.app.calls.threads import Threads
-from redbroker.app.sending.handler_call import CURRENT, HandlerCall
-from redbroker.base.background import running_loop
-from redbroker.base.callables import check_callable, is_wrapped, layers_of, signature_of, yields
+from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
+from redbroker.base.background import get_running_loop_or_none
+from redbroker.base.callables import (
+    check_callable,
+    is_decorated,
+    is_generator_function,
+    resolve_signature,
+    unwrap_layers,
+)
 from redbroker.client.clock import Clock
-from redbroker.client.errors import as_exception
+from redbroker.client.errors import to_ordinary_exception
 
 if TYPE_CHECKING:
     from redbroker.app.calls.processes.child import Child
@@ -44,7 +50,7 @@ UNSTARTED_TYPES = (CoroutineType, GeneratorType, AsyncGeneratorType)
 VALUE = 0
 CONTEXT = 1
 """What a parameter of a handler gets, as an index into `(value, context)`."""
-LATE_MAX = 200
+LATE_CALLS_MAX = 200
 """Calls that may still run in threads after `timeout_s`. With more, the app stops: threads cannot be cancelled."""
 
 
@@ -93,8 +99,8 @@ class Handler:
         self.name = getattr(function, "__qualname__", type(function).__qualname__)
         if not callable(function):
             raise TypeError(f"{function!r} is not a handler: it cannot be called.")
-        layers = layers_of(function, decorated=False)  # only a call shows whether a decorator runs what it wraps
-        if any(map(yields, layers)):
+        layers = unwrap_layers(function, decorated=False)  # only a call shows whether a decorator runs what it wraps
+        if any(map(is_generator_function, layers)):
             raise TypeError(f"{self.name} yields, so calling it runs nothing. Fix: return, or `await ctx.send(…)`.")
         self._function = function
         self._timeout_s = timeout_s
@@ -106,7 +112,7 @@ class Handler:
         self.value_type: Any = Parameter.empty
         """The annotation of the value, if there is one."""
         if signature is None:
-            parameters = list(signature_of(function).parameters.values())
+            parameters = list(resolve_signature(function).parameters.values())
             self._positional_arguments, self._keyword_arguments = self._plan_arguments(parameters)
             needs_context = CONTEXT in self._positional_arguments or CONTEXT in self._keyword_arguments.values()
         else:
@@ -134,7 +140,7 @@ class Handler:
         task = asyncio.current_task()
         assert task is not None
         call = HandlerCall(results)
-        token = CURRENT.set(call)
+        token = CURRENT_CALL.set(call)
         try:
             if self._is_bare:
                 result = await self._call(value, context)
@@ -154,16 +160,16 @@ class Handler:
         except (Exception, KeyboardInterrupt):
             raise
         except BaseException as error:
-            if isinstance(error, GeneratorExit) and not (running_loop() and asyncio.current_task() is task):
+            if isinstance(error, GeneratorExit) and not (get_running_loop_or_none() and asyncio.current_task() is task):
                 raise  # the event loop was closed and Python deletes this coroutine
             if isinstance(error, asyncio.CancelledError) and task.cancelling() and self._is_cancelled():
                 raise
             while task.cancelling():  # the function has cancelled its own task, which must still store the failure
                 task.uncancel()
-            raise as_exception(error).with_traceback(error.__traceback__) from error
+            raise to_ordinary_exception(error).with_traceback(error.__traceback__) from error
         finally:
             call.discard()
-            CURRENT.reset(token)
+            CURRENT_CALL.reset(token)
 
     def call_in_this_thread(self, value: Any, context: Any) -> Any:
         """Call a synchronous function with its synchronous hooks, without a time limit, and return its result.
@@ -177,9 +183,9 @@ class Handler:
 
     def check_threads(self) -> None:
         """Raise RuntimeError if too many calls still run after `timeout_s`."""
-        if self._threads.late >= LATE_MAX:
+        if self._threads.late_call_count >= LATE_CALLS_MAX:
             raise RuntimeError(
-                f"{self._threads.late} calls of {self.name} still run after timeout_s, and threads cannot be cancelled."
+                f"{self._threads.late_call_count} calls of {self.name} still run after timeout_s, and threads cannot be cancelled."
                 " Fix: set a timeout in the client that the handler waits for."
             )
 
@@ -227,7 +233,7 @@ class Handler:
 
         The time limit is suspended while the child starts: its hooks may take longer than a call.
         """
-        call = CURRENT.get()
+        call = CURRENT_CALL.get()
         loop = asyncio.get_running_loop()
         limit = None if call is None else call.limit
         left_s = 0.0
@@ -244,7 +250,7 @@ class Handler:
         try:
             return await work
         except asyncio.CancelledError as error:
-            call = CURRENT.get()
+            call = CURRENT_CALL.get()
             task = asyncio.current_task()
             has_timed_out = call and call.limit and call.limit.expired()
             if has_timed_out and task and task.cancelling() == 1:  # with more, the app has cancelled it, too
@@ -304,7 +310,9 @@ class Handler:
             for parameter in parameters
             if parameter.default is Parameter.empty and parameter.kind is not Parameter.VAR_POSITIONAL
         ]
-        contexts = (parameter for parameter in parameters if is_context(parameter.annotation, self._context_type))
+        contexts = (
+            parameter for parameter in parameters if is_context_annotation(parameter.annotation, self._context_type)
+        )
         context = next(contexts, None)
         value = next((parameter for parameter in [*required, *parameters] if parameter is not context), None)
         others = [parameter for parameter in parameters if parameter not in (value, context)]
@@ -318,7 +326,7 @@ class Handler:
             is_untyped = unfilled[0].annotation in (Parameter.empty, Any)
             if is_untyped and unfilled[0].kind in BY_POSITION:
                 context = unfilled.pop(0)
-        if unfilled and not is_wrapped(self._function):  # its decorator may pass the others
+        if unfilled and not is_decorated(self._function):  # its decorator may pass the others
             names = ", ".join(parameter.name for parameter in unfilled)
             raise TypeError(
                 f"{self.name} needs {names}, but a handler is called with the value and, at most, a"
@@ -332,10 +340,10 @@ def is_unstarted_work(result: Any) -> bool:
     return type(result) in UNSTARTED_TYPES or inspect.isawaitable(result)
 
 
-def is_context(annotation: Any, context_type: type) -> bool:
+def is_context_annotation(annotation: Any, context_type: type) -> bool:
     """Return whether an annotation is `context_type` or contains it, as `Context | None` does."""
     if isinstance(annotation, str):
         return re.search(rf"\b{context_type.__name__}\b", annotation) is not None
     if isinstance(annotation, type):
         return issubclass(annotation, context_type)
-    return any(is_context(argument, context_type) for argument in get_args(annotation))
+    return any(is_context_annotation(argument, context_type) for argument in get_args(annotation))

@@ -17,7 +17,7 @@ from typing import Any
 
 from redbroker.app.calls.django_connections import call_with_connections
 from redbroker.app.calls.threads import Threads
-from redbroker.base.callables import check_callable, layers_of, signature_of, yields
+from redbroker.base.callables import check_callable, is_generator_function, resolve_signature, unwrap_layers
 
 
 class Hook:
@@ -29,15 +29,15 @@ class Hook:
 
     def __init__(self, function: Callable[..., Any], *offered_names: str) -> None:
         name = getattr(function, "__qualname__", repr(function))
-        layers = layers_of(function)
-        generator = next(filter(yields, layers), None)
+        layers = unwrap_layers(function)
+        generator = next(filter(is_generator_function, layers), None)
         if generator is None or any(map(inspect.iscoroutinefunction, layers)):
             raise TypeError(
                 f"The hook {name} has no `yield`, or an async decorator. Fix: `yield` between start and end."
             )
         self._function = function
         self.is_async = inspect.isasyncgenfunction(generator)
-        signature = signature_of(function)
+        signature = resolve_signature(function)
         parameters = list(signature.parameters.values())
         positional = [parameter for parameter in parameters if parameter.kind < parameter.KEYWORD_ONLY]
         self._argument_count = min(len(offered_names), len(positional))

@@ -21,14 +21,14 @@ from collections.abc import Callable, MutableMapping
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from redbroker.app.retries import earlier_attempts
-from redbroker.base.background import running_loop
-from redbroker.base.logs import printable
+from redbroker.app.retries import find_earlier_attempts
+from redbroker.base.background import get_running_loop_or_none
+from redbroker.base.logs import escape_controls
 
 if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
 
-__all__ = ["LogFields", "add_log_fields", "log_fields", "of_record", "wrap_logging"]
+__all__ = ["LogFields", "add_log_fields", "describe_record", "log_fields", "wrap_logging"]
 
 Event = TypeVar("Event", bound=MutableMapping[str, Any])
 
@@ -58,7 +58,7 @@ class LogFields:
 CURRENT: ContextVar[LogFields | None] = ContextVar("redbroker_log_fields", default=None)
 
 
-def of_record(record: ConsumerRecord, topic: str, group: str, attempt: int | None = None) -> dict[str, Any]:
+def describe_record(record: ConsumerRecord, topic: str, group: str, attempt: int | None = None) -> dict[str, Any]:
     """Return the log fields for an `attempt` at a job, or without one, for a record in a handler of `topic`.
 
     For a record in a retry topic, they have the position of the original record.
@@ -66,8 +66,8 @@ def of_record(record: ConsumerRecord, topic: str, group: str, attempt: int | Non
     if attempt is not None:
         values = (record.topic, record.partition, record.offset, group, attempt)
     else:
-        origin = earlier_attempts(record, topic)
-        original_topic = printable(origin.topic)  # it is from a header
+        origin = find_earlier_attempts(record, topic)
+        original_topic = escape_controls(origin.topic)  # it is from a header
         values = (original_topic, origin.partition, origin.offset, group, origin.attempts + 1)
     return dict(zip(DEFAULT_FIELDS, values, strict=True))
 
@@ -78,7 +78,7 @@ def log_fields() -> dict[str, Any]:
     if current is None:
         return {}
     # A task can work for many records after the handler that has started it. A thread runs on after `timeout_s`.
-    if current.has_ended and running_loop() is not None:
+    if current.has_ended and get_running_loop_or_none() is not None:
         return {}
     return current.describe(*current.arguments)
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from redbroker.app.calls.supervisor import Supervisor
 from redbroker.app.calls.threads import Threads
-from redbroker.base.background import shielded
+from redbroker.base.background import await_shielded
 
 
 class Runner(ABC):
@@ -32,7 +32,7 @@ class Runner(ABC):
         """
         run_task = asyncio.create_task(self._run())
         try:
-            await shielded(run_task)
+            await await_shielded(run_task)
         except asyncio.CancelledError:
             if not self.is_stopping:
                 run_task.cancel()
@@ -48,7 +48,7 @@ class Runner(ABC):
                 task.add_done_callback(lambda _: self._supervisor.ended.set())
             try:
                 await self._supervisor.ended.wait()
-                self._supervisor.check()
+                self._supervisor.raise_if_failed()
             finally:
                 self.is_stopping = True
                 await self._drain()
@@ -80,14 +80,14 @@ class Runner(ABC):
         """Return whether no more calls can begin now. Only then may the test's clock move: time limits depend on it."""
         return True
 
-    def activity(self) -> object:
+    def get_activity_marker(self) -> object:
         """Return a value that changes whenever a record begins or ends. Raises the error that has stopped the runner.
 
         A test compares it before and after it has checked the other runners.
         """
         return None
 
-    async def next_due_ms(self) -> int | None:
+    async def find_next_due_ms(self) -> int | None:
         """Return when work is due next that the test's clock does not know of, or None. It may be in the past."""
         return None
 

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 
 
 class Supervisor:
@@ -35,14 +35,14 @@ class Supervisor:
             self.failure = error
         self.ended.set()
 
-    def check(self) -> None:
+    def raise_if_failed(self) -> None:
         """Raise the first failure, if there is one."""
         if self.failure is not None:
             raise self.failure
 
     async def stop(self) -> None:
         """Cancel the tasks, and wait for their end."""
-        await stop(*self._tasks)
+        await cancel_and_wait(*self._tasks)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.pop(task, None)

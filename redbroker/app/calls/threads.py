@@ -20,7 +20,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from redbroker.base.python_internals import lacks_executor
-from redbroker.client.errors import as_exception
+from redbroker.client.errors import to_ordinary_exception
 
 T = TypeVar("T")
 QueuedCall = Callable[[], bool]
@@ -37,7 +37,7 @@ class ContextExecutor(ThreadPoolExecutor):
         return super().submit(contextvars.copy_context().run, call, *args, **kwargs)
 
 
-def keep_context(loop: asyncio.AbstractEventLoop) -> None:
+def install_context_executor(loop: asyncio.AbstractEventLoop) -> None:
     """Let `run_in_executor(None, …)` keep the context, so that sends join the transaction of the handler.
 
     An executor that the program has set stays.
@@ -53,7 +53,7 @@ class Threads:
         self._calls: queue.SimpleQueue[QueuedCall | None] = queue.SimpleQueue()
         self._thread_count = 0
         self._idle_count = 0
-        self.late = 0
+        self.late_call_count = 0
         """Calls that still run although the task that waited for them was cancelled."""
 
     async def run(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -89,7 +89,7 @@ class Threads:
             return await future
         except asyncio.CancelledError:
             if future.cancelled():
-                self.late += 1
+                self.late_call_count += 1
             raise
 
     async def run_with_loop(self, finish: Callable[[Any], Awaitable[Any]], call: Callable[..., Any], *args: Any) -> Any:
@@ -150,8 +150,8 @@ class Threads:
         else:
             self._thread_count -= 1
         if future.done():  # the task was cancelled
-            self.late -= 1
+            self.late_call_count -= 1
         elif error is None:
             future.set_result(result)
         else:
-            future.set_exception(as_exception(error))
+            future.set_exception(to_ordinary_exception(error))

@@ -47,7 +47,7 @@ def main(name: str, command_line: list[str]) -> NoReturn:
 
 def call(name: str, values: dict[str, Any]) -> NoReturn:
     """Run a command with these parsed arguments, and exit. Exceptions of the service's code keep their traceback."""
-    from redbroker.base.logs import report
+    from redbroker.base.logs import report_error
     from redbroker.settings.config import SettingsError
 
     gc.enable()  # `redbroker.__main__` has changed both
@@ -59,5 +59,5 @@ def call(name: str, values: dict[str, Any]) -> NoReturn:
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
     except (UsageError, SettingsError) as error:
-        report(str(error))
+        report_error(str(error))
         sys.exit(2 if isinstance(error, UsageError) else 1)

@@ -20,9 +20,9 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from redbroker.base.children import Deaths, end_of, python_module
-from redbroker.base.errors import UsageError, install_fix
-from redbroker.base.stop_signals import NEW_PROCESS, SAME_S, signalled
+from redbroker.base.children import RestartBackoff, build_module_command, describe_exit
+from redbroker.base.errors import UsageError, format_install_advice
+from redbroker.base.stop_signals import DEFAULT_STOP_HANDLERS, DUPLICATE_SIGNAL_S, stop_signalled
 
 log = logging.getLogger("redbroker.run")
 
@@ -45,9 +45,9 @@ class Parent:
 
     def _watch(self) -> None:
         """Wait until the pipe closes, then send this process SIGTERM. If it does not stop in time, end it by force."""
-        signal.pthread_sigmask(signal.SIG_BLOCK, NEW_PROCESS)  # they must wake the main thread
+        signal.pthread_sigmask(signal.SIG_BLOCK, DEFAULT_STOP_HANDLERS)  # they must wake the main thread
         os.read(self._pipe, 1)
-        if not signalled.wait(CHECK_MS / 1000):  # Ctrl-C also reaches the children
+        if not stop_signalled.wait(CHECK_MS / 1000):  # Ctrl-C also reaches the children
             os.kill(os.getpid(), signal.SIGTERM)
         limit_s = 2 * self.drain_s + STOP_MARGIN_S  # for handlers, and for what they have sent
         time.sleep(limit_s)
@@ -60,7 +60,7 @@ class Child:
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.deaths = Deaths()
+        self.deaths = RestartBackoff()
         self.process: subprocess.Popen[bytes] | None = None
         self.pipe: int | None = None  # while it shall run
         self.start_s = 0.0  # when it has started; without a process, the earliest time for its next start
@@ -70,7 +70,7 @@ class Child:
         child_end, self.pipe = os.pipe()
         variables = os.environ | {PARENT_VARIABLE: f"{self.number} {child_end}"}
         self.process = subprocess.Popen(
-            [*python_module("redbroker"), *command_line], env=variables, pass_fds=[child_end]
+            [*build_module_command("redbroker"), *command_line], env=variables, pass_fds=[child_end]
         )
         os.close(child_end)
         self.start_s = time.monotonic()
@@ -95,7 +95,7 @@ class Processes:
 
     def run(self) -> int:
         """Run until a signal, or without `reload` until a child fails. Return the exit code."""
-        for signal_number in NEW_PROCESS:
+        for signal_number in DEFAULT_STOP_HANDLERS:
             signal.signal(signal_number, self._on_signal)
         ticks = _watch_files() if self._reload else _tick()
         for changed_file in ticks:
@@ -120,12 +120,12 @@ class Processes:
         return bool(self._first_signal_s or self._exit_code)
 
     def _on_signal(self, signal_number: int, _: object) -> None:
-        """Ask all children to stop. If this signal comes more than `SAME_S` after the first one, kill them."""
+        """Ask all children to stop. If this signal comes more than `DUPLICATE_SIGNAL_S` after the first one, kill them."""
         now_s = time.monotonic()  # only once: on a busy machine, this call can take longer than SAME_S
         self._first_signal_s = self._first_signal_s or now_s
         for child in self._children:
             child.stop()
-            if child.process and now_s > self._first_signal_s + SAME_S:
+            if child.process and now_s > self._first_signal_s + DUPLICATE_SIGNAL_S:
                 self._exit_code = 128 + signal_number
                 child.process.kill()
 
@@ -134,12 +134,12 @@ class Processes:
         was_stopped = child.pipe is None
         child.process = None
         child.stop()
-        message = f"Process {child.number} has ended ({end_of(exit_code)})."
+        message = f"Process {child.number} has ended ({describe_exit(exit_code)})."
         if was_stopped:
             if self._is_stopping and exit_code not in STOP_EXIT_CODES:
                 self._exit_code = self._exit_code or max(exit_code, 1)
         elif exit_code <= 0:  # a signal has ended it, and the app has not failed
-            delay_s = child.deaths.delay_s(child.start_s)
+            delay_s = child.deaths.next_delay_s(child.start_s)
             child.start_s = time.monotonic() + delay_s
             log.error("%s It starts again in %.0f s.", message, delay_s)
         elif self._reload:
@@ -165,7 +165,7 @@ def _watch_files() -> Iterator[str]:
     try:
         from watchfiles import PythonFilter, watch
     except ImportError:
-        raise UsageError(f"--reload needs watchfiles; fix: {install_fix('reload')}") from None
+        raise UsageError(f"--reload needs watchfiles; fix: {format_install_advice('reload')}") from None
     logging.getLogger("watchfiles").setLevel(logging.WARNING)
     is_code = PythonFilter()  # as `watch_filter`, it would yield nothing while a log file keeps changing
     last_hashes: dict[str, int] = {}  # an app can write the same code at each start, as with protoc

@@ -7,7 +7,7 @@ import os
 
 from redbroker.app.commands import TARGET, Argument
 from redbroker.base.errors import KafkaError, UsageError
-from redbroker.base.logs import report
+from redbroker.base.logs import report_error
 
 log = logging.getLogger("redbroker.run")
 
@@ -66,7 +66,7 @@ def _run_in_this_process(target: str, queues: str | None, http: str | None) -> i
     except Exception as error:
         if not (isinstance(error, KafkaError) or error is app._host.instance.failure):  # that one is in the log
             raise
-        report(f"{target} has stopped: {error}")
+        report_error(f"{target} has stopped: {error}")
         return 1
     log.info("Has stopped.")
     return 0
@@ -77,10 +77,10 @@ def _address_for_process(address: str, process_number: int) -> str:
 
     Port 0 stays, because it means any free one. Raises UsageError if the address is invalid.
     """
-    from redbroker.settings.config import host_and_port
+    from redbroker.settings.config import parse_host_and_port
 
     try:
-        _, port = host_and_port(address)
+        _, port = parse_host_and_port(address)
     except ValueError as error:
         raise UsageError(f"--http {address} is wrong: {error}") from None
     if port and process_number > 1:

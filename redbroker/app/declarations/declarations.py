@@ -102,7 +102,7 @@ class Declarations:
     def serdes(self, topic: str) -> tuple[Serde, Serde]:
         """Return the serdes (pairs of encoder and decoder) with which `Stream.to` writes keys and values to a topic."""
         typed_topic = self.topics.get(topic)
-        result_serde = self.topology.types.value.for_others()
+        result_serde = self.topology.types.value.adapt_for_other_apps()
         if typed_topic is None:
             return undeclared_serdes(result_serde)
         key_serde, value_serde = typed_topic.serdes

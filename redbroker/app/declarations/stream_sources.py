@@ -15,9 +15,9 @@ from redbroker.base.durations import Span
 from redbroker.streams.flow import add_source
 from redbroker.streams.global_table import GlobalTable
 from redbroker.streams.stream import Stream
-from redbroker.streams.table import Table, to_table, versioned_table
-from redbroker.streams.topology import OnFailure, Topology, checked_ms, encoding, wrong
-from redbroker.streams.values.stored_fields import checked
+from redbroker.streams.table import Table, add_table, add_versioned_table
+from redbroker.streams.topology import OnFailure, Topology, build_topology_error, detect_encoding, parse_duration_ms
+from redbroker.streams.values.stored_fields import add_class_check
 
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
@@ -156,10 +156,10 @@ class StreamSources(ABC):
         if self.topics[topic].has_own_keys:
             records = records.repartition(name=f"{store or topic}-keys")
         if history is None:
-            return to_table(records, store or topic, ttl=ttl)
+            return add_table(records, store or topic, ttl=ttl)
         if ttl is not None:
-            raise wrong("ttl= and history= cannot be combined. Fix: remove one of them")
-        return versioned_table(records, store or topic, checked_ms("history", history))
+            raise build_topology_error("ttl= and history= cannot be combined. Fix: remove one of them")
+        return add_versioned_table(records, store or topic, parse_duration_ms("history", history))
 
     @overload
     def global_table(
@@ -206,7 +206,7 @@ class StreamSources(ABC):
             is_table=True,
             is_global=True,
         )
-        to_table(records, store or topic)
+        add_table(records, store or topic)
         return GlobalTable(topic, store or topic)
 
     def _declare_source(
@@ -232,7 +232,7 @@ class StreamSources(ABC):
         typed_topic = self.topics[topic]
         source = self.topology.sources.get(topic)
         if source is not None:
-            source.read_again(is_table, is_global, timestamp=timestamp, on_failure=on_failure, dlq=dlq)
+            source.add_second_reader(is_table, is_global, timestamp=timestamp, on_failure=on_failure, dlq=dlq)
         else:
             key_serde, value_serde = typed_topic.serdes
             add_source(
@@ -249,12 +249,12 @@ class StreamSources(ABC):
     def _choose_state_serdes(self, topic: TypedTopic[Any, Any]) -> tuple[Serde, Serde]:
         """Return how stores and internal topics encode the keys and the values that come from this topic."""
         key_serde, value_serde = topic.state_serdes
-        if encoding(key_serde) == "json":
-            key_serde = checked(key_serde, f"key of {topic.name}")
+        if detect_encoding(key_serde) == "json":
+            key_serde = add_class_check(key_serde, f"key of {topic.name}")
         if topic.is_untyped:
             value_serde = self.topology.types.value
         elif topic.value_type not in (str, bytes, dict, list):
-            value_serde = checked(value_serde, f"value of {topic.name}")
+            value_serde = add_class_check(value_serde, f"value of {topic.name}")
         return key_serde, value_serde
 
     @property

@@ -12,10 +12,10 @@ from redbroker.app.handlers.event_group import EventGroup
 from redbroker.app.handlers.subscription import SubscribeOptions, Subscription, Undecodable
 from redbroker.app.retries import NEVER, Retry
 from redbroker.app.sending.blocking_sends import BlockingTopic
-from redbroker.app.sending.handler_call import sends
+from redbroker.app.sending.handler_call import runs_in_app_loop
 from redbroker.app.values.encoding import BY_TYPE, Encoding, build_serdes, encode_parts
 from redbroker.app.values.value_types import find_undefined_name
-from redbroker.base.arguments import whole_number
+from redbroker.base.arguments import check_whole_number
 from redbroker.base.durations import Duration
 from redbroker.client.errors import SerializationError
 from redbroker.client.serializers import decode_record
@@ -23,7 +23,7 @@ from redbroker.client.types import ConsumerRecord, Sent
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.settings.kafka_configs.values import without_units
 from redbroker.streams.values.any_value import ANY
-from redbroker.streams.values.serdes import OwnSerde, with_text
+from redbroker.streams.values.serdes import CustomSerde, add_string_encoding
 
 if TYPE_CHECKING:
     from redbroker.app.calls.context import Context
@@ -108,7 +108,7 @@ class TypedTopic(Generic[K, V]):
         value_encoding: Encoding = BY_TYPE,
     ) -> None:
         check_topic_argument("name", name)
-        partitions = None if partitions is None else whole_number("partitions", partitions)
+        partitions = None if partitions is None else check_whole_number("partitions", partitions)
         self._owner = owner
         self._sender = owner.sender
         self._calls = owner.sender.calls
@@ -128,11 +128,11 @@ class TypedTopic(Generic[K, V]):
         self.schemas = [schema for schema in (key_serdes.schema, value_serdes.schema) if schema is not None]
         self._encodings = key_encoding, value_encoding
         self.has_schemas = bool(self.schemas)
-        self.has_own_keys = isinstance(self._key_serde, OwnSerde)  # functions of the user encode the keys
-        self.is_untyped = value is Any and not isinstance(self._value_serde, OwnSerde)  # JSON, or a string
+        self.has_own_keys = isinstance(self._key_serde, CustomSerde)  # functions of the user encode the keys
+        self.is_untyped = value is Any and not isinstance(self._value_serde, CustomSerde)  # JSON, or a string
         if self.is_untyped:
             self._value_serde = self._value_serde._replace(decode=ANY.decode)
-        state_key_serde = with_text(key_serdes.in_state) if key is bytes else key_serdes.in_state
+        state_key_serde = add_string_encoding(key_serdes.in_state) if key is bytes else key_serdes.in_state
         stream_key_serde = self._key_serde if self.has_own_keys else state_key_serde
         stream_value_serde = ANY if self.is_untyped else self._value_serde
         self.serdes = stream_key_serde, stream_value_serde  # how streams read and write this topic
@@ -144,14 +144,14 @@ class TypedTopic(Generic[K, V]):
         The app calls this at its start, because only then are all classes of the program defined.
         """
         for declared_type, serde in zip(self.types, (self._key_serde, self._value_serde), strict=True):
-            if isinstance(serde, OwnSerde):
+            if isinstance(serde, CustomSerde):
                 continue
             if name := find_undefined_name(declared_type):
                 raise TypeError(
                     f"A field of {declared_type} needs {name}. Fix: import it, and not under TYPE_CHECKING."
                 )
 
-    @sends
+    @runs_in_app_loop
     async def send(
         self,
         value: V | None,
@@ -193,7 +193,7 @@ class TypedTopic(Generic[K, V]):
         """
         return BlockingTopic(self._calls, self)
 
-    @sends
+    @runs_in_app_loop
     async def register_schemas(self) -> None:
         """Register the schemas of the topic in the schema registry now, not with its first record.
 

@@ -7,8 +7,8 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 from redbroker.app.calls.context import SendingContext
-from redbroker.app.calls.log_fields import LogFields, of_record
-from redbroker.app.retries import History, earlier_attempts
+from redbroker.app.calls.log_fields import LogFields, describe_record
+from redbroker.app.retries import History, find_earlier_attempts
 from redbroker.client.types import ConsumerRecord, Sent
 
 __all__ = ["CURRENT_BLOCK", "BatchContext", "BatchRecord"]
@@ -53,7 +53,7 @@ class BatchRecord:
     @property
     def origin(self) -> History:
         """The topic, partition, offset and timestamp with which the record was first sent, before any retry."""
-        return earlier_attempts(self.record, self._topic)
+        return find_earlier_attempts(self.record, self._topic)
 
     @property
     def attempt(self) -> int:
@@ -77,7 +77,7 @@ class BatchRecord:
 
     def __enter__(self) -> None:
         # Log lines and sends belong to this record until `__exit__`.
-        log_fields = LogFields(of_record, self.record, self._topic, self._group)
+        log_fields = LogFields(describe_record, self.record, self._topic, self._group)
         log_fields.__enter__()
         CURRENT_BLOCK.set(Block(self, log_fields, outer=CURRENT_BLOCK.get()))
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Coroutine, Hashable
 from typing import Any, Generic, TypeVar
 
 from redbroker.app.handlers.keyed_executor import KeyedExecutor
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 from redbroker.base.types import TopicPartition
 from redbroker.client.clock import Clock
 
@@ -120,7 +120,7 @@ class BatchExecutor(Generic[R]):
             self._waiting.pop(partition, None)
             self.full_partitions.discard(partition)
         timers = [self._timers.pop(partition, None) for partition in partitions]
-        await stop(*timers)
+        await cancel_and_wait(*timers)
         offsets = await self._batches.remove(partitions, drain_s)
         for partition in partitions:
             self._running_sizes.pop(partition, None)

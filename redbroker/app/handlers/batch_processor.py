@@ -15,7 +15,7 @@ import itertools
 from collections.abc import Coroutine, Iterable
 from typing import Any, NamedTuple
 
-from redbroker.app.calls.log_fields import LogFields, of_record
+from redbroker.app.calls.log_fields import LogFields, describe_record
 from redbroker.app.handlers.batch_context import BatchContext, BatchRecord
 from redbroker.app.handlers.batch_results import BatchResults
 from redbroker.app.handlers.processor import RecordProcessor
@@ -51,7 +51,7 @@ class BatchProcessor(RecordProcessor):
             await subscription.topic.load_schemas(records)
         await self._confirm_session()
         try:
-            await self._chain.attempt(self._deliver_marked, records, first, batch=records)
+            await self._chain.run_attempt(self._deliver_marked, records, first, batch=records)
         finally:
             if self._buffer is not None:
                 self._buffer.finished.set()
@@ -165,7 +165,7 @@ class BatchProcessor(RecordProcessor):
         """Send each failed record to its retry or dead-letter topic. Raises the error of one that has neither."""
 
         async def retry(record: ConsumerRecord, attempt: int, error: Exception) -> None:
-            with LogFields(of_record, record, self._subscription.topic.name, self._subscription.group):
+            with LogFields(describe_record, record, self._subscription.topic.name, self._subscription.group):
                 await self._retry(record, attempt, error)
 
         await self._confirm_session()

@@ -48,24 +48,24 @@ class BatchResults(Results):
             return await super().add(record)
         return await block_results.add(record)
 
-    def new_job(self) -> str:
+    def new_job_id(self) -> str:
         """Return the id for a new job. Within `with record:`, it is derived from that record, not from the batch."""
         block_results = self._results_of_current_block()
         if block_results is None:
-            return super().new_job()
-        job_id = block_results.new_job()
-        self.ids.add(job_id)
+            return super().new_job_id()
+        job_id = block_results.new_job_id()
+        self.job_ids.add(job_id)
         return job_id
 
-    def delay(self, job: DelayedJob) -> None:
+    def add_delayed_job(self, job: DelayedJob) -> None:
         """Add a delayed job to the results of the current `with record:` block. Raises RuntimeError outside of one."""
         block_results = self._results_of_current_block()
         if block_results is not None:
-            block_results.delay(job)
+            block_results.add_delayed_job(job)
         elif job.nbytes:
             raise RuntimeError(NO_RECORD)
         else:  # only the status of a job that is part of the transaction
-            super().delay(job)
+            super().add_delayed_job(job)
 
     def move_to_buffer(self) -> None:
         """Give the buffer the results of the records that have not failed, and then those of the batch.

@@ -27,7 +27,7 @@ import logging
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.types import OffsetAndMetadata
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from redbroker.client.consumer.consumer import Consumer
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 OPEN = "open"
 UNCERTAIN = (-1, "")
@@ -141,7 +141,7 @@ class SubscriptionCommits:
             return False, {}
         died, deliveries = parse_metadata(committed)
         if deliveries:
-            end_offset = await self._consumer.commits.truncated_to(partition, committed.leader_epoch)
+            end_offset = await self._consumer.commits.find_truncation_offset(partition, committed.leader_epoch)
             if end_offset is not None:
                 deliveries = {offset: times for offset, times in deliveries.items() if offset < end_offset}
         return died, deliveries
@@ -237,7 +237,7 @@ class SubscriptionCommits:
     ) -> dict[TopicPartition, tuple[int, str]]:
         """Advance the owned partitions to `offsets`. Return offset and metadata of each one that needs a commit."""
         assigned = self._consumer.assignment()
-        positions = self._consumer.commits.first_positions()
+        positions = self._consumer.commits.get_first_positions()
         first_positions = {partition: positions[partition] for partition in positions.keys() & assigned}
         without_records = first_positions.keys() - self.partitions.keys()
         changes = {partition: (first_positions[partition], "") for partition in without_records}
@@ -259,7 +259,7 @@ class SubscriptionCommits:
         """Commit an offset and its metadata for each partition, with the leader epoch of its position."""
         commits: dict[TopicPartition, OffsetAndMetadata] = {}
         for partition, (offset, metadata) in changes.items():
-            leader_epoch = self._consumer.commits.leader_epoch_of(partition)
+            leader_epoch = self._consumer.commits.get_leader_epoch(partition)
             commits[partition] = OffsetAndMetadata(offset, metadata, leader_epoch)
         # A partition that is lost and assigned again during the commit has a new entry, which must stay as it is.
         owned_before = {partition: self.partitions[partition] for partition in changes.keys() & self.partitions.keys()}

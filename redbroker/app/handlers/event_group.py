@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from redbroker.app.calls.handler import Handler
 from redbroker.app.values.value_types import differs, text_of
-from redbroker.base.callables import is_wrapped
+from redbroker.base.callables import is_decorated
 
 if TYPE_CHECKING:
     from redbroker.app.calls.context import Context
@@ -55,7 +55,7 @@ class EventGroup:
             handler = Handler(function)
             if member in self._handlers:
                 raise ValueError(f"The group has a handler for {name} already. Fix: use another group.")
-            if differs(member, handler.value_type) and not is_wrapped(function):
+            if differs(member, handler.value_type) and not is_decorated(function):
                 raise TypeError(f"{handler.name} takes {text_of(handler.value_type)}. Fix: annotate it with {name}.")
             self._before_handler(self)
             self._handlers[member] = function

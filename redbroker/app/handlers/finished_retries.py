@@ -12,7 +12,7 @@ import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.streams.tasks.purge import delete_before
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 PURGE_S = 30.0
 
@@ -94,7 +94,7 @@ class FinishedRetries:
         """Return the committed offset, or the truncation of the log if that is earlier: the retries there are new."""
         if commit.offset == self._deleted_before.get(partition, 0):
             return commit.offset  # saves a request, because nothing would be deleted
-        end_offset = await self._consumer.commits.truncated_to(partition, commit.leader_epoch)
+        end_offset = await self._consumer.commits.find_truncation_offset(partition, commit.leader_epoch)
         return commit.offset if end_offset is None else min(commit.offset, end_offset)
 
     async def _find_other_groups(self, retry_topic: str) -> list[str]:

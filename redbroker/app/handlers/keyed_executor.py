@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Coroutine, Hashable
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 
@@ -248,7 +248,7 @@ class KeyedExecutor(Generic[R]):
             self.in_flight -= queue.drop_after(NO_OFFSET)
         late_tasks = {task for task, (queue, _, _) in self._running.items() if queue in removed.values()}
         self._cancelled |= late_tasks
-        await stop(*late_tasks)
+        await cancel_and_wait(*late_tasks)
         for partition in removed:
             self._queues.pop(partition, None)
             self.full_partitions.discard(partition)

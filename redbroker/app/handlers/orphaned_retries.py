@@ -10,10 +10,10 @@ from collections import defaultdict
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from redbroker.base.earlier_names import logger_name
-from redbroker.base.retry_topics import may_be_stem, retry_stems
+from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.retry_topics import list_retry_stems, may_be_stem
 from redbroker.base.types import TopicPartition
-from redbroker.engine.groups.lag import first_unread
+from redbroker.engine.groups.lag import find_first_unread_offset
 from redbroker.engine.log.log import Bounds
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 
 async def warn_of_orphaned_retries(engine: ClientEngine, subscriptions: Collection[tuple[str, str]]) -> None:
@@ -36,7 +36,7 @@ async def warn_of_orphaned_retries(engine: ClientEngine, subscriptions: Collecti
     topics_by_stem = _group_retry_topics(engine)
     subscribed_stems: set[str] = set()
     for source, group in subscriptions:
-        subscribed_stems.update(retry_stems(source, group))
+        subscribed_stems.update(list_retry_stems(source, group))
     other_stems = topics_by_stem.keys() - subscribed_stems
     suspect_sources = set()
     for source, _ in subscriptions:
@@ -49,7 +49,7 @@ async def warn_of_orphaned_retries(engine: ClientEngine, subscriptions: Collecti
     for source in sorted(suspect_sources):
         for group in group_names:
             unread_count = 0
-            for stem in retry_stems(source, group) - subscribed_stems:
+            for stem in list_retry_stems(source, group) - subscribed_stems:
                 for topic in topics_by_stem.get(stem, ()):
                     unread_count += await _count_unread(engine, group, topic)
             if unread_count:
@@ -81,5 +81,5 @@ async def _count_unread(engine: ClientEngine, group: str, topic: Topic) -> int:
     unread_count = 0
     for partition, bounds in zip(partitions, all_bounds, strict=True):
         if isinstance(bounds, Bounds):
-            unread_count += bounds.high_watermark - first_unread(committed[partition], bounds)
+            unread_count += bounds.high_watermark - find_first_unread_offset(committed[partition], bounds)
     return unread_count

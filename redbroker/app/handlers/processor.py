@@ -20,21 +20,21 @@ from redbroker.app.calls.handler import Handler
 from redbroker.app.handlers.commits import SubscriptionCommits
 from redbroker.app.handlers.event_group import EventGroup
 from redbroker.app.handlers.subscription import Subscription
-from redbroker.app.retries import History, earlier_attempts, headers_after, history_of
+from redbroker.app.retries import History, build_failure_headers, find_earlier_attempts, parse_history
 from redbroker.app.sending.copies import ByteSender, send_copy, send_to_dlq
 from redbroker.app.sending.result_buffer import ResultBuffer
 from redbroker.app.sending.sender import Sender
 from redbroker.app.values.value_types import text_of
-from redbroker.base.earlier_names import logger_name
-from redbroker.base.error_text import cause_of, line_of
-from redbroker.base.retry_topics import retry_topic
-from redbroker.base.types import TopicPartition, record_name
+from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.error_text import format_error, format_error_location
+from redbroker.base.retry_topics import choose_retry_topic
+from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.client.consumer.consumer import Consumer
 from redbroker.client.errors import BrokenBatchError, DeserializationError
 from redbroker.client.tracing import record_error
 from redbroker.client.types import ConsumerRecord
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 LOGGED_TYPES_MAX = 100
 
@@ -69,7 +69,7 @@ class RecordProcessor:
         self._buffer = buffer
         self._counts = chain.counts
         self._handlers = {
-            event_type: chain.handler(function, subscription.timeout_s, subscription.context_class)
+            event_type: chain.create_handler(function, subscription.timeout_s, subscription.context_class)
             for event_type, function in subscription.functions.items()
         }
         self._handler = next(iter(self._handlers.values()))  # all have the same threads
@@ -87,7 +87,7 @@ class RecordProcessor:
         is_counted = self._commits.counts_delivery(TopicPartition(record.topic, record.partition), record.offset)
         deliver = self._deliver_counted if is_counted else self._deliver
         try:
-            await self._chain.attempt(deliver, record, record)
+            await self._chain.run_attempt(deliver, record, record)
         finally:
             if self._buffer is not None:
                 self._buffer.finished.set()
@@ -116,7 +116,7 @@ class RecordProcessor:
         if handler_and_record is None:
             return
         handler, decoded = handler_and_record
-        origin = earlier_attempts(record, subscription.topic.name)
+        origin = find_earlier_attempts(record, subscription.topic.name)
         results = None
         if self._buffer is not None:
             is_retry = record.topic != subscription.topic.name
@@ -157,7 +157,7 @@ class RecordProcessor:
         if isinstance(record.value, BrokenBatchError):
             await self._handle_undecodable(record._replace(value=record.value.batch), record.value)
             return None
-        if record.topic != topic.name and self.is_of_another_group(history_of(record)):
+        if record.topic != topic.name and self.is_of_another_group(parse_history(record)):
             return None
         try:
             event_type, decoded = _decode_with_type(self._subscription, record)
@@ -193,19 +193,21 @@ class RecordProcessor:
         members would store the result.
         """
         membership = self._consumer.membership
-        if membership is not None and membership.overdue:
+        if membership is not None and membership.is_session_overdue:
             await membership.confirm_session()
 
     async def _retry(self, record: ConsumerRecord, attempt: int, error: Exception) -> None:
         """Send a failed record to the next retry topic, or to the dead-letter topic, or raise its error."""
         subscription = self._subscription
         retry = subscription.options["retry"]
-        self._chain.failed(record, error)
+        self._chain.note_failure(record, error)
         if retry.again(attempt, error):
             due_ms = self._sender.clock.now_ms() + round(retry.pause_s(attempt) * 1000)
-            history = earlier_attempts(record, subscription.topic.name)
-            headers = headers_after(record, error, subscription.group, due_ms, history)
-            topic = retry_topic(subscription.topic.name, subscription.group, attempt, self._sender.engine.topics.all())
+            history = find_earlier_attempts(record, subscription.topic.name)
+            headers = build_failure_headers(record, error, subscription.group, due_ms, history)
+            topic = choose_retry_topic(
+                subscription.topic.name, subscription.group, attempt, self._sender.engine.topics.all()
+            )
             await send_copy(self._sender_of(record), topic, record, headers, self._name(record))
             self._counts.retried += 1
             log.info(
@@ -214,9 +216,9 @@ class RecordProcessor:
                 attempt,
                 retry.attempts,
                 retry.pause_s(attempt),
-                cause_of(error),
-                line_of(error),
-                exc_info=self._chain.tracebacks.new(error),
+                format_error(error),
+                format_error_location(error),
+                exc_info=self._chain.tracebacks.return_if_new(error),
             )
         elif subscription.dlq is not None:
             await self._send_to_dlq(record, error)
@@ -231,7 +233,7 @@ class RecordProcessor:
             error.add_note("To skip such records or send them to a dead-letter topic, set subscribe(undecodable=...).")
             raise error
         error.__traceback__ = None  # it contains none of the user's code
-        self._chain.failed(record, error)
+        self._chain.note_failure(record, error)
         if policy == "dead-letter":
             await self._send_to_dlq(record, error)
         else:
@@ -241,7 +243,7 @@ class RecordProcessor:
     async def _send_to_dlq(self, record: ConsumerRecord, error: Exception) -> None:
         """Store the record in the dead-letter topic, with the error in its headers."""
         assert self._subscription.dlq is not None
-        history = earlier_attempts(record, self._subscription.topic.name)
+        history = find_earlier_attempts(record, self._subscription.topic.name)
         group = self._subscription.group
         await send_to_dlq(self._sender_of(record), self._subscription.dlq, record, error, group=group, before=history)
         self._counts.dead += 1
@@ -252,8 +254,8 @@ class RecordProcessor:
 
     def _name(self, record: ConsumerRecord) -> str:
         """Return the name of a record for log lines. In a retry topic, it is still that of the original record."""
-        original = earlier_attempts(record, self._subscription.topic.name)
-        return record_name(original.topic, original.partition, original.offset)
+        original = find_earlier_attempts(record, self._subscription.topic.name)
+        return format_record_position(original.topic, original.partition, original.offset)
 
 
 def _decode_with_type(subscription: Subscription, record: ConsumerRecord) -> tuple[Any, ConsumerRecord]:
@@ -268,5 +270,5 @@ def _decode_with_type(subscription: Subscription, record: ConsumerRecord) -> tup
     except (Exception, KeyboardInterrupt):
         raise
     except BaseException as error:
-        name = record_name(record.topic, record.partition, record.offset)
+        name = format_record_position(record.topic, record.partition, record.offset)
         raise DeserializationError(f"A deserializer raised {error!r}, so {name} cannot be decoded.", record) from error

@@ -29,22 +29,22 @@ from redbroker.app.handlers.finished_retries import FinishedRetries
 from redbroker.app.handlers.keyed_executor import KeyedExecutor
 from redbroker.app.handlers.processor import RecordProcessor
 from redbroker.app.handlers.subscription import Subscription
-from redbroker.app.retries import History, history_of
+from redbroker.app.retries import History, parse_history
 from redbroker.app.sending.result_buffer import ResultBuffer
-from redbroker.app.sending.sender import Running, Sender
+from redbroker.app.sending.sender import RunningInstance, Sender
 from redbroker.app.values.schema_waits import CURRENT_WAITS, SchemaWaits
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
-from redbroker.base.retry_topics import retry_pattern
+from redbroker.base.retry_topics import build_retry_pattern
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.config import RebalanceListener
 from redbroker.client.consumer.consumer import Consumer
-from redbroker.client.consumer.transactions import LOST, MemberTransactions
+from redbroker.client.consumer.transactions import PARTITION_LOST_ERRORS, MemberTransactions
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 COMMIT_S = 0.2
 """Time between commits."""
@@ -70,7 +70,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
     def __init__(
         self,
         subscription: Subscription,
-        instance: Running,
+        instance: RunningInstance,
         sender: Sender,
         settings: Mapping[str, Any],
         redelivery_lock: asyncio.Lock,
@@ -200,7 +200,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
 
     # --- for tests without a server ------------------------------------------------------------------------------
 
-    def activity(self) -> object:
+    def get_activity_marker(self) -> object:
         """Return a value that changes whenever a record begins or ends. Raises what has stopped the executor."""
         if self.executor.failure is not None:
             raise self.executor.failure
@@ -241,7 +241,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         """Subscribe, and start the tasks that read, commit, watch for a failure, and delete finished retries."""
         topic = self.subscription.topic.name
         group = self.subscription.group
-        self.consumer.subscribe([topic], pattern=retry_pattern(topic, group), listener=self)
+        self.consumer.subscribe([topic], pattern=build_retry_pattern(topic, group), listener=self)
         loops = (
             self._read_records(),
             self._commit_regularly(),
@@ -260,7 +260,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             # A partition without a commit would begin at its end next time, and skip the records that have failed.
             offsets = self.commits.start_offsets(self._find_unread_offsets()) | offsets
             for partition, offset in offsets.items():
-                leader_epoch = self.consumer.commits.leader_epoch_of(partition)
+                leader_epoch = self.consumer.commits.get_leader_epoch(partition)
                 self._restart_positions[partition] = OffsetAndMetadata(offset, leader_epoch=leader_epoch)
         with contextlib.suppress(KafkaError, TimeoutError):
             await self.commits.commit(offsets, LAST_COMMIT_MS, closing=self.consumer.assignment())
@@ -318,7 +318,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         if partition in self._discarded_partitions:
             return
         if record.topic != self.subscription.topic.name:
-            history = history_of(record)
+            history = parse_history(record)
             due_ms = self._compute_due_ms(partition, record, history)
             if due_ms > self._clock.now_ms() and not self.processor.is_of_another_group(history):
                 await self._postpone(partition, record.offset, due_ms)
@@ -401,7 +401,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
 
     async def _seek(self, partition: TopicPartition, offset: int) -> None:
         """Continue at an offset that was fetched, and keep the leader epoch with which a truncation is detected."""
-        leader_epoch = self.consumer.commits.leader_epoch_of(partition)
+        leader_epoch = self.consumer.commits.get_leader_epoch(partition)
         await self.consumer.seek(partition, offset, leader_epoch=leader_epoch)
 
     def _resume(self, partition: TopicPartition) -> None:
@@ -420,7 +420,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             try:
                 await self.commits.commit(self._committable_offsets())
             except KafkaError as error:
-                if self.buffer is not None and not error.retriable and error.code not in LOST:
+                if self.buffer is not None and not error.retriable and error.code not in PARTITION_LOST_ERRORS:
                     raise  # a result can never be stored
                 log.info(
                     "Group %r: a commit failed and is repeated in %s s: %s", self.subscription.group, COMMIT_S, error

@@ -7,18 +7,18 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal, TypedDict
 
 from redbroker.app.calls.context import Context
-from redbroker.app.calls.handler import Handler, is_context
+from redbroker.app.calls.handler import Handler, is_context_annotation
 from redbroker.app.config import SubscriptionConfig
 from redbroker.app.handlers.batch_context import BatchContext
 from redbroker.app.handlers.event_group import EventGroup
 from redbroker.app.retries import Retry
 from redbroker.app.topics.declared import DeclaredTopic
 from redbroker.app.values.value_types import check_value_type
-from redbroker.base.arguments import check_numbers, whole_number
-from redbroker.base.callables import signature_of
-from redbroker.base.durations import Duration, in_ms, in_seconds, time_left_s, time_limit_s
-from redbroker.base.retry_topics import retry_pattern, retry_topic, retry_topic_of_group
-from redbroker.client.config import configure
+from redbroker.base.arguments import check_numbers, check_whole_number
+from redbroker.base.callables import resolve_signature
+from redbroker.base.durations import Duration, parse_time_limit_s, parse_wait_s, to_ms, to_seconds
+from redbroker.base.retry_topics import build_retry_pattern, choose_retry_topic, format_group_retry_topic
+from redbroker.client.config import build_configs
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.engine.metadata.topic import check_topic_argument
 
@@ -71,10 +71,10 @@ class Subscription:
         self.handler = handler
         self.options = options
         self.settings = settings
-        self.timeout_s = time_limit_s(options["timeout_s"])
-        self.drain_s = time_left_s("drain_s", options["drain_s"])
-        self.stuck_after_s = in_seconds("stuck_after_s", options["stuck_after_s"], above_zero=True)
-        self.batch_wait_ms = None if batch_wait is None else in_ms("batch_wait", batch_wait)
+        self.timeout_s = parse_time_limit_s(options["timeout_s"])
+        self.drain_s = parse_wait_s("drain_s", options["drain_s"])
+        self.stuck_after_s = to_seconds("stuck_after_s", options["stuck_after_s"], above_zero=True)
+        self.batch_wait_ms = None if batch_wait is None else to_ms("batch_wait", batch_wait)
         self._check_undecodable()
         self._check_names()
         self._check_limits()
@@ -119,7 +119,7 @@ class Subscription:
             return None
         if isinstance(batch, bool):
             raise TypeError(f"batch = {batch} is wrong: it is the most records in a list, as in batch=500.")
-        batch_size = whole_number("batch", batch)
+        batch_size = check_whole_number("batch", batch)
         if not 1 <= batch_size <= BATCH_MAX:
             raise ValueError(f"batch = {batch_size} is wrong: 1 to {BATCH_MAX}.")
         if self.options["parallel_by_key"] > 1:
@@ -141,7 +141,7 @@ class Subscription:
     def _check_settings(self) -> None:
         """Raise SettingsError for a wrong setting of the consumer. For a misspelt name, it suggests arguments, too."""
         argument_names = {"group", "batch", "batch_wait", *self.options}
-        configure(SubscriptionConfig, None, None, self.settings, shared=True, arguments=argument_names)
+        build_configs(SubscriptionConfig, None, None, self.settings, shared=True, arguments=argument_names)
 
     def check_handler(self) -> str | None:
         """Raise TypeError if the handler cannot handle these records.
@@ -151,10 +151,10 @@ class Subscription:
         if isinstance(self.handler, EventGroup):  # it has checked each of its handlers
             return None
         is_batch = self.batch is not None
-        parameters = signature_of(self.handler).parameters.values() if callable(self.handler) else ()
+        parameters = resolve_signature(self.handler).parameters.values() if callable(self.handler) else ()
         for parameter in parameters:
             name = parameter.name
-            if is_batch and is_context(parameter.annotation, Context):
+            if is_batch and is_context_annotation(parameter.annotation, Context):
                 raise TypeError(f"With batch, {name} cannot be a Context. Fix: annotate it with BatchContext.")
             if not is_batch and parameter.annotation is BatchContext:
                 raise TypeError(f"{name} is a BatchContext. Fix: add batch=500, or annotate it with Context.")
@@ -193,13 +193,13 @@ class Subscription:
     def retry_topics(self) -> list[str]:
         """The names of the retry topics: one for each attempt except the last."""
         attempts = self.options["retry"].attempts
-        return [retry_topic(self.topic.name, self.group, attempt) for attempt in range(1, attempts)]
+        return [choose_retry_topic(self.topic.name, self.group, attempt) for attempt in range(1, attempts)]
 
     @property
     def fallback_retry_topics(self) -> dict[str, str]:
         """For the usual name of each retry topic, the name to use if the process has no permission for it."""
         return {
-            name: retry_topic_of_group(self.topic.name, self.group, attempt)
+            name: format_group_retry_topic(self.topic.name, self.group, attempt)
             for attempt, name in enumerate(self.retry_topics, start=1)
         }
 
@@ -210,4 +210,4 @@ class Subscription:
 
     def has_work_in(self, name: str) -> bool:
         """Return whether `name` is one of its retry topics, also one from a time when it had more attempts."""
-        return re.fullmatch(retry_pattern(self.topic.name, self.group), name) is not None
+        return re.fullmatch(build_retry_pattern(self.topic.name, self.group), name) is not None

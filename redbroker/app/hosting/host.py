@@ -10,9 +10,9 @@ from redbroker.app.declarations.declarations import Declarations
 from redbroker.app.hosting.instance import Instance
 from redbroker.app.sending.app_loop import AppLoop
 from redbroker.app.streams.distant_stores import DistantStores
-from redbroker.base.background import running_loop
+from redbroker.base.background import get_running_loop_or_none
 from redbroker.client.connection import Connection
-from redbroker.engine.interface import on_redis
+from redbroker.engine.interface import require_redis
 from redbroker.streams.query import StoreReads, Stores
 
 if TYPE_CHECKING:
@@ -100,9 +100,9 @@ class Host:
 
     def stores(self) -> StoreReads:
         """Return the reader of the streams' stores for a query. From another event loop, it reads through the app's."""
-        engine = on_redis(self.connection.engine)
+        engine = require_redis(self.connection.engine)
         if self._stores is None or self._stores.engine is not engine:
             self._stores = Stores(engine, self.declared.application_id, self.declared.topology)
-        if self.calls.loop in (None, running_loop()):
+        if self.calls.loop in (None, get_running_loop_or_none()):
             return self._stores
         return DistantStores(self._stores, self.calls)

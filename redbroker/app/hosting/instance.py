@@ -14,7 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from redbroker.app.calls.supervisor import Supervisor
-from redbroker.app.calls.threads import keep_context
+from redbroker.app.calls.threads import install_context_executor
 from redbroker.app.declarations.typed_topic import DRAIN_S
 from redbroker.app.handlers.orphaned_retries import warn_of_orphaned_retries
 from redbroker.app.handlers.runner import SubscriptionRunner
@@ -23,15 +23,15 @@ from redbroker.app.jobs.own_process import OwnProcesses
 from redbroker.app.jobs.runner import QueueRunner
 from redbroker.app.outbox.relay import Relay
 from redbroker.app.topics.creation import AppTopics
-from redbroker.base.earlier_names import logger_name
-from redbroker.base.error_text import cause_of
+from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.error_text import format_error
 from redbroker.base.errors import KafkaError
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
 from redbroker.client.producer.producer import Producer
-from redbroker.engine.interface import on_redis
+from redbroker.engine.interface import require_redis
 from redbroker.engine.startup import wait_for_storage
-from redbroker.engine.storage_url import is_kafka, storage_name
+from redbroker.engine.storage_url import format_storage_name, is_kafka
 from redbroker.settings.config import Settings, SettingsError
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
 
 
-log = logging.getLogger(logger_name("redbroker.app.app"))
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
 
 NO_STREAMS = (
     "The app has streams, which keep their state in Redis, but its URL begins with kafka://. Fix: use the URL of Redis,"
@@ -129,7 +129,7 @@ class Instance:
 
         `start` enters it, too.
         """
-        return self._processes.forked(self._workers)
+        return self._processes.fork_template(self._workers)
 
     async def start(self, *, only_sends: bool, for_thread: bool) -> None:
         """Connect, create the topics, and start the runners, in this event loop, which the caller has claimed.
@@ -230,20 +230,20 @@ class Instance:
         declared = self._declared
         engine = self.connection.engine
         if declared.topology.nodes:
-            from redbroker.app.streams.topics import create_joined, prepare
+            from redbroker.app.streams.topics import create_joined_topics, prepare
 
-            await create_joined(on_redis(engine), declared.topology, declared.topics)
+            await create_joined_topics(require_redis(engine), declared.topology, declared.topics)
         await self.topics.create()
         for queue in declared.queues.values():
             await queue.create()
         if declared.topology.nodes:
-            await prepare(on_redis(engine), declared.application_id, declared.topology)
+            await prepare(require_redis(engine), declared.application_id, declared.topology)
 
     def _start_runners(self) -> None:
         """Check the types of the topics that the app reads. Then start all runners and background tasks."""
         declared = self._declared
         if any(subscription.options["exactly_once"] for subscription in declared.subscriptions):
-            keep_context(asyncio.get_running_loop())
+            install_context_executor(asyncio.get_running_loop())
         read_topics = [subscription.topic for subscription in declared.subscriptions]
         read_topics += [queue.topic for queue, _ in self._workers]
         for topic in read_topics:
@@ -315,7 +315,7 @@ class Instance:
         if groups:
             work += f"; groups: {', '.join(groups)}"
         if work:
-            log.info("Storage: %s%s", storage_name(self.connection.settings.storage_url), work)
+            log.info("Storage: %s%s", format_storage_name(self.connection.settings.storage_url), work)
 
     async def _stop_runners(self) -> None:
         """Stop all runners. The supervisor keeps their failure, so `failure` still has it afterwards."""
@@ -338,4 +338,4 @@ def log_failure(message: str, task: asyncio.Task[None]) -> None:
     """Log the error of a task that has ended, if it has one."""
     error = None if task.cancelled() else task.exception()
     if error is not None:
-        log.error("%s: %s", message, cause_of(error), exc_info=error)
+        log.error("%s: %s", message, format_error(error), exc_info=error)

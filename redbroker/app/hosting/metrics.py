@@ -22,9 +22,9 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from redbroker.app.hosting.host import Host
-from redbroker.app.jobs.reporter import BOUNDS_S
-from redbroker.app.streams.metrics import stream_metrics
-from redbroker.base.background import running_loop
+from redbroker.app.jobs.reporter import DURATION_BOUNDS_S
+from redbroker.app.streams.metrics import build_stream_metrics
+from redbroker.base.background import get_running_loop_or_none
 
 
 class Snapshot(NamedTuple):
@@ -75,7 +75,7 @@ class AppMetrics(Collector):
         loop = self._host.calls.loop
         if loop is None:
             return None
-        if running_loop() is loop:
+        if get_running_loop_or_none() is loop:
             return self._take_snapshot()
         reading = self._read_in_loop()
         try:
@@ -138,7 +138,7 @@ class AppMetrics(Collector):
             failed,
             *build_subscription_metrics(subscriptions),
             *build_function_metrics(health["queues"]),
-            *stream_metrics(health["streams"]),
+            *build_stream_metrics(health["streams"]),
             *build_outbox_metrics(health.get("outbox")),
         ]
 
@@ -177,7 +177,7 @@ def build_function_metrics(queues: Iterable[Mapping[str, Any]]) -> list[Metric]:
     seconds = HistogramMetricFamily("redbroker_client_job_seconds", "Duration of attempts at jobs.", labels=labels)
     for queue in queues:
         for function in queue["functions"]:
-            upper_bounds = (*map(str, BOUNDS_S), "+Inf")
+            upper_bounds = (*map(str, DURATION_BOUNDS_S), "+Inf")
             buckets = list(zip(upper_bounds, accumulate(function["durations"]), strict=True))
             failed.add_metric((queue["queue"], function["function"]), function["failed"])
             seconds.add_metric((queue["queue"], function["function"]), buckets, function["total_s"])

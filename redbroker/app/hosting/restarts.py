@@ -6,14 +6,14 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from redbroker.app.calls.handler import LATE_MAX
+from redbroker.app.calls.handler import LATE_CALLS_MAX
 from redbroker.app.calls.runner import Runner
 from redbroker.app.calls.threads import Threads
 from redbroker.base.backoff import Backoff
-from redbroker.base.earlier_names import logger_name
-from redbroker.base.error_text import cause_of
+from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.error_text import format_error
 
-log = logging.getLogger(logger_name("redbroker.app.app"))
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
 
 BACKOFF_S = 1.0
 BACKOFF_S_MAX = 60.0
@@ -45,16 +45,18 @@ class RestartableRunner:
             try:
                 return await self.runner.run()
             except Exception as error:
-                hanging_pools = [pool for pool in (*hanging_pools, self.runner.threads) if pool and pool.late]
+                hanging_pools = [
+                    pool for pool in (*hanging_pools, self.runner.threads) if pool and pool.late_call_count
+                ]
                 is_cancelled = task is not None and task.cancelling()
-                if is_cancelled or sum(pool.late for pool in hanging_pools) >= LATE_MAX:
+                if is_cancelled or sum(pool.late_call_count for pool in hanging_pools) >= LATE_CALLS_MAX:
                     raise
                 if now_s() - began_s > BACKOFF_S_MAX:  # it has worked for long, so begin with a short delay again
                     backoff.failures = 0
                 self.failure = error
-                delay_s = backoff.next_s()
+                delay_s = backoff.next_delay_s()
                 message = self.runner.failure_message
-                log.exception("%s until the next start, in %g s: %s", message, delay_s, cause_of(error))
+                log.exception("%s until the next start, in %g s: %s", message, delay_s, format_error(error))
             finally:
                 watching.cancel()
             await asyncio.sleep(delay_s)

@@ -11,7 +11,7 @@ from collections.abc import Collection
 
 from redbroker.app.hosting.host import Host
 from redbroker.app.hosting.probes import with_probes
-from redbroker.base.stop_signals import stop_signals
+from redbroker.base.stop_signals import handle_stop_signals
 
 
 def run(host: Host, http: str | None, queues: Collection[str] | None) -> None:
@@ -24,7 +24,7 @@ def run(host: Host, http: str | None, queues: Collection[str] | None) -> None:
 
     async def run_until_ended() -> None:
         with contextlib.ExitStack() as stack:
-            instance.on_work = lambda: stack.enter_context(stop_signals(instance.supervisor.ended.set))
+            instance.on_work = lambda: stack.enter_context(handle_stop_signals(instance.supervisor.ended.set))
             await host.start(instance)
             if threading.current_thread() is threading.main_thread():
                 gc.collect()
@@ -33,7 +33,7 @@ def run(host: Host, http: str | None, queues: Collection[str] | None) -> None:
                 await instance.supervisor.ended.wait()
             finally:
                 await host.instance.stop()
-        instance.supervisor.check()
+        instance.supervisor.raise_if_failed()
 
     async def main() -> None:
         async with instance.forked():  # before the port has its thread

@@ -11,10 +11,10 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from redbroker.base.background import Tasks
+from redbroker.base.background import TaskSet
 from redbroker.base.errors import KafkaError
-from redbroker.jobs.records import read_job_id, result_ms, state_id
-from redbroker.jobs.repeated import repeated
+from redbroker.jobs.records import read_job_id, read_result_keep_ms, to_state_id
+from redbroker.jobs.repeated import call_with_retries
 from redbroker.jobs.store import KEEP_LOCK
 
 if TYPE_CHECKING:
@@ -45,11 +45,11 @@ class Attempt:
     def __init__(self, store: QueueStore, queue: QueueOptions, record: ConsumerRecord) -> None:
         self._store = store
         self._queue = queue
-        self._state_id = state_id(read_job_id(record))
-        self._keep_ms = result_ms(record)
+        self._state_id = to_state_id(read_job_id(record))
+        self._keep_ms = read_result_keep_ms(record)
         self._topic = record.topic
         self._loop = asyncio.get_running_loop()
-        self._tasks = Tasks()
+        self._tasks = TaskSet()
         self._progress: bytes | None = None  # the last report; any thread sets it
         self._stored_progress: bytes | None = None
         self._is_running = False
@@ -59,7 +59,9 @@ class Attempt:
 
     async def begin(self, attempt: int) -> bool:
         """Store that the attempt with this number runs. Return False instead if the job was cancelled."""
-        return await repeated(lambda: self._store.begin(self._state_id, attempt, self._queue.lock_ms, self._keep_ms))
+        return await call_with_retries(
+            lambda: self._store.begin(self._state_id, attempt, self._queue.lock_ms, self._keep_ms)
+        )
 
     async def run(self, call: Awaitable[T], running_attempts: set[Attempt], *, can_stop: CanStop) -> T:
         """Await the call of the job's function, and return its result. Meanwhile, this object is in `running_attempts`.
@@ -84,7 +86,7 @@ class Attempt:
         An error is ignored: then the job counts as running until its lock ends.
         """
         with contextlib.suppress(KafkaError):
-            await repeated(lambda: self._store.note(self._state_id, lock_ms=NOT_RUNNING), RETURN_TIMEOUT_S)
+            await call_with_retries(lambda: self._store.note(self._state_id, lock_ms=NOT_RUNNING), RETURN_TIMEOUT_S)
 
     def report(self, progress: bytes) -> None:
         """Note the latest progress, which a background task stores soon. Any thread can call this."""
@@ -109,7 +111,7 @@ class Attempt:
 
     async def _renew(self) -> None:
         with contextlib.suppress(KafkaError):
-            await repeated(lambda: self._store.note(self._state_id, lock_ms=self._queue.lock_ms))
+            await call_with_retries(lambda: self._store.note(self._state_id, lock_ms=self._queue.lock_ms))
         self._is_renewing = False
 
     async def store_failure(self, error: str, retry_delay_ms: int | None) -> bool:
@@ -123,13 +125,13 @@ class Attempt:
         lock_ms = KEEP_LOCK if retry_delay_ms is None else NOT_RUNNING
         delay_ms = retry_delay_ms or 0
         self._stored_progress = self._progress
-        return await repeated(lambda: self._store.note(self._state_id, lock_ms, delay_ms, error, progress))
+        return await call_with_retries(lambda: self._store.note(self._state_id, lock_ms, delay_ms, error, progress))
 
     async def store_result(self, result: bytes | None) -> None:
         """Store the last progress and the encoded result of the job. A result of None says that it was cancelled."""
         if progress := self._unstored_progress:
-            await repeated(lambda: self._store.note(self._state_id, data=progress))
-        await repeated(lambda: self._store.end(self._state_id, self._topic, self._keep_ms, result or b""))
+            await call_with_retries(lambda: self._store.note(self._state_id, data=progress))
+        await call_with_retries(lambda: self._store.end(self._state_id, self._topic, self._keep_ms, result or b""))
 
     @property
     def _unstored_progress(self) -> bytes:

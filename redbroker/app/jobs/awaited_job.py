@@ -15,7 +15,7 @@ from redbroker.jobs.origin import encode_no_result
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
-    from redbroker.engine.shares.delayed import Place
+    from redbroker.engine.shares.delayed import RecordLocation
 
 __all__ = ["AwaitedJob"]
 
@@ -28,7 +28,7 @@ class AwaitedJob:
     `is_new` is false if a job with the same `unique` key was there already. That one may store no result.
     """
 
-    def __init__(self, sender: Sender, queue: str, place: Place, *, is_new: bool) -> None:
+    def __init__(self, sender: Sender, queue: str, place: RecordLocation, *, is_new: bool) -> None:
         self._sender = sender
         self._queue = queue
         self._place = place

@@ -11,10 +11,10 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.job_processor import UnfinishedJob
-from redbroker.base.background import Tasks
+from redbroker.base.background import TaskSet
 from redbroker.base.backoff import Backoff
-from redbroker.base.earlier_names import logger_name
-from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.types import TopicPartition
 from redbroker.engine.log.log import Read
 from redbroker.engine.shares.reader import Delivery
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from redbroker.jobs.store import QueueStore, Share
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 READ_BYTES = 1 << 20
 READ_S = 10.0
@@ -44,7 +44,7 @@ class DeadJobs:
         self._store = store
         self._decoder = decoder
         self._processor = processor
-        self._tasks = Tasks()
+        self._tasks = TaskSet()
 
     def __len__(self) -> int:
         return len(self._tasks)
@@ -95,7 +95,7 @@ class DeadJobs:
         [result_or_error] = await self._log.read([read], max_bytes=READ_BYTES)
         if isinstance(result_or_error, KafkaError) and result_or_error.code is ErrorCode.OFFSET_OUT_OF_RANGE:
             return None
-        result = raised(result_or_error)
+        result = value_or_raise(result_or_error)
         if result.batches:
             return result
         if read.offset < result.high_watermark:

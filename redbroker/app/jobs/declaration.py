@@ -7,10 +7,10 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 
 from redbroker.app.jobs.function import FunctionQueue, JobFunction
-from redbroker.app.jobs.job import Job, result_keep_ms
+from redbroker.app.jobs.job import Job, parse_result_keep_ms
 from redbroker.app.jobs.signature import Signature
 from redbroker.app.jobs.worker import Target
-from redbroker.base.durations import Duration, time_limit_s
+from redbroker.base.durations import Duration, parse_time_limit_s
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions
@@ -125,10 +125,10 @@ class FunctionDeclaration:
         running.
         """
         queue = self._queue
-        queue.options.level(priority)  # raises if the queue does not have this priority
+        queue.options.get_priority_topic(priority)  # raises if the queue does not have this priority
         options: dict[str, Any] = {} if priority == "normal" else {"priority": priority}
         if result:
-            result_keep_ms(result)  # raises if it is a wrong duration
+            parse_result_keep_ms(result)  # raises if it is a wrong duration
             options["result"] = result
 
         def declare(function: Callable[..., Any]) -> JobFunction[..., Any, Any]:
@@ -145,7 +145,7 @@ class FunctionDeclaration:
             target = Target(
                 function,
                 retry=function_retry,
-                timeout_s=time_limit_s(timeout_s),
+                timeout_s=parse_time_limit_s(timeout_s),
                 signature=signature,
                 own_process=own_process,
                 has_result=bool(result),

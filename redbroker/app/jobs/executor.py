@@ -13,12 +13,12 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.locked_partition import TOPIC_DELETED_CODES, LockedJob
-from redbroker.base.background import Tasks
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.background import TaskSet
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.engine.shares.delayed import UNIQUE_KEY_BYTES_MAX
-from redbroker.jobs.records import is_unique, read_job_id, unique_of
-from redbroker.jobs.repeated import repeated
+from redbroker.jobs.records import is_unique, read_job_id, read_unique_key
+from redbroker.jobs.repeated import call_with_retries
 
 if TYPE_CHECKING:
     from redbroker.app.calls.chain import Chain
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.worker import Worker
     from redbroker.jobs.store import QueueStore
 
-log = logging.getLogger(logger_name("redbroker.app.jobs.runner"))
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.jobs.runner"))
 
 WAIT_S_MAX = 1.0
 """Jobs that wait in this process for longer are returned to the queue."""
@@ -40,7 +40,7 @@ class HeldJobs:
     def __init__(self) -> None:
         self.waiting: deque[LockedJob] = deque()
         self.running: set[LockedJob] = set()
-        self._cancelled_tasks = Tasks()
+        self._cancelled_tasks = TaskSet()
 
     def has_any(self) -> bool:
         """Return whether a job waits or runs."""
@@ -114,7 +114,7 @@ class JobExecutor:
             if job.record.headers and await self._was_cancelled(job):
                 job.finish()
             else:
-                await self._chain.attempt(self._processor.process, job, job.record, job.attempt)
+                await self._chain.run_attempt(self._processor.process, job, job.record, job.attempt)
         except asyncio.CancelledError:
             job.finish("return")  # it has no effect if the lock was lost
         except KafkaError as error:
@@ -142,7 +142,7 @@ class JobExecutor:
             return False
         topic, partition = job.partition.share.topic_partition
         job_id = read_job_id(record)[:UNIQUE_KEY_BYTES_MAX]
-        unique = unique_of(record)[:UNIQUE_KEY_BYTES_MAX]
+        unique = read_unique_key(record)[:UNIQUE_KEY_BYTES_MAX]
 
         async def mark_as_begun() -> bool:
             try:
@@ -153,7 +153,7 @@ class JobExecutor:
                     return False
                 raise
 
-        may_begin = await repeated(mark_as_begun)
+        may_begin = await call_with_retries(mark_as_begun)
         return not may_begin
 
     def _return_overdue_jobs(self) -> None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.levels import PriorityOrder
 from redbroker.app.jobs.membership import PERMISSION_DENIED_CODES
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.client.consumer.wakeup import Wakeup
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.jobs.store import OnDead, QueueStore
 
-log = logging.getLogger(logger_name("redbroker.app.jobs.runner"))
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.jobs.runner"))
 
 SOON_S = 0.1
 """The prefetched jobs should all start within this time."""
@@ -118,7 +118,7 @@ class JobFetcher:
         prefetch = Prefetch(self._now_s())
         while not is_stopping():
             # With Apache Kafka, nothing is prefetched: there, a job that is returned has had an attempt.
-            if not self._store.is_plain:
+            if not self._store.has_only_kafka_apis:
                 prefetch.update(executor.ended_count, self._now_s())
             capacity = executor.concurrency + prefetch.size
             executor.refill_threshold = capacity - max(1, prefetch.size // 2)
@@ -168,7 +168,7 @@ class JobFetcher:
                     await has_room.wait()
             except TimeoutError:
                 with contextlib.suppress(KafkaError):
-                    await self.reader.look(self._membership.partitions)
+                    await self.reader.refresh_backlog(self._membership.partitions)
 
     async def _lock_jobs(self, max_jobs: int) -> bool:
         """Lock up to `max_jobs` jobs, and start them. Return whether to read again: after jobs, or after an error.

@@ -16,7 +16,7 @@ from redbroker.app.jobs.blocking_queue import AsyncQueue, BlockingQueue, SendOpt
 from redbroker.app.jobs.job import Job
 from redbroker.app.jobs.sent_job import BlockingSentJob, SentJob
 from redbroker.app.jobs.signature import Signature
-from redbroker.base.python_internals import returns_coroutine
+from redbroker.base.python_internals import mark_as_async
 from redbroker.client.types import ConsumerRecord
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ class FunctionSender(Generic[P, R]):
         # `blocking` always returns this object, so that the tests of users can patch it.
         self._blocking = BlockingFunction[P, R](BlockingQueue(queue, queue.sender), signature, options)
 
-    @returns_coroutine
+    @mark_as_async
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, SentJob[R]]:
         """Send a job that calls the function with these arguments, wait until it is stored, and return a `SentJob`.
 

@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any, Protocol
 
-from redbroker.base.durations import Duration, in_ms
+from redbroker.base.durations import Duration, to_ms
 from redbroker.client.serializers import JSON
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.shares.results import TTL_MS
-from redbroker.jobs.records import HEADERS, read_job_id
+from redbroker.jobs.records import RESERVED_HEADERS, read_job_id
 
-__all__ = ["Job", "TryAgain", "result_keep_ms"]
+__all__ = ["Job", "TryAgain", "parse_result_keep_ms"]
 
 PROGRESS_BYTES_MAX = 65_536
 
@@ -59,7 +59,7 @@ class Job:
     @property
     def headers(self) -> Sequence[tuple[str, bytes | None]]:
         """The headers that were passed to `send`, in order."""
-        return [(name, value) for name, value in self.record.headers if name not in HEADERS]
+        return [(name, value) for name, value in self.record.headers if name not in RESERVED_HEADERS]
 
     @property
     def sent_at(self) -> datetime:
@@ -110,13 +110,13 @@ class TryAgain(Exception):
     """
 
     def __init__(self, delay: Duration) -> None:
-        self.delay_ms = in_ms("delay", delay)
+        self.delay_ms = to_ms("delay", delay)
         super().__init__(f"again in {self.delay_ms / 1000:g} s")
 
 
-def result_keep_ms(result: bool | Duration) -> int:
+def parse_result_keep_ms(result: bool | Duration) -> int:
     """Return for how long a result is stored, by the argument `result=`. Raises ValueError for a wrong duration.
 
     True selects the default. So does 1, as in earlier versions.
     """
-    return TTL_MS if result == 1 else in_ms("result", result, least_ms=1_000)
+    return TTL_MS if result == 1 else to_ms("result", result, least_ms=1_000)

@@ -26,14 +26,14 @@ from redbroker.app.jobs.job_results import encode_error, encode_result, find_res
 from redbroker.app.jobs.reporter import NO_ERROR
 from redbroker.app.jobs.signature import Signature, UnknownCall
 from redbroker.app.jobs.worker import ONLY
-from redbroker.app.retries import Retry, origin_of
+from redbroker.app.retries import Retry, parse_origin
 from redbroker.app.sending.copies import send_to_dlq
-from redbroker.base.earlier_names import logger_name
-from redbroker.base.error_text import cause_of, line_of
-from redbroker.base.types import record_name
+from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.error_text import format_error, format_error_location
+from redbroker.base.types import format_record_position
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.tracing import record_error
-from redbroker.jobs.records import function_of, wants_result
+from redbroker.jobs.records import parse_function_name, wants_result
 
 if TYPE_CHECKING:
     from redbroker.app.calls.chain import Chain
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from redbroker.jobs.store import QueueStore
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 DEPLOY_MS = 3_600_000
 """For so long, a job waits for a process that knows its function and arguments. Then it fails."""
@@ -108,7 +108,7 @@ class JobProcessor:
         self._callees = dict[str, Callee]()
         for name, target in worker.targets.items():
             in_child = processes.functions.get((queue.name, name))
-            handler = chain.handler(target.function, target.timeout_s, Job, target.signature, in_child)
+            handler = chain.create_handler(target.function, target.timeout_s, Job, target.signature, in_child)
             encode: Callable[[Any], bytes]
             if in_child:
                 encode = bytes  # the child has encoded the result
@@ -213,9 +213,11 @@ class JobProcessor:
             return self._single_callee, self._queue.topic.decode(record).value
         value = record.value or b""
         prefix = value[: value.find(b",")]  # for jobs from this SDK, it names the function without parsing JSON
-        callee = self._callees_by_prefix.get(prefix) or self._callees.get(function_of(value))
+        callee = self._callees_by_prefix.get(prefix) or self._callees.get(parse_function_name(value))
         if callee is None or callee.signature is None:
-            raise UnknownCall(f"Queue {self._queue.name} has no function {function_of(value)[:100]!r} in this process.")
+            raise UnknownCall(
+                f"Queue {self._queue.name} has no function {parse_function_name(value)[:100]!r} in this process."
+            )
         return callee, callee.signature.decode(value)
 
     async def _handle_undecodable(self, job: LockedJob, attempt: Attempt | None, error: Exception) -> None:
@@ -223,14 +225,18 @@ class JobProcessor:
 
         During a deployment, other processes may already know the type or the function, or may still know it.
         """
-        if isinstance(error, UnknownCall) and not self._store.is_plain and self._may_be_known_soon(job, str(error)):
+        if (
+            isinstance(error, UnknownCall)
+            and not self._store.has_only_kafka_apis
+            and self._may_be_known_soon(job, str(error))
+        ):
             self._return_unknown_job(job, str(error))
             return
         if attempt is not None and not await attempt.begin(job.attempt):
             job.finish()  # it was cancelled
             return
         with contextlib.suppress(ValueError, KeyError, TypeError):  # without its function, only the queue counts it
-            callee = self._single_callee or self._callees[function_of(job.record.value)]
+            callee = self._single_callee or self._callees[parse_function_name(job.record.value)]
             callee.stats.add(duration_s=0.0, failed=True)
         await self._handle_failure(job, attempt, self._queue.retry, error)
 
@@ -261,10 +267,10 @@ class JobProcessor:
         attempt_number = job.attempt
         record = job.record
         delay_ms = choose_retry_delay_ms(retry, attempt_number, error)
-        reported_error = NO_ERROR if delay_ms is None else cause_of(error) + line_of(error)
+        reported_error = NO_ERROR if delay_ms is None else format_error(error) + format_error_location(error)
         self._reporter.note_error(job, reported_error)
         if attempt is not None:
-            is_cancelled = await attempt.store_failure(cause_of(error), delay_ms)
+            is_cancelled = await attempt.store_failure(format_error(error), delay_ms)
             if is_cancelled:
                 log.info("%s was cancelled while it ran.", job.name)
                 await attempt.store_result(result=None)
@@ -274,7 +280,7 @@ class JobProcessor:
             await self.bury(record, attempt_number, error)
             job.finish()
             return
-        self._chain.failed(record, error)
+        self._chain.note_failure(record, error)
         job.finish("release", delay_ms)
         self._counts.retried += 1
         log.info(
@@ -283,9 +289,9 @@ class JobProcessor:
             attempt_number,
             retry.attempts,
             delay_ms / 1000,
-            cause_of(error),
-            line_of(error),
-            exc_info=None if isinstance(error, TryAgain) else self._tracebacks.new(error),
+            format_error(error),
+            format_error_location(error),
+            exc_info=None if isinstance(error, TryAgain) else self._tracebacks.return_if_new(error),
         )
 
     async def bury(self, record: ConsumerRecord, attempts: int, error: Exception) -> None:
@@ -299,20 +305,20 @@ class JobProcessor:
                 return
             error = record.value
             record = record._replace(value=record.value.batch)
-        self._chain.failed(record, error)
-        history = origin_of(record)
+        self._chain.note_failure(record, error)
+        history = parse_origin(record)
         if history.topic != record.topic:
             # The sender has passed on the headers of another record. A redrive must not send the job to that topic.
-            history = origin_of(record._replace(headers=()))
+            history = parse_origin(record._replace(headers=()))
         history = history._replace(attempts=attempts - 1)
         if self._queue.dlq is not None:
             await send_to_dlq(self._sender, self._queue.dlq, record, error, self._queue.name, history)
         else:
             log.error(
                 "%s failed for the last time. To keep such jobs, set dlq=True. The error: %s%s",
-                record_name(history.topic, history.partition, history.offset),
-                cause_of(error),
-                line_of(error),
+                format_record_position(history.topic, history.partition, history.offset),
+                format_error(error),
+                format_error_location(error),
                 exc_info=error,
             )
         if wants_result(record):

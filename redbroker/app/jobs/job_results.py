@@ -11,9 +11,9 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, get_args, get_origin
 
-from redbroker.base.callables import signature_of
-from redbroker.base.error_text import cause_of
-from redbroker.client.serializers import JSON, serializer_for
+from redbroker.base.callables import resolve_signature
+from redbroker.base.error_text import format_error
+from redbroker.client.serializers import JSON, make_serializer
 from redbroker.streams.values.serdes import Serde
 
 __all__ = ["JobError", "decode_result", "encode_error", "encode_result", "find_result_type", "has_succeeded"]
@@ -34,7 +34,7 @@ def find_result_type(function: Callable[..., Any] | None) -> Any:
     """Return the type that a function returns by its annotation, after `await`; Any if that is unknown."""
     if function is None:
         return Any
-    annotation = signature_of(function).return_annotation
+    annotation = resolve_signature(function).return_annotation
     if get_origin(annotation) in (Awaitable, Coroutine) and get_args(annotation):
         annotation = get_args(annotation)[-1]
     return Any if annotation in UNTYPED or isinstance(annotation, str) else annotation
@@ -43,7 +43,7 @@ def find_result_type(function: Callable[..., Any] | None) -> Any:
 @functools.lru_cache(maxsize=256)
 def get_result_serializer(result_type: Any) -> Serde:
     """Return the serializer for results of a type. It always writes JSON, because the sender may not know the type."""
-    return JSON if result_type in (Any, str, bytes) else serializer_for(result_type)
+    return JSON if result_type in (Any, str, bytes) else make_serializer(result_type)
 
 
 def encode_result(value: Any, result_type: Any) -> bytes:
@@ -64,7 +64,7 @@ def encode_result(value: Any, result_type: Any) -> bytes:
 
 def encode_error(error: BaseException | str) -> bytes:
     """Return an exception or a message in the stored form of a failed job's result."""
-    message = error if isinstance(error, str) else cause_of(error)
+    message = error if isinstance(error, str) else format_error(error)
     return b"!" + message.encode(errors="replace")[:BYTES_MAX]
 
 

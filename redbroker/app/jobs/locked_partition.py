@@ -14,11 +14,11 @@ import logging
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 from redbroker.base.backoff import Backoff
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import TopicPartition, record_name
+from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.engine.shares.shares import Acknowledgement
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from redbroker.jobs.store import Share
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 SEND_INTERVAL_S = 0.005
 """Time between the beginnings of two calls, so that under load each one is for many jobs."""
@@ -71,7 +71,7 @@ class LockedJob:
     @property
     def name(self) -> str:
         """The name of the job's record, such as `mails:0:42`."""
-        return record_name(self.record.topic, self.record.partition, self.record.offset)
+        return format_record_position(self.record.topic, self.record.partition, self.record.offset)
 
     @property
     def is_locked(self) -> bool:
@@ -168,7 +168,7 @@ class LockedPartition:
     async def close(self) -> None:
         """Stop repeating acknowledgements. Locks that remain end by themselves."""
         self.jobs.clear()
-        await stop(self._send_task)
+        await cancel_and_wait(self._send_task)
 
     async def renew(self) -> None:
         """Renew the locks of all jobs. Remove those whose lock is lost, and report them to `on_lock_lost`."""
@@ -216,7 +216,7 @@ class LockedPartition:
                             len(outcomes),
                             error,
                         )
-                    self._next_send_s = now_s() + backoff.next_s()
+                    self._next_send_s = now_s() + backoff.next_delay_s()
                     continue
                 if read_count_before == self._read_count:  # otherwise, Redis has run this call before the read
                     self._acknowledged_since_read |= outcomes
@@ -235,7 +235,7 @@ class LockedPartition:
         if unrenewed_s > self._limits.lock_ms / 1000:
             lost_offset = acknowledgements[lost_indexes[0]].first_offset
             task = None  # the job has ended
-            self._on_lock_lost(record_name(*self._name, lost_offset), task, self._renewed_s)
+            self._on_lock_lost(format_record_position(*self._name, lost_offset), task, self._renewed_s)
 
 
 def merge_acknowledgements(outcomes: Mapping[int, Outcome]) -> list[Acknowledgement]:

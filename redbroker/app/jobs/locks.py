@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.locked_partition import LockedPartition
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from redbroker.engine.shares.shares import ShareLimits
     from redbroker.jobs.store import Share
 
-log = logging.getLogger(logger_name("redbroker.app.jobs.runner"))
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.jobs.runner"))
 
 RENEWALS_PER_LOCK = 3
 RENEWALS_PER_LOCK_AFTER_ERROR = 20
@@ -115,7 +115,7 @@ class JobLocks:
         unrenewed_s = self._clock.now_s() - renewed_s
         if unrenewed_s > lock_s:
             fix = "run blocking code in a function that is not async, or set a longer lock"
-            reason = self._engine.groups.pauses.reason(unrenewed_s, fix)
+            reason = self._engine.groups.pauses.explain_silence(unrenewed_s, fix)
         else:
             reason = "a person has moved the group, or Redis has lost the lock in a failover"
         log.warning(

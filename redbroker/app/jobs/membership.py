@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from uuid import UUID, uuid4
 
 from redbroker.base.backoff import Backoff
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.machines.reconciliation import LEAVE
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from redbroker.jobs.store import QueueStore, Wait
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 RETRY_S = 0.1
 RETRY_S_MAX = 5.0
@@ -90,7 +90,7 @@ class ShareMembership:
                         self._epoch = JOIN
                     elif not backoff.failures:
                         log.warning("Group %r: a heartbeat failed, and is repeated: %s", self.group, error)
-                    await backoff.pause()
+                    await backoff.sleep()
                     continue
                 await self._wakeup.wait(wait_for_next_heartbeat())
         finally:

@@ -7,7 +7,7 @@ from typing import Any
 
 from redbroker.app.retries import Retry
 from redbroker.app.topics.declared import DeclaredTopic
-from redbroker.engine.metadata.configs import DLQ, dlq_of
+from redbroker.engine.metadata.configs import DLQ, default_dlq_name
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.engine.shares.shares import ShareLimits
 from redbroker.jobs.records import PRIORITIES, Priority
@@ -94,13 +94,13 @@ class QueueOptions:
             "share.partition.max.record.locks": "10000",
             "errors.deadletterqueue.copy.record.enable": "true",
         }
-        if self.dlq == dlq_of(self.name):
+        if self.dlq == default_dlq_name(self.name):
             configs["errors.deadletterqueue.topic.name"] = self.dlq
         elif self.dlq is not None:
             configs[DLQ] = self.dlq
         return configs
 
-    def level(self, priority: Priority) -> str:
+    def get_priority_topic(self, priority: Priority) -> str:
         """Return the name of the topic for jobs with this priority. Raises ValueError if the queue does not have it."""
         if priority not in PRIORITIES:
             raise ValueError(f"priority = {priority!r} is wrong: high, normal or low.")

@@ -96,7 +96,7 @@ class OwnProcesses:
         self._pools: Mapping[str, Processes] = {}
 
     @contextlib.asynccontextmanager
-    async def forked(self, workers: Iterable[tuple[QueueOptions, Worker]]) -> AsyncIterator[None]:
+    async def fork_template(self, workers: Iterable[tuple[QueueOptions, Worker]]) -> AsyncIterator[None]:
         """Fork the template process if a function has `own_process=True`, and end it after the block.
 
         Blocks can be nested: an inner one does nothing.

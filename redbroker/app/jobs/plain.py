@@ -17,7 +17,7 @@ DELIVERY_LIMIT_MIN = 10
 """After so many deliveries, Kafka skips a job. By default, it allows no more."""
 
 
-def refusal(queue: str, options: str) -> ValueError:
+def build_unsupported_error(queue: str, options: str) -> ValueError:
     """Return the error to raise for `options` that need the APIs of RedBroker, which the brokers do not have."""
     return ValueError(
         f"Queue {queue!r} cannot have {options} here: the brokers are Apache Kafka, or older workers of RedBroker. Fix:"
@@ -37,9 +37,9 @@ async def prepare_kafka_group(
     for worker in workers:
         targets += worker.targets.values()
     if has_schedules:
-        raise refusal(queue.name, "schedules (every=)")
+        raise build_unsupported_error(queue.name, "schedules (every=)")
     if any(target.has_result for target in targets):
-        raise refusal(queue.name, "functions with result=")
+        raise build_unsupported_error(queue.name, "functions with result=")
     stored_configs = await store.load_configs()
     needed_configs = {"share.auto.offset.reset": "earliest", "share.isolation.level": "read_committed"}
     if targets:

@@ -27,25 +27,32 @@ from typing_extensions import TypeVar
 from redbroker.app.jobs.awaited_job import AwaitedJob
 from redbroker.app.jobs.blocking_queue import BlockingQueue
 from redbroker.app.jobs.declaration import FunctionDeclaration
-from redbroker.app.jobs.job import result_keep_ms
+from redbroker.app.jobs.job import parse_result_keep_ms
 from redbroker.app.jobs.job_results import find_result_type
-from redbroker.app.jobs.plain import prepare_kafka_group, refusal
+from redbroker.app.jobs.plain import build_unsupported_error, prepare_kafka_group
 from redbroker.app.jobs.sent_job import SentJob
 from redbroker.app.jobs.waiting_jobs import WaitingJobs
 from redbroker.app.jobs.worker import CONCURRENCY, DRAIN_S, ONLY, Target, Worker
-from redbroker.app.sending.handler_call import sends
+from redbroker.app.sending.handler_call import runs_in_app_loop
 from redbroker.app.sending.result_buffer import DelayedJob
-from redbroker.base.durations import Duration, in_ms, in_seconds, time_limit_s
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.durations import Duration, parse_time_limit_s, to_ms, to_seconds
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
-from redbroker.base.types import record_name
+from redbroker.base.types import format_record_position
 from redbroker.engine.metadata.configs import KEEP
-from redbroker.engine.shares.delayed import Place, new_id
+from redbroker.engine.shares.delayed import RecordLocation, new_id
 from redbroker.engine.shares.results import TTL_MS
-from redbroker.jobs.changes import STORE_S
+from redbroker.jobs.changes import STORE_TIMEOUT_S
 from redbroker.jobs.origin import Origin
-from redbroker.jobs.records import HEADERS, ID, RESULT, UNIQUE, function_of, level_names
-from redbroker.jobs.repeated import repeated
+from redbroker.jobs.records import (
+    ID_HEADER,
+    RESERVED_HEADERS,
+    RESULT_HEADER,
+    UNIQUE_HEADER,
+    list_priority_topics,
+    parse_function_name,
+)
+from redbroker.jobs.repeated import call_with_retries
 from redbroker.jobs.timetable import encode_timetable
 
 if TYPE_CHECKING:
@@ -59,7 +66,7 @@ if TYPE_CHECKING:
     from redbroker.jobs.records import Priority
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 V = TypeVar("V", default=bytes)
 H = TypeVar("H", bound=Callable[..., Any])
@@ -126,11 +133,11 @@ class Queue(Generic[V]):
         self.options = options
         self._functions_worker = Worker(
             CONCURRENCY if concurrency is None else concurrency,
-            DRAIN_S if drain_s is None else in_seconds("drain_s", drain_s),
+            DRAIN_S if drain_s is None else to_seconds("drain_s", drain_s),
         )
         self._has_function_options = concurrency is not None or drain_s is not None
         self._stores_calls = False  # Django's backend sets it, to store the value of each job with its state
-        self._waiting = WaitingJobs(sender, options)
+        self._waiting_jobs = WaitingJobs(sender, options)
         self.name = options.name
         self.workers: list[Worker] = []
         """The worker of this process, if it has one."""
@@ -196,8 +203,8 @@ class Queue(Generic[V]):
                     f"concurrency and drain_s of queue {self.name!r} are for its functions. Fix: write them into"
                     " @queue.worker(…)."
                 )
-            target = Target(function, self.options.retry, time_limit_s(timeout_s), own_process=own_process)
-            worker = Worker(concurrency, in_seconds("drain_s", drain_s), {ONLY: target})
+            target = Target(function, self.options.retry, parse_time_limit_s(timeout_s), own_process=own_process)
+            worker = Worker(concurrency, to_seconds("drain_s", drain_s), {ONLY: target})
             worker.check_annotation(self.options.value_type)
             self._register(worker)
             return function
@@ -241,7 +248,7 @@ class Queue(Generic[V]):
 
     # --- sending -------------------------------------------------------------------------------------------------
 
-    @sends
+    @runs_in_app_loop
     async def send(
         self,
         value: V,
@@ -279,27 +286,27 @@ class Queue(Generic[V]):
         raise `TryAgain`. If one job with a `unique` key has `result=`, give it to all with that key. The headers
         `job-id`, `job-result` and `job-unique` are reserved.
         """
-        topic = self.options.level(priority)
+        topic = self.options.get_priority_topic(priority)
         if unique is not None:
             check_unique(unique)
-        headers = own_headers(headers) if headers else ()
+        headers = check_user_headers(headers) if headers else ()
         key = key.encode() if isinstance(key, str) else key
         needs_redbroker = delay is not None or at or unique or result
-        if needs_redbroker and self._waiting.store.is_plain:
-            raise refusal(self.name, "delay=, at=, every=, unique= or result=")
+        if needs_redbroker and self._waiting_jobs.store.has_only_kafka_apis:
+            raise build_unsupported_error(self.name, "delay=, at=, every=, unique= or result=")
         if every is not None:
             if unique is None or delay is not None or at is not None or result:
                 raise ValueError("every= needs unique=, the name of the schedule, and no delay, at or result.")
             record = await self.sender.encode(topic, value, key=key, headers=headers)
-            await self._waiting.schedule(record, every, tz, unique)
+            await self._waiting_jobs.schedule(record, every, tz, unique)
             return SentJob(unique)
-        start = self._when(delay, at)
+        start = self._parse_start_time(delay, at)
         if start.is_later or unique or result or self.sender.results:
             return await self._send_with_id(
                 topic, value, key=key, headers=headers, start=start, unique=unique, result=result
             )
         sent = await self._append_job(topic, value, key, headers)
-        return SentJob(record_name(sent.topic, sent.partition, sent.offset))
+        return SentJob(format_record_position(sent.topic, sent.partition, sent.offset))
 
     async def _send_with_id(
         self,
@@ -317,21 +324,21 @@ class Queue(Generic[V]):
         A handler with `exactly_once` buffers all that it sends, and stores it when the handler has returned.
         """
         buffer = self.sender.results
-        job_id = new_id() if buffer is None else buffer.new_job()
-        job_headers = [(ID, job_id)]
+        job_id = new_id() if buffer is None else buffer.new_job_id()
+        job_headers = [(ID_HEADER, job_id)]
         origin = None
         if result:
             origin = self._build_origin(value, start, result)
-            job_headers.append((RESULT, "" if origin.keep_ms == TTL_MS else str(origin.keep_ms)))
+            job_headers.append((RESULT_HEADER, "" if origin.keep_ms == TTL_MS else str(origin.keep_ms)))
         if unique:
-            job_headers.append((UNIQUE, unique))
+            job_headers.append((UNIQUE_HEADER, unique))
         headers = (*headers, *job_headers)
 
         place = None  # it stays unknown if the job is buffered, and with acks=0
         if start.is_later or unique:
             record = await self.sender.encode(topic, value, key=key, headers=headers)
             store_job = functools.partial(
-                self._waiting.add,
+                self._waiting_jobs.add,
                 record,
                 due_ms=start.due_ms,
                 delay_ms=start.delay_ms,
@@ -342,16 +349,16 @@ class Queue(Generic[V]):
             if buffer is None:
                 place = await store_job()
             else:
-                buffer.delay(DelayedJob(record.nbytes, store_job))
+                buffer.add_delayed_job(DelayedJob(record.nbytes, store_job))
         else:
             sent = await self._append_job(topic, value, key, headers)
             if sent.offset >= 0:
-                place = Place(self.sender.engine.topics.all()[topic], sent.partition, job_id, sent.offset)
+                place = RecordLocation(self.sender.engine.topics.all()[topic], sent.partition, job_id, sent.offset)
             if origin is not None and buffer is None:
-                await self._waiting.register(job_id, origin, place)
+                await self._waiting_jobs.register(job_id, origin, place)
             elif origin is not None and buffer is not None:
-                store_state = functools.partial(self._waiting.register, job_id, origin, place=None)
-                buffer.delay(DelayedJob(0, store_state))  # it adds no bytes to the buffer
+                store_state = functools.partial(self._waiting_jobs.register, job_id, origin, place=None)
+                buffer.add_delayed_job(DelayedJob(0, store_state))  # it adds no bytes to the buffer
 
         stored_id = job_id if place is None else place.id  # that of an earlier job, if that has the same `unique`
         is_new = stored_id == job_id
@@ -362,12 +369,12 @@ class Queue(Generic[V]):
 
     def _build_origin(self, value: V, start: StartTime, result: bool | Duration) -> Origin:
         """Return what the sender stores about a job with `result=`. Raises ValueError if `result` is wrong."""
-        keep_ms = result_keep_ms(result)
+        keep_ms = parse_result_keep_ms(result)
         due_ms = start.due_ms
         if start.delay_ms:
             due_ms = self.sender.clock.now_ms() + start.delay_ms
         call = cast("bytes", value).decode() if self._stores_calls else ""
-        return Origin(self._function_of(value), keep_ms, due_ms, call=call)
+        return Origin(self._find_function_name(value), keep_ms, due_ms, call=call)
 
     def every(
         self,
@@ -401,10 +408,10 @@ class Queue(Generic[V]):
             raise RuntimeError('The app is running. Fix: `await queue.send(…, every="…", unique="…")`.')
         encode_timetable(every, tz)  # raises if one of them is wrong
         check_unique(unique)
-        headers = own_headers(headers or ())
+        headers = check_user_headers(headers or ())
         if any(schedule["unique"] == unique and schedule["priority"] != priority for schedule in self.schedules):
             raise ValueError(f"Queue {self.name!r} has a schedule {unique!r} already. Fix: give one another name.")
-        self.sender.to_bytes(self.options.level(priority), None, value)  # raises if it has another type
+        self.sender.to_bytes(self.options.get_priority_topic(priority), None, value)  # raises if it has another type
         self.schedules.append(
             {
                 "value": value,
@@ -417,7 +424,7 @@ class Queue(Generic[V]):
             }
         )
 
-    @sends
+    @runs_in_app_loop
     async def cancel(self, unique: str) -> bool:
         """Cancel the waiting job, or delete the schedule, that has this `unique` key. Return whether there was one.
 
@@ -426,7 +433,7 @@ class Queue(Generic[V]):
         A job waits for its time, for a free worker, or for its next attempt. One that runs or is finished is not
         cancelled. Raises KafkaError if the call fails, and RuntimeError if the topic of the queue was deleted.
         """
-        return await self._waiting.cancel(unique)
+        return await self._waiting_jobs.cancel(unique)
 
     @property
     def blocking(self) -> BlockingQueue[V]:
@@ -442,10 +449,10 @@ class Queue(Generic[V]):
         Only a process with a worker replaces a stored `keep`. With Apache Kafka, this sets the configs of the group
         instead, and raises ValueError if the queue needs more than Kafka has.
         """
-        store = self._waiting.store
+        store = self._waiting_jobs.store
         keep = str(self.options.keep_ms)
         stored_keep = (await store.load_configs()).get(KEEP)
-        if store.is_plain:
+        if store.has_only_kafka_apis:
             await prepare_kafka_group(store, self.options, self.workers, has_schedules=bool(self.schedules))
             return
         await store.create(priorities=len(self.options.levels) > 1)
@@ -464,8 +471,8 @@ class Queue(Generic[V]):
             self._warn_of_unread_priorities()
         for schedule in self.schedules:
             await self.send(**schedule)
-        store = self._waiting.store
-        if store.is_plain:
+        store = self._waiting_jobs.store
+        if store.has_only_kafka_apis:
             return
         await self._warn_of_old_schedules()
         stored_configs = await store.load_configs()
@@ -473,7 +480,7 @@ class Queue(Generic[V]):
             name: value for name, value in self.options.group_configs.items() if name not in stored_configs
         }
         if missing_configs:
-            await repeated(lambda: store.set_configs(missing_configs), STORE_S)
+            await call_with_retries(lambda: store.set_configs(missing_configs), STORE_TIMEOUT_S)
 
     async def keep_schedules(self) -> None:
         """Store the schedules again when Redis has lost its data, or the topic was deleted. Runs until cancelled."""
@@ -512,7 +519,7 @@ class Queue(Generic[V]):
 
     def _warn_of_unread_priorities(self) -> None:
         """Log a warning for each topic of a priority that exists, but that this app has not declared."""
-        undeclared_topics = set(level_names(self.name)) - self.sender.topics.keys()
+        undeclared_topics = set(list_priority_topics(self.name)) - self.sender.topics.keys()
         for name in undeclared_topics:
             if name in self.sender.engine.topics.all():
                 log.warning(
@@ -537,7 +544,7 @@ class Queue(Generic[V]):
             if topic is None:
                 continue
             try:
-                functions_by_schedule = await self._waiting.store.scheduled(topic)
+                functions_by_schedule = await self._waiting_jobs.store.scheduled(topic)
             except KafkaError:
                 continue
             for name, function in sorted(functions_by_schedule.items()):
@@ -567,9 +574,9 @@ class Queue(Generic[V]):
     async def _append_job(self, topic: str, value: V, key: bytes | None, headers: Any) -> Sent:
         """Append a job that can start now to its topic, with the app's producer."""
         key_bytes, value_bytes = self.sender.to_bytes(topic, key, value)
-        return await self.sender.store(topic, value_bytes, key_bytes, headers, self._next_partition(topic, key))
+        return await self.sender.store(topic, value_bytes, key_bytes, headers, self._choose_partition(topic, key))
 
-    def _next_partition(self, topic_name: str, key: bytes | None) -> int | None:
+    def _choose_partition(self, topic_name: str, key: bytes | None) -> int | None:
         """Return the next partition in turn for a job without a key, or None to let the producer choose.
 
         A producer would use one partition for a while, but each of Kafka's clients reads only some of them.
@@ -580,19 +587,19 @@ class Queue(Generic[V]):
         self._keyless_count += 1
         return self._keyless_count % topic.partitions
 
-    def _when(self, delay: Duration | None, at: datetime | None) -> StartTime:
+    def _parse_start_time(self, delay: Duration | None, at: datetime | None) -> StartTime:
         """Return when a job can start, by the arguments of `send`. Raises ValueError if they are wrong."""
         if at is None:
-            return IMMEDIATELY if delay is None else StartTime(delay_ms=in_ms("delay", delay))
+            return IMMEDIATELY if delay is None else StartTime(delay_ms=to_ms("delay", delay))
         if delay is not None:
             raise ValueError("delay and at cannot be combined. Fix: remove one of them.")
         if at.tzinfo is None:
             raise ValueError(f"at = {at!r} has no time zone. Fix: at=datetime(…, tzinfo=ZoneInfo('Europe/Berlin')).")
         return StartTime(due_ms=max(1, round(at.timestamp() * 1000)))  # 0 would mean that it has no time
 
-    def _function_of(self, value: Any) -> str:
+    def _find_function_name(self, value: Any) -> str:
         """Return the name of the function that a job with this value calls; empty if the queue has one worker."""
-        return function_of(value) if self._functions_worker.targets or self._stores_calls else ONLY
+        return parse_function_name(value) if self._functions_worker.targets or self._stores_calls else ONLY
 
 
 def check_unique(unique: object) -> None:
@@ -601,12 +608,12 @@ def check_unique(unique: object) -> None:
         raise ValueError(f"unique = {unique!r} is wrong: it is a string, as in unique='invoice-42'.")
 
 
-def own_headers(headers: Any) -> Any:
+def check_user_headers(headers: Any) -> Any:
     """Return the user's headers of a job as pairs. Raises ValueError for one that RedBroker uses for the job itself."""
     if isinstance(headers, str | bytes) or not isinstance(headers, Iterable):
         return headers  # the producer says what is wrong
     pairs = tuple(headers.items() if isinstance(headers, Mapping) else headers)
     for pair in pairs:
-        if isinstance(pair, tuple | list) and pair and pair[0] in HEADERS:
+        if isinstance(pair, tuple | list) and pair and pair[0] in RESERVED_HEADERS:
             raise ValueError(f"The header {pair[0]} is reserved for the job itself. Fix: give yours another name.")
     return pairs

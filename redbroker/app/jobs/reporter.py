@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import orjson
 
 from redbroker.base.errors import KafkaError
-from redbroker.jobs.activity import HOUR_MS, PERIOD_MS, Period, record_key
+from redbroker.jobs.activity import HOUR_MS, PERIOD_MS, Period, build_record_key
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.locked_partition import LockedJob
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-BOUNDS_S = (0.01, 0.05, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0, 3600.0)
+DURATION_BOUNDS_S = (0.01, 0.05, 0.25, 1.0, 5.0, 30.0, 120.0, 600.0, 3600.0)
 """The upper bounds of the buckets in the histogram of durations."""
 REPORT_INTERVAL_S = 2.0
 """How often changes are stored."""
@@ -56,14 +56,14 @@ class Attempts:
     __slots__ = ("durations", "failed", "longest_s", "total_s")
 
     def __init__(self) -> None:
-        self.durations = [0] * (len(BOUNDS_S) + 1)
+        self.durations = [0] * (len(DURATION_BOUNDS_S) + 1)
         self.failed = 0
         self.total_s = 0.0
         self.longest_s = 0.0
 
     def add(self, duration_s: float, *, failed: bool = False) -> None:
         """Count an attempt that has ended."""
-        self.durations[bisect_left(BOUNDS_S, duration_s)] += 1
+        self.durations[bisect_left(DURATION_BOUNDS_S, duration_s)] += 1
         if failed:
             self.failed += 1
         self.total_s += duration_s
@@ -110,7 +110,7 @@ class Reporter:
     def describe_functions(self) -> list[dict[str, Any]]:
         """Return the statistics of each function since the start, for `RedBroker.health`.
 
-        `durations` has a count for each of `BOUNDS_S`, and then one for the longer attempts.
+        `durations` has a count for each of `DURATION_BOUNDS_S`, and then one for the longer attempts.
         """
         return [
             {"function": name, "durations": list(stats.durations), **stats.totals._asdict()}
@@ -197,4 +197,4 @@ class Reporter:
 
 def build_job_key(job: LockedJob) -> str:
     """Return the key under which reports name a job: its topic id, partition and offset."""
-    return record_key(*job.partition.share.topic_partition, job.record.offset)
+    return build_record_key(*job.partition.share.topic_partition, job.record.offset)

@@ -29,22 +29,22 @@ from redbroker.app.jobs.records import BatchDecoder
 from redbroker.app.jobs.reporter import Reporter
 from redbroker.app.jobs.scheduler import Scheduler
 from redbroker.app.jobs.stores import get_queue_store
-from redbroker.base.background import stop
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.background import cancel_and_wait
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
-from redbroker.engine.interface import on_redis
+from redbroker.engine.interface import require_redis
 
 if TYPE_CHECKING:
     from redbroker.app.calls.hooks import Hook
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.jobs.own_process import OwnProcesses
     from redbroker.app.jobs.worker import Worker
-    from redbroker.app.sending.sender import Running, Sender
+    from redbroker.app.sending.sender import RunningInstance, Sender
     from redbroker.engine.metadata.topic import Topic
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 LAST_CALLS_S = 5.0
 """Time limit for the last calls at a stop. If they fail, the locks end by themselves."""
@@ -59,7 +59,7 @@ class QueueRunner(Runner):
         self,
         queue: QueueOptions,
         worker: Worker,
-        instance: Running,
+        instance: RunningInstance,
         sender: Sender,
         hooks: Sequence[Hook],
         processes: OwnProcesses,
@@ -131,7 +131,7 @@ class QueueRunner(Runner):
             on_dead=self._dead_jobs.start_burying,
         )
         self._schedulers: list[Scheduler] = []
-        if not store.is_plain:  # Apache Kafka has no schedules
+        if not store.has_only_kafka_apis:  # Apache Kafka has no schedules
             for name in queue.topics:
                 self._schedulers.append(Scheduler(store, clock, functools.partial(self._find_topic, name)))
         self._finished_jobs = FinishedJobs(store, clock, self._membership, queue.keep_ms)
@@ -200,7 +200,7 @@ class QueueRunner(Runner):
         """Lock no more jobs, or continue if `is_paused` is false."""
         await self._fetcher.set_paused(is_paused)
 
-    async def next_due_ms(self) -> int | None:
+    async def find_next_due_ms(self) -> int | None:
         """Return when the next job of the queue can be locked, or None if there is none.
 
         The time may be in the past. `ALREADY_DUE` means that a job can be locked now, or that the runner still starts.
@@ -211,14 +211,14 @@ class QueueRunner(Runner):
         known_topics = {topic.name for topic, _ in membership.partitions}
         if known_topics != set(self.queue.topics):
             return ALREADY_DUE
-        engine = on_redis(self._engine)
+        engine = require_redis(self._engine)
         if engine.shares.is_paused(self.queue.name):
             return None
         due_times_ms = list[int]()
         # Look at schedules, delayed jobs and the log in the order in which a job moves, so that none is missed.
         for topic, partition in membership.partitions:
             if partition == 0:  # it has the schedules
-                schedules = await engine.delayed.schedules(topic)
+                schedules = await engine.delayed.load_schedules(topic)
                 due_times_ms += [schedule.next_ms for schedule in schedules.values()]
             share = engine.shares.of(topic, partition, self.queue.name)
             # With these arguments, the call locks no job and only returns the state.
@@ -235,7 +235,7 @@ class QueueRunner(Runner):
         """Return whether no more jobs can start now, because `concurrency` is reached or none is due."""
         if len(self._jobs.running) >= self._executor.concurrency:
             return True
-        due_ms = await self.next_due_ms()
+        due_ms = await self.find_next_due_ms()
         return not self._jobs.waiting and (due_ms is None or due_ms > self._clock.now_ms())
 
     async def is_settled(self) -> bool:
@@ -258,7 +258,7 @@ class QueueRunner(Runner):
         self._fetcher.wake()
         # The fetcher may be locking jobs right now. If it can finish, they are returned below.
         await asyncio.wait({self._fetch_task, *self._background_tasks}, timeout=LAST_CALLS_S)
-        await stop(self._fetch_task)
+        await cancel_and_wait(self._fetch_task)
         await self._finish_jobs()
         await self._supervisor.stop()
         await self._dead_jobs.close()

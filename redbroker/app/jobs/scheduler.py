@@ -12,8 +12,8 @@ import logging
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
-from redbroker.base.background import first_of
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.background import run_until_first_ends
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.jobs.store import SENT_MAX
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from redbroker.jobs.store import QueueStore
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 RETRY_S = 1.0
 DUE_AGAIN_DELAY_MS = 1_000
@@ -65,7 +65,7 @@ class Scheduler:
             waits: list[Coroutine[Any, Any, Any]] = [self._topic_changed.wait(), wait_for_change()]
             if wait_ms is not None:
                 waits.append(self._clock.sleep_until(self._clock.now_ms() + wait_ms))
-            await first_of(*waits)
+            await run_until_first_ends(*waits)
 
     async def _send_due(self, topic: Topic) -> int | None:
         """Send the jobs that are due. Return the milliseconds until the next one is, or None if there is no schedule.

@@ -16,12 +16,12 @@ from typing_extensions import TypeVar
 from redbroker.app.jobs.awaited_job import AwaitedJob
 from redbroker.app.jobs.job_results import JobError, decode_result, has_succeeded
 from redbroker.app.jobs.stores import get_queue_store
-from redbroker.base.durations import Duration, time_left_s
-from redbroker.client.serializers import JSON, reason
-from redbroker.engine.shares.delayed import Place
+from redbroker.base.durations import Duration, parse_wait_s
+from redbroker.client.serializers import JSON, describe_error
+from redbroker.engine.shares.delayed import RecordLocation
 from redbroker.jobs.origin import Origin, encode_no_result
-from redbroker.jobs.records import NO_OFFSET, OWN_ID
-from redbroker.jobs.repeated import repeated
+from redbroker.jobs.records import GENERATED_ID, NO_OFFSET
+from redbroker.jobs.repeated import call_with_retries
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
@@ -69,7 +69,7 @@ class LoadedJob(NamedTuple):
 
     state: StoredJob
     origin: Origin
-    place: Place | None
+    place: RecordLocation | None
 
 
 class SentJob(Generic[R]):
@@ -128,9 +128,9 @@ class SentJob(Generic[R]):
         it was sent without `result=`, or by the current handler with `exactly_once`.
         """
         sender = self._get_sender()
-        timeout_s = time_left_s("timeout_s", timeout_s)
+        timeout_s = parse_wait_s("timeout_s", timeout_s)
         buffer = sender.results
-        if buffer is not None and self.id in buffer.ids:
+        if buffer is not None and self.id in buffer.job_ids:
             raise RuntimeError(
                 "The job is stored when the handler has returned (exactly_once=True), so it cannot wait for the result."
                 " Fix: let the worker send the result to a topic."
@@ -155,7 +155,9 @@ class SentJob(Generic[R]):
         sender = self._get_sender()
         if not self._has_valid_id:
             return None
-        return await sender.calls.run_async(partial(repeated, self._load_status, REQUEST_TIMEOUT_S, setting=""))
+        return await sender.calls.run_async(
+            partial(call_with_retries, self._load_status, REQUEST_TIMEOUT_S, setting="")
+        )
 
     async def cancel(self) -> bool:
         """Cancel the job. Return False if there is no such job, or if it has succeeded or failed.
@@ -171,7 +173,7 @@ class SentJob(Generic[R]):
         sender = self._get_sender()
         if not self._has_valid_id:
             return False
-        return await sender.calls.run_async(partial(repeated, self._cancel, REQUEST_TIMEOUT_S, setting=""))
+        return await sender.calls.run_async(partial(call_with_retries, self._cancel, REQUEST_TIMEOUT_S, setting=""))
 
     @property
     def blocking(self) -> BlockingSentJob[R]:
@@ -196,7 +198,7 @@ class SentJob(Generic[R]):
     @property
     def _has_valid_id(self) -> bool:
         """Whether the id has the form of those that `send` creates. Ids come from URLs; others need no request."""
-        return OWN_ID.fullmatch(self.id) is not None
+        return GENERATED_ID.fullmatch(self.id) is not None
 
     async def _load(self) -> LoadedJob | None:
         """Load the state of the job and find out where it is. Return None if nothing is stored.
@@ -208,7 +210,7 @@ class SentJob(Generic[R]):
         state = await self._store.read(self.id)
         if state is None:
             return None
-        origin = Origin.of(state)
+        origin = Origin.from_state(state)
         self._call = origin.call
         self._queue = self._queue or state.queue
         self._function = self._function or origin.function
@@ -228,7 +230,7 @@ class SentJob(Generic[R]):
         if topic is None or str(topic.id) != origin.topic_id:
             state = state._replace(value=state.value or encode_no_result(self.id, state.queue, "lost"))
             return LoadedJob(state, origin, place=None)
-        place = Place(topic, origin.partition, self.id, origin.offset, origin.unique)
+        place = RecordLocation(topic, origin.partition, self.id, origin.offset, origin.unique)
         self._awaited = AwaitedJob(self._get_sender(), state.queue, place, is_new=True)
         return LoadedJob(state, origin, place)
 
@@ -307,7 +309,9 @@ class SentJob(Generic[R]):
             return decode_result(stored, Any if queue is None else queue.result_type(self._function))
         except ValueError as error:
             if self._function:  # another version of it has returned this
-                raise JobError(f"The job has succeeded, but its result has another type: {reason(error)}") from None
+                raise JobError(
+                    f"The job has succeeded, but its result has another type: {describe_error(error)}"
+                ) from None
             raise
 
 
@@ -335,7 +339,7 @@ class BlockingSentJob(Generic[R]):
         Raises `JobError` if the job has failed for the last time, or if no result can come any more, for example
         because it was cancelled. Raises TimeoutError after `timeout_s`; the job continues then.
         """
-        end_s = time.monotonic() + time_left_s("timeout_s", timeout_s)
+        end_s = time.monotonic() + parse_wait_s("timeout_s", timeout_s)
         return self._sender.calls.run(lambda: self._job.result(end_s - time.monotonic()), only_reads=True)
 
     def status(self) -> JobStatus | None:

@@ -20,9 +20,9 @@ from pydantic.fields import FieldInfo
 from pydantic_core import core_schema
 
 from redbroker.app.jobs.job import Job
-from redbroker.base.callables import check_callable, is_wrapped, signature_of
-from redbroker.client.differences import difference
-from redbroker.client.serializers import BOTH_NAMES, adapter_for, has_structs, reason
+from redbroker.base.callables import check_callable, is_decorated, resolve_signature
+from redbroker.client.differences import describe_difference
+from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, has_structs, make_adapter
 
 __all__ = ["Signature", "UnknownCall"]
 
@@ -45,7 +45,7 @@ class Signature:
         self._name = name
         self.value_prefix = f'{{"function":"{name}"'.encode()
         """The value of its jobs up to the first comma, as `encode` writes it."""
-        parameters = list(signature_of(function).parameters.values())
+        parameters = list(resolve_signature(function).parameters.values())
         job_parameters = (parameter.name for parameter in parameters if is_job_annotation(parameter.annotation))
         self._job_parameter = next(job_parameters, None)
         # A sender passes all parameters but the `Job`.
@@ -69,7 +69,7 @@ class Signature:
         positional = [parameter for parameter in parameters if parameter.kind in POSITIONAL_KINDS]
         if self._needs_positions:
             return positional
-        if is_wrapped(self._function):  # a decorator may expect the required ones by position, as in most calls
+        if is_decorated(self._function):  # a decorator may expect the required ones by position, as in most calls
             return [parameter for parameter in positional if parameter.default is Parameter.empty]
         return []
 
@@ -127,11 +127,11 @@ class Signature:
         for by_alias, round_trip in (True, False), (True, True), (False, True):
             try:
                 value = serializer.to_json(call, by_alias=by_alias, warnings=False, round_trip=round_trip)
-                problem = difference(arguments, self.decode(value))
+                problem = describe_difference(arguments, self.decode(value))
             except UnknownCall as error:
                 problem = explain_mismatch(error.__cause__)
             except Exception as error:
-                problem = reason(error)
+                problem = describe_error(error)
             if problem is None:
                 return value
             first_problem = first_problem or problem
@@ -148,10 +148,10 @@ class Signature:
         Raises UnknownCall if they do not fit the function, and ValueError if the value is not JSON.
         """
         try:
-            call: dict[str, Any] = self._adapter.validator.validate_json(value, **BOTH_NAMES)
+            call: dict[str, Any] = self._adapter.validator.validate_json(value, **BY_ALIAS_OR_NAME)
         except ValidationError as error:
             if error.errors()[0]["type"] == "json_invalid":
-                raise ValueError(f"The job is not JSON: {reason(error)}.") from None
+                raise ValueError(f"The job is not JSON: {describe_error(error)}.") from None
             raise UnknownCall(f"The arguments do not fit {self._name}: {explain_mismatch(error)}.") from error
         arguments: dict[str, Any] = call["arguments"]
         return arguments
@@ -175,13 +175,13 @@ class Signature:
     @functools.cached_property
     def _adapter(self) -> TypeAdapter[Any]:
         """The adapter of pydantic that encodes and validates the value of a job."""
-        return adapter_for(Annotated[Any, GetPydanticSchema(self._build_job_schema)])
+        return make_adapter(Annotated[Any, GetPydanticSchema(self._build_job_schema)])
 
     def _build_job_schema(self, _source_type: Any, handler: Any) -> core_schema.CoreSchema:
         """Return pydantic's schema for `{"function": …, "arguments": {…}}`. `handler` generates those of the types."""
         fields = {}
         extra_keywords_schema = None
-        resolved_parameters = signature_of(self._function).parameters  # more annotations may be known by now
+        resolved_parameters = resolve_signature(self._function).parameters  # more annotations may be known by now
         for parameter in self._sent_signature.parameters.values():
             schema = self._build_parameter_schema(parameter, resolved_parameters[parameter.name].annotation, handler)
             if schema is None:
@@ -262,4 +262,8 @@ def adapt_msgspec_structs(annotation: Any) -> Any:
 
 def explain_mismatch(error: Any) -> str:
     """Return which argument does not fit and why, from pydantic's error. The value is left out: it may be secret."""
-    return reason(error).removeprefix("arguments.").replace("Extra inputs are not permitted", "there is no such name")
+    return (
+        describe_error(error)
+        .removeprefix("arguments.")
+        .replace("Extra inputs are not permitted", "there is no such name")
+    )

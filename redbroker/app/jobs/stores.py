@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from redbroker.engine import Engine
-from redbroker.jobs.changes import STORE_S
+from redbroker.jobs.changes import STORE_TIMEOUT_S
 from redbroker.jobs.redis_store import RedisStore
 
 if TYPE_CHECKING:
@@ -25,4 +25,4 @@ def get_queue_store(sender: Sender, queue: str) -> QueueStore:
 
 def get_store_timeout_s(sender: Sender) -> float:
     """Return for how long a change in the store is repeated if it fails."""
-    return min(STORE_S, sender.config.delivery_timeout_ms / 1000)
+    return min(STORE_TIMEOUT_S, sender.config.delivery_timeout_ms / 1000)

@@ -13,14 +13,14 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.stores import get_queue_store, get_store_timeout_s
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.client.errors import DeliveryError, ProducerRecord
-from redbroker.client.producer.partitioning import partition_of_key
-from redbroker.engine.shares.delayed import Place
+from redbroker.client.producer.partitioning import choose_partition_for_key
+from redbroker.engine.shares.delayed import RecordLocation
 from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import NO_OFFSET, UNIQUE_PARTITION
-from redbroker.jobs.repeated import BACKOFF_S, repeated
+from redbroker.jobs.repeated import BACKOFF_S, call_with_retries
 from redbroker.jobs.timetable import encode_timetable
 from redbroker.wire.records import Record, build_batch
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 __all__ = ["WaitingJobs"]
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 
 class WaitingJobs:
@@ -47,7 +47,7 @@ class WaitingJobs:
 
     async def add(
         self, record: EncodedRecord, due_ms: int, delay_ms: int, id: str, unique: str, origin: Origin | None
-    ) -> Place:
+    ) -> RecordLocation:
         """Store a job beside the log until it is due, and return where it is. Raises DeliveryError.
 
         due_ms, delay_ms   the job can start at `due_ms`, or if that is 0, after `delay_ms` by the clock of Redis
@@ -57,10 +57,10 @@ class WaitingJobs:
         due_by_app_ms = due_ms or self._sender.clock.now_ms() + delay_ms
         batch = build_job_batch(record, due_by_app_ms)
 
-        async def store_job() -> Place:
-            topic = await self._sender.existing_topic(record.topic)
+        async def store_job() -> RecordLocation:
+            topic = await self._sender.ensure_topic(record.topic)
             key = id.encode() if record.key is None else record.key  # a repeated id leads to the same partition
-            partition = UNIQUE_PARTITION if unique else partition_of_key(key, topic.partitions)
+            partition = UNIQUE_PARTITION if unique else choose_partition_for_key(key, topic.partitions)
             stored_id = await self.store.add(
                 topic,
                 partition,
@@ -71,10 +71,10 @@ class WaitingJobs:
                 unique=unique,
                 findable=origin is not None,
             )
-            return Place(topic, partition, stored_id, unique=unique)
+            return RecordLocation(topic, partition, stored_id, unique=unique)
 
         try:
-            place = await repeated(store_job, self._timeout_s)
+            place = await call_with_retries(store_job, self._timeout_s)
         except KafkaError as error:
             partition = None
             failed_record = ProducerRecord(
@@ -85,7 +85,7 @@ class WaitingJobs:
             await self.register(id, origin, place)
         return place
 
-    async def register(self, job_id: str, origin: Origin, place: Place | None) -> None:
+    async def register(self, job_id: str, origin: Origin, place: RecordLocation | None) -> None:
         """Store the first state of a job with `result=`, so that `app.job(id)` finds it.
 
         `place` is None if it is unknown where the job is. The job itself is stored already, so an error is only logged.
@@ -107,7 +107,7 @@ class WaitingJobs:
             data=origin.call.encode(),
         )
         try:
-            await repeated(store_state, self._timeout_s)
+            await call_with_retries(store_state, self._timeout_s)
         except KafkaError as error:
             queue = self._options.name
             log.warning("Queue %s: job %s is stored, but has no status until it begins: %s", queue, job_id, error)
@@ -119,10 +119,10 @@ class WaitingJobs:
 
         async def store_schedule() -> bool:
             store = self.store
-            topic = await self._sender.existing_topic(record.topic)
+            topic = await self._sender.ensure_topic(record.topic)
             return await store.schedule(topic, unique, timetable, batch)
 
-        while not await repeated(store_schedule, self._timeout_s):  # noqa: ASYNC110
+        while not await call_with_retries(store_schedule, self._timeout_s):  # noqa: ASYNC110
             # Another process may store it, too, with its own priority.
             await asyncio.sleep(random.uniform(0, BACKOFF_S))
 

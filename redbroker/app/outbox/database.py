@@ -123,7 +123,7 @@ class Statements:
             if hasattr(self._engine, "sync_engine"):
                 async with self._engine.begin() as db:
                     rows = await db.run_sync(_execute, sql, arguments)
-            elif self._threads.late >= HANGING_MAX:
+            elif self._threads.late_call_count >= HANGING_MAX:
                 raise TimeoutError(f"{HANGING_MAX} earlier statements still wait for the database")
             else:
                 rows = await self._threads.run(self._run_in_thread, sql, arguments)

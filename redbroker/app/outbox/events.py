@@ -8,16 +8,16 @@ import secrets
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.app.jobs.job import result_keep_ms
-from redbroker.app.jobs.plain import refusal
-from redbroker.app.jobs.queue import Queue, check_unique, own_headers
+from redbroker.app.jobs.job import parse_result_keep_ms
+from redbroker.app.jobs.plain import build_unsupported_error
+from redbroker.app.jobs.queue import Queue, check_unique, check_user_headers
 from redbroker.app.values.encoding import encode_parts
 from redbroker.client.errors import SerializationError
 from redbroker.client.producer.validation import encode_record
-from redbroker.client.tracing import context_headers, merge_headers, opentelemetry
-from redbroker.engine.shares.delayed import Place, new_id
+from redbroker.client.tracing import load_opentelemetry, make_trace_headers, merge_headers
+from redbroker.engine.shares.delayed import RecordLocation, new_id
 from redbroker.jobs.origin import Origin
-from redbroker.jobs.records import ID, RESULT, UNIQUE
+from redbroker.jobs.records import ID_HEADER, RESULT_HEADER, UNIQUE_HEADER
 
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
@@ -85,20 +85,20 @@ def make_job_event(
     if unsupported:
         raise TypeError(f"A job in the outbox cannot have {min(unsupported)}=. Fix: remove it.")
     job_id = new_id()
-    topic = queue.options.level(priority)
-    due_ms, delay_ms = queue._when(delay, at)
-    headers = [*own_headers(headers or ()), (ID, job_id)]
-    keep_ms = result_keep_ms(result) if result else 0
+    topic = queue.options.get_priority_topic(priority)
+    due_ms, delay_ms = queue._parse_start_time(delay, at)
+    headers = [*check_user_headers(headers or ()), (ID_HEADER, job_id)]
+    keep_ms = parse_result_keep_ms(result) if result else 0
     if result:
-        headers.append((RESULT, str(keep_ms)))
+        headers.append((RESULT_HEADER, str(keep_ms)))
     if unique is not None:
         check_unique(unique)
-        headers.append((UNIQUE, unique))
+        headers.append((UNIQUE_HEADER, unique))
     if delay_ms and not due_ms:
         due_ms = queue.sender.clock.now_ms() + delay_ms
     job = {
         "queue": queue.name,
-        "function": queue._function_of(value),
+        "function": queue._find_function_name(value),
         "unique": unique or "",
         "keep_ms": keep_ms,
         "due_ms": due_ms,  # 0: it has no delay
@@ -110,8 +110,8 @@ def make_job_event(
 def _make_event(event_id: str, topic: str, key: Any, value: bytes | None, headers: Any, **details: Any) -> Event:
     """Return the row for an encoded record. Add the headers with the trace and the event's id, and hash its key."""
     key, value, headers, _ = encode_record(topic, key, value, headers, None, None)
-    tracing_api = opentelemetry()
-    trace_headers = context_headers(tracing_api) if tracing_api else ()
+    tracing_api = load_opentelemetry()
+    trace_headers = make_trace_headers(tracing_api) if tracing_api else ()
     id_header = (HEADER, f"{topic}/{event_id}".encode())
     headers = merge_headers(headers, (*trace_headers, id_header))
     details["headers"] = [(name, None if data is None else data.decode("latin-1")) for name, data in headers]
@@ -158,16 +158,16 @@ async def _send_job(
     queue = declared.queues[job["queue"]]
     job_id = event.event_id
     origin = Origin(job["function"], job["keep_ms"], job["due_ms"]) if job["keep_ms"] else None
-    if (origin or job["due_ms"] or job["unique"]) and queue._waiting.store.is_plain:
-        raise refusal(queue.name, "delay=, at=, unique= or result=")
+    if (origin or job["due_ms"] or job["unique"]) and queue._waiting_jobs.store.has_only_kafka_apis:
+        raise build_unsupported_error(queue.name, "delay=, at=, unique= or result=")
     if job["due_ms"] or job["unique"]:
         record = await sender.encode_bytes(event.topic, value, key, headers)
-        await queue._waiting.add(
+        await queue._waiting_jobs.add(
             record, due_ms=job["due_ms"], delay_ms=0, id=job_id, unique=job["unique"], origin=origin
         )
         return
-    partition = queue._next_partition(event.topic, event.key)
+    partition = queue._choose_partition(event.topic, event.key)
     sent = await sender.store(event.topic, value, key, headers, partition)
     if origin is not None:
-        topic = await sender.existing_topic(event.topic)
-        await queue._waiting.register(job_id, origin, Place(topic, sent.partition, job_id, sent.offset))
+        topic = await sender.ensure_topic(event.topic)
+        await queue._waiting_jobs.register(job_id, origin, RecordLocation(topic, sent.partition, job_id, sent.offset))

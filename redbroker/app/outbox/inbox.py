@@ -14,9 +14,9 @@ from redbroker.app.handlers.batch_context import BatchRecord
 from redbroker.app.jobs.job import Job
 from redbroker.app.outbox.database import AsyncTransaction, Database, Statements, describe_error
 from redbroker.app.outbox.events import HEADER
-from redbroker.app.retries import origin_of
-from redbroker.base.durations import LONGEST_MS, Duration, in_ms
-from redbroker.wire.schema_ids import head_of
+from redbroker.app.retries import parse_origin
+from redbroker.base.durations import TIMEDELTA_MS_MAX, Duration, to_ms
+from redbroker.wire.schema_ids import read_id_prefix
 
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
@@ -40,7 +40,7 @@ class Inbox:
     def __init__(self, declared: Declarations, database: Any, keep: Duration) -> None:
         declared.check_not_running("an inbox", "declare it")
         self._database = Database(database)
-        self._keep_ms = in_ms("keep", keep, least_ms=1_000, most_ms=LONGEST_MS)
+        self._keep_ms = to_ms("keep", keep, least_ms=1_000, most_ms=TIMEDELTA_MS_MAX)
         self._declared = declared
         declared.inbox_cleaners.append(self._delete_expired_rows)
 
@@ -103,7 +103,7 @@ def _identify(event: Context | BatchRecord | Job, declared: Declarations) -> byt
     """
     if isinstance(event, Job):
         group = ""
-        origin = origin_of(event.record)
+        origin = parse_origin(event.record)
         topic = event.record.topic
         record = event.record
     elif isinstance(event, Context | BatchRecord):
@@ -124,6 +124,6 @@ def _identify(event: Context | BatchRecord | Job, declared: Declarations) -> byt
     for schema in schemas:
         data = parts[schema.part]
         if isinstance(data, bytes):  # two relays can give an event different schema ids
-            parts[schema.part] = data.removeprefix(head_of(data))
+            parts[schema.part] = data.removeprefix(read_id_prefix(data))
     hashes = (hashlib.blake2b(data if isinstance(data, bytes) else b"").digest() for data in parts.values())
     return b" ".join((event_id, topic.encode(), group.encode(), *hashes))

@@ -11,7 +11,7 @@ from redbroker.app.jobs.queue import Queue
 from redbroker.app.outbox.database import AsyncTransaction, Database
 from redbroker.app.outbox.events import Event, make_job_event, make_record_event
 from redbroker.app.outbox.relay import OutboxUsage, Relay
-from redbroker.base.durations import Duration, in_ms
+from redbroker.base.durations import Duration, to_ms
 from redbroker.settings.config import SettingsError
 
 if TYPE_CHECKING:
@@ -38,8 +38,8 @@ class Outbox:
         acks = declared.config.acks
         if acks in (0, 1):
             raise SettingsError(f"With acks={acks}, the outbox would delete events that can be lost. Fix: remove acks.")
-        poll_ms = in_ms("poll", poll, least_ms=1)
-        lock_ms = in_ms("lock", lock, least_ms=1_000)
+        poll_ms = to_ms("poll", poll, least_ms=1)
+        lock_ms = to_ms("lock", lock, least_ms=1_000)
         self._declared = declared
         self._database = Database(database)
         self._usage = OutboxUsage()

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.app.calls.runner import Runner
 from redbroker.app.outbox.database import CLOSE_S, Database, Statements, describe_error
 from redbroker.app.outbox.events import Event, send_event
-from redbroker.base.background import Tasks, all_of
+from redbroker.base.background import TaskSet, run_all
 from redbroker.base.timeouts import timeout
 
 if TYPE_CHECKING:
@@ -93,7 +93,7 @@ class Relay(Runner):
         self._problems: dict[object, str] = {}  # of the database, by step
         self._backlog: dict[str, Any] = {"waiting": 0, "failed": 0, "oldest_s": 0.0, "error": None}
         self._sent_count = 0
-        self._steps = Tasks()
+        self._steps = TaskSet()
         self._stopped = asyncio.Event()
         self._settling = asyncio.Lock()
 
@@ -221,7 +221,7 @@ class Relay(Runner):
             asyncio.create_task(send_in_order(events), context=contextvars.Context())
             for events in events_by_key.values()
         ]
-        await all_of(*tasks)
+        await run_all(*tasks)
         if stored:
             self._sent_count += len(stored)
             await self._sql.run(DELETE, *_split_ids(stored))

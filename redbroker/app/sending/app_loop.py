@@ -21,7 +21,7 @@ from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Any, Literal, Protocol, TypeVar
 
-from redbroker.base.background import Tasks, stop
+from redbroker.base.background import TaskSet, cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.python_internals import forget_pool_thread
 from redbroker.client import blocking
@@ -96,7 +96,7 @@ class SendingApp:
         self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         """Cancel a start that is in progress, or stop the app if it runs."""
-        await stop(self._opening)
+        await cancel_and_wait(self._opening)
         running = self._running
         self._running = None
         if running is not None:
@@ -112,7 +112,7 @@ class SendingThread(blocking.Blocking):
         """Begin to start the app in the shared thread, and return the future of that attempt. It may be repeated."""
         if self._portal is None:
             self._portal = blocking.LOOP.acquire()
-            blocking.OPEN.add(self)
+            blocking.OPEN_CLIENTS.add(self)
         empty_context = contextvars.Context()  # the app must not inherit the context variables of its first caller
         return empty_context.run(self._portal.start_task_soon, self._client.__aenter__)
 
@@ -141,7 +141,7 @@ class AppLoop:
         self._claimed_by: Literal["app", "thread"] | None = None  # "thread": it only sends, in `self.thread`
         self._closing = False  # the sending thread stops, so that the whole app can start
         self._opening = False  # the sending thread tries to start
-        self._running_calls = Tasks()
+        self._running_calls = TaskSet()
         self._unfinished_count = 0  # calls that a stop waits for, also those that have not begun to run
         self._start_failure_count = 0
         self._start_error: BaseException | None = None
@@ -149,7 +149,7 @@ class AppLoop:
     def after_fork(self) -> None:
         """Reset the state in a child process after a fork: the app of the parent does not run there."""
         if self._claimed_by or self._opening:
-            blocking.BEFORE_FORK.append(self._app.forget_parent())
+            blocking.KEPT_FROM_PARENT.append(self._app.forget_parent())
         self._reset()
 
     # --- called by the app, in its event loop --------------------------------------------------------------------

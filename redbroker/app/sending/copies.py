@@ -6,15 +6,15 @@ import logging
 from functools import partial
 from typing import Any, Protocol
 
-from redbroker.app.retries import Headers, History, headers_after
+from redbroker.app.retries import Headers, History, build_failure_headers
 from redbroker.base.backoff import Backoff
-from redbroker.base.earlier_names import logger_name
-from redbroker.base.error_text import cause_of, line_of
+from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.error_text import format_error, format_error_location
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import record_name
+from redbroker.base.types import format_record_position
 from redbroker.client.types import ConsumerRecord, Sent
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 SEND_AGAIN_S = 0.1
 """Delay before a copy is sent again, after the producer's `delivery_timeout_ms`."""
@@ -49,12 +49,12 @@ async def send_to_dlq(
 
     `before` has the record's earlier attempts and its origin.
     """
-    name = record_name(before.topic, before.partition, before.offset)
-    headers = headers_after(record, error, group, before=before)
+    name = format_record_position(before.topic, before.partition, before.offset)
+    headers = build_failure_headers(record, error, group, before=before)
     dead_letter = await send_copy(sender, dlq, record, headers, name)
     if dead_letter.offset >= 0:
         command = f"show {dead_letter.topic} {dead_letter.partition}:{dead_letter.offset}"
     else:  # it waits for a transaction, so it has no offset yet
         command = f"list {dead_letter.topic}"
-    cause = cause_of(error) + line_of(error)
+    cause = format_error(error) + format_error_location(error)
     log.error("%s is now a dead letter (redbroker dlq %s): %s", name, command, cause, exc_info=error)

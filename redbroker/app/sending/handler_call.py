@@ -17,8 +17,8 @@ from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 
-from redbroker.base.background import running_loop
-from redbroker.base.python_internals import returns_coroutine
+from redbroker.base.background import get_running_loop_or_none
+from redbroker.base.python_internals import mark_as_async
 
 if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
@@ -43,13 +43,13 @@ class HandlerCall:
     `results`: where they wait for the handler's transaction, with `exactly_once`.
     """
 
-    __slots__ = ("_all_sends_ended", "_has_returned", "_new", "_running", "limit", "results")
+    __slots__ = ("_all_sends_ended", "_has_returned", "_running_count", "_unawaited_sends", "limit", "results")
 
     def __init__(self, results: Results | None = None) -> None:
         self.results = results
         self.limit: asyncio.Timeout | None = None  # of `timeout_s`
-        self._new: dict[object, Coroutine[Any, Any, Any]] = {}  # sends that are not awaited yet
-        self._running = 0  # sends that have begun and not ended
+        self._unawaited_sends: dict[object, Coroutine[Any, Any, Any]] = {}  # sends that are not awaited yet
+        self._running_count = 0  # sends that have begun and not ended
         self._has_returned = False  # later sends belong to tasks that the handler has started, and may never end
         self._all_sends_ended: asyncio.Future[None] | None = None  # for `finish`: no send runs any more
 
@@ -59,22 +59,22 @@ class HandlerCall:
             return calls.run_async(send)
         key = object()
         coroutine = self._run_send(key, calls, send)
-        self._new[key] = coroutine
+        self._unawaited_sends[key] = coroutine
         return coroutine
 
     async def _run_send(self, key: object, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a send in the event loop of the app. Until the handler has returned, count it for `finish`."""
-        self._new.pop(key, None)
+        self._unawaited_sends.pop(key, None)
         if calls.claimed_loop not in (None, asyncio.get_running_loop()):
             return await calls.run_async(functools.partial(self._run_send, key, calls, send))
         if self._has_returned:
             return await send()
-        self._running += 1
+        self._running_count += 1
         try:
             return await send()
         finally:
-            self._running -= 1
-            if self._all_sends_ended is not None and not self._running and not self._all_sends_ended.done():
+            self._running_count -= 1
+            if self._all_sends_ended is not None and not self._running_count and not self._all_sends_ended.done():
                 self._all_sends_ended.set_result(None)
 
     async def finish(self) -> None:
@@ -82,27 +82,27 @@ class HandlerCall:
 
         Call it when the handler has returned. Raises the errors of sends without `await`.
         """
-        if self._new:
+        if self._unawaited_sends:
             for _ in range(STEPS_TO_BEGIN):
                 await asyncio.sleep(0)
         self._has_returned = True
-        for send in list(self._new.values()):
+        for send in list(self._unawaited_sends.values()):
             if inspect.getcoroutinestate(send) == inspect.CORO_CREATED:
                 await send
-        if self._running:
+        if self._running_count:
             self._all_sends_ended = asyncio.get_running_loop().create_future()
             await self._all_sends_ended
 
     def discard(self) -> None:
         """Close the sends that have not begun. A handler that has failed may have left some."""
         self._has_returned = True
-        while self._new:
-            _, send = self._new.popitem()
+        while self._unawaited_sends:
+            _, send = self._unawaited_sends.popitem()
             if inspect.getcoroutinestate(send) == inspect.CORO_CREATED:
                 send.close()
 
 
-CURRENT: ContextVar[HandlerCall | None] = ContextVar("redbroker_handler_call", default=None)
+CURRENT_CALL: ContextVar[HandlerCall | None] = ContextVar("redbroker_handler_call", default=None)
 """The call of a handler to which the running code belongs, if there is one."""
 
 
@@ -113,12 +113,12 @@ class Sends(Protocol):
     def _calls(self) -> AppLoop | None: ...
 
 
-def calls_of(owner: Sends) -> AppLoop | None:
+def get_app_loop(owner: Sends) -> AppLoop | None:
     """Return the `AppLoop` that runs calls in the event loop of the owner's app; None if it belongs to no app."""
     return owner._calls
 
 
-def sends(
+def runs_in_app_loop(
     method: Callable[Concatenate[S, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]:
     """Decorate an async method that sends, so that it runs in the app's event loop, whichever loop awaits it.
@@ -131,14 +131,14 @@ def sends(
         calls = self._calls
         if calls is None:
             return method(self, *args, **kwargs)
-        call = CURRENT.get()
+        call = CURRENT_CALL.get()
         if call is not None:
             return call.add(calls, functools.partial(method, self, *args, **kwargs))
-        if calls.loop is running_loop():
+        if calls.loop is get_running_loop_or_none():
             return method(self, *args, **kwargs)
         return calls.run_async(functools.partial(method, self, *args, **kwargs))
 
-    return returns_coroutine(send)
+    return mark_as_async(send)
 
 
 def _after_fork() -> None:
@@ -146,11 +146,11 @@ def _after_fork() -> None:
 
     With `exactly_once`, sends of the child raise. Otherwise they no longer belong to a handler.
     """
-    call = CURRENT.get()
+    call = CURRENT_CALL.get()
     if call is not None and call.results is not None:
         call.results.close(SENT_BY_CHILD)
     else:
-        CURRENT.set(None)
+        CURRENT_CALL.set(None)
 
 
 if hasattr(os, "register_at_fork"):

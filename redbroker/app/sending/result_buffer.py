@@ -16,7 +16,7 @@ import hashlib
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata, Sent
@@ -72,7 +72,7 @@ class Results:
         self._record_identity = record_identity
         self.records: list[EncodedRecord] = []
         self.jobs: list[DelayedJob] = []
-        self.ids: set[str] = set()
+        self.job_ids: set[str] = set()
         """The ids of jobs, which cannot run before the transaction is committed."""
         self._closed_reason = ""
 
@@ -88,15 +88,15 @@ class Results:
             await asyncio.sleep(0)
         return Sent(record.topic, UNKNOWN, UNKNOWN, record.timestamp_ms or UNKNOWN)
 
-    def new_job(self) -> str:
+    def new_job_id(self) -> str:
         """Return the id for the handler's next job, and add it to `ids`. A repeated attempt gets the same ids."""
         self._check_open()
-        seed = f"{self._record_identity}/{len(self.ids)}".encode()
+        seed = f"{self._record_identity}/{len(self.job_ids)}".encode()
         job_id = hashlib.blake2b(seed, digest_size=ID_CHARACTERS // 2).hexdigest()
-        self.ids.add(job_id)
+        self.job_ids.add(job_id)
         return job_id
 
-    def delay(self, job: DelayedJob) -> None:
+    def add_delayed_job(self, job: DelayedJob) -> None:
         """Add a job that waits for its time."""
         self._check_open()
         self.jobs.append(job)
@@ -251,7 +251,7 @@ class ResultBuffer:
 
     async def close(self) -> None:
         """Stop a running commit."""
-        await stop(self._committing)
+        await cancel_and_wait(self._committing)
 
 
 def _still_committing_error() -> KafkaError:

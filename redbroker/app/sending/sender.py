@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.app.sending.app_loop import NOT_RUNNING, AppLoop
-from redbroker.app.sending.handler_call import CURRENT
+from redbroker.app.sending.handler_call import CURRENT_CALL
 from redbroker.app.topics.app_schemas import AppSchemas
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.clock import Clock
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-class Running(Protocol):
+class RunningInstance(Protocol):
     """What the sender and the runners use of an `Instance` that has connected."""
 
     connection: Connection
@@ -70,7 +70,7 @@ class Sender:
         self.to_bytes = to_bytes
         self.schemas = AppSchemas(config.max_block_ms / 1000)
         self.clock = Clock()
-        self.instance: Running | None = None
+        self.instance: RunningInstance | None = None
         """None while the app cannot send."""
 
     @property
@@ -88,7 +88,7 @@ class Sender:
     @property
     def results(self) -> Results | None:
         """The results of the `exactly_once` handler that runs, if the app can store records in its transaction."""
-        call = CURRENT.get()
+        call = CURRENT_CALL.get()
         if call is None or call.results is None or self.instance is None:
             return None
         # The handler may belong to another app. Its transaction can have our records only in the same cluster.
@@ -177,7 +177,7 @@ class Sender:
         timestamp = self.clock.timestamp_ms() if timestamp_ms is None else timestamp_ms
         return await producer.sessions.check(topic, value, key, headers, partition, timestamp)
 
-    async def existing_topic(self, name: str) -> Topic:
+    async def ensure_topic(self, name: str) -> Topic:
         """Return a topic of this app. If it was deleted, or Redis has lost its data, create it as declared.
 
         Raises `KafkaError` if it still does not exist.

@@ -11,11 +11,11 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.app.retries import headers_after, history_of
-from redbroker.base.earlier_names import logger_name
-from redbroker.base.error_text import cause_of, line_of
+from redbroker.app.retries import build_failure_headers, parse_history
+from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.error_text import format_error, format_error_location
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import record_name
+from redbroker.base.types import format_record_position
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.streams.failures import DeadLetter, Failures
 from redbroker.streams.topology import Node
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from redbroker.streams.topology import OnFailure, Source, Topology
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 ONE_TO_ONE = (
     "source",
@@ -130,10 +130,10 @@ class StreamFailures(Failures):
 
         If it can have come from several `origins`, the strictest one decides. `name` is what messages call the record.
         """
-        name = name or record_name(record.topic, record.partition, record.offset)
+        name = name or format_record_position(record.topic, record.partition, record.offset)
         own_sources = [source for source in origins if source.topic == record.topic]
         hint = suggest_string_values(own_sources[0], record, error) if own_sources else ""
-        reason = f"{cause_of(error)}{line_of(error)}{hint}"
+        reason = f"{format_error(error)}{format_error_location(error)}{hint}"
         if any(source.on_failure == "raise" for source in origins):
             raise KafkaError(
                 ErrorCode.INVALID_RECORD,
@@ -146,6 +146,6 @@ class StreamFailures(Failures):
             log.error("%s cannot be processed and is skipped: %s", name, reason, exc_info=error)
             return None
         log.error("%s is now a dead letter (redbroker dlq list %s): %s", name, dlq, reason, exc_info=error)
-        history = history_of(record if own_sources else record._replace(headers=()))
-        headers = headers_after(record, error, self._application_id, before=history._replace(attempts=0))
+        history = parse_history(record if own_sources else record._replace(headers=()))
+        headers = build_failure_headers(record, error, self._application_id, before=history._replace(attempts=0))
         return DeadLetter(dlq, headers, self._clock.now_ms())

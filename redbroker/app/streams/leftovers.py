@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pydantic_core import from_json
 
-from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.engine.groups.maintenance import require_empty
 from redbroker.engine.keys import TaskKeys
 from redbroker.streams.continuation import build_refusal
@@ -18,7 +18,7 @@ from redbroker.streams.query import Query, StoreLocation
 from redbroker.streams.topology import StoreFormat
 from redbroker.streams.values.serdes import BYTES, Serde
 from redbroker.streams.values.stored_fields import ChangedClass
-from redbroker.streams.values.windowed_key import without_type
+from redbroker.streams.values.windowed_key import remove_type_name
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -48,7 +48,7 @@ async def check_topic_is_drained(engine: Engine, previous: Application, name: st
     if topic is None:
         return
     results = await engine.log.bounds([(topic, partition) for partition in range(topic.partitions)])
-    all_bounds = list(map(raised, results))
+    all_bounds = list(map(value_or_raise, results))
     call = engine.storage.call
     unsent_count = 0
     for part in previous.parts:
@@ -137,7 +137,7 @@ def _make_key_checker(keys: Serde, store: str) -> Serde:
     def decode(data: bytes | None) -> None:
         parsed = None
         with suppress(ValueError):
-            parsed = from_json(without_type(data) or b"")
+            parsed = from_json(remove_type_name(data) or b"")
         if isinstance(parsed, dict | list) and keys.encode(keys.decode(data)) != data:
             raise ChangedClass(
                 f"The class of the keys in the store {store!r} has other fields, so its state would not be found",

@@ -28,7 +28,7 @@ METRIC_NAMES = {"lag_s": "lag_seconds", "undelivered": "undelivered_batches"}
 """The names of the gauges that differ from their keys in `health`."""
 
 
-def stream_metrics(health: Mapping[str, Any] | None) -> list[Metric]:
+def build_stream_metrics(health: Mapping[str, Any] | None) -> list[Metric]:
     """Build the Prometheus metrics from the result of `StreamRunner.health`.
 
     Without streams (None), they have no samples.

@@ -22,8 +22,8 @@ from redbroker.app.calls.runner import Runner
 from redbroker.app.streams.failures import StreamFailures
 from redbroker.app.streams.spans import StreamSpans
 from redbroker.app.streams.topics import has_earlier_version
-from redbroker.base.background import Tasks, stop
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.background import TaskSet, cancel_and_wait
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
@@ -32,9 +32,9 @@ from redbroker.client.connection import Connection
 from redbroker.client.consumer.config import RebalanceListener
 from redbroker.client.consumer.consumer import Consumer
 from redbroker.client.errors import BrokenBatchError
-from redbroker.client.tracing import opentelemetry
+from redbroker.client.tracing import load_opentelemetry
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
-from redbroker.engine.interface import on_redis
+from redbroker.engine.interface import require_redis
 from redbroker.engine.streams.stored_task import LOST
 from redbroker.streams.batch_size import Turns
 from redbroker.streams.continuation import check_partition
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from redbroker.app.config import StreamsConfig
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 POLL_MS = 1_000
 COMMIT_S = 1.0
@@ -100,7 +100,7 @@ class StreamRunner(Runner, RebalanceListener):
         self._internal = frozenset(topology.internal)
         self._cache = CacheLimit(config.state_cache_bytes)
         self._turns = Turns()
-        otel_api = opentelemetry()
+        otel_api = load_opentelemetry()
         self._spans = None if otel_api is None else StreamSpans(otel_api, application_id)
         self.failures = StreamFailures(topology, application_id, clock, config.timestamp_after_max_ms)
         if uncertain := topology.uncertain():
@@ -109,7 +109,7 @@ class StreamRunner(Runner, RebalanceListener):
                 " new key. Fix: join a copy the second time: table.to_stream().repartition().to_table()",
                 ", ".join(uncertain),
             )
-        self._engine = on_redis(connection.engine)
+        self._engine = require_redis(connection.engine)
         self._upstream = Upstream(self._engine, application_id, subtopologies, clock.now_ms)
         self.consumer = Consumer(
             storage=connection,
@@ -185,12 +185,12 @@ class StreamRunner(Runner, RebalanceListener):
         try:
             return await self._is_settled()
         except Exception:
-            self._supervisor.check()  # then the consumer is closed, and its error is not the cause
+            self._supervisor.raise_if_failed()  # then the consumer is closed, and its error is not the cause
             raise
 
     async def _is_settled(self) -> bool:
         """Return whether this process runs all tasks, these have read and processed everything, and none can go on."""
-        self._supervisor.check()
+        self._supervisor.raise_if_failed()
         topics = [self._engine.topics.get(name) for name in self._subtopologies]
         partitions: set[TopicPartition] = set()
         for topic in filter(None, topics):
@@ -243,7 +243,7 @@ class StreamRunner(Runner, RebalanceListener):
         value_serde = source.value
         if source.timestamp is None or not isinstance(value_serde, SchemaSerde):
             return False
-        if not value_serde.schema.is_missing(records):
+        if not value_serde.schema.needs_load(records):
             return False
         topic_partition = TopicPartition(first.topic, first.partition)
         self.consumer.pause(topic_partition)
@@ -388,7 +388,7 @@ class StreamRunner(Runner, RebalanceListener):
             self._pause_task(subtopology, partition)
             await task.abandon()
             if self.consumer.membership is not None:
-                await self.consumer.membership.next_response()
+                await self.consumer.membership.wait_for_heartbeat()
             await asyncio.sleep(RETRY_S)
 
     async def _recreate_missing_topics(self) -> None:
@@ -494,7 +494,7 @@ class StreamRunner(Runner, RebalanceListener):
         if any(task.awaited_topics for task in tasks):
             with contextlib.suppress(KafkaError):
                 for_earlier_version = await has_earlier_version(self._engine, self.application_id)
-        closing = Tasks()
+        closing = TaskSet()
         for task in tasks:
             closing.start(task.close(for_earlier_version=for_earlier_version)).add_done_callback(_log_close_error)
         await closing.wait(self.consumer.config.close_timeout_ms / 1000)
@@ -518,7 +518,7 @@ class StreamRunner(Runner, RebalanceListener):
         for subtopology, partition in self._find_tasks(partitions):
             self._pause_task(subtopology, partition)  # the task may keep some of its partitions
             names.append((subtopology.name, partition))
-        await stop(*(self._running.pop(name, None) for name in names))
+        await cancel_and_wait(*(self._running.pop(name, None) for name in names))
         return [self.tasks.pop(name) for name in names if name in self.tasks]
 
 

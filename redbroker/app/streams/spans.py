@@ -79,7 +79,7 @@ class StreamSpans:
         headers.
         """
         api = self._api
-        carrier = tracing.carrier_of([header for header in record.headers if header[0] in trace_headers])
+        carrier = tracing.make_carrier([header for header in record.headers if header[0] in trace_headers])
         if not carrier or carrier.get("traceparent", "").endswith("-00"):  # not sampled: `extract` takes 10 µs
             return record
         context = api.propagate.extract(carrier, api.context.Context())
@@ -95,6 +95,8 @@ class StreamSpans:
 
     def _start_span(self, record: ConsumerRecord, context: Any, links: Sequence[Any] = (), count: int = 1) -> Any:
         """Start a consumer span `process <topic>` within `context`, for `count` records that begin with this one."""
-        attributes = tracing.attributes_of(record, self._group, count)
+        attributes = tracing.make_span_attributes(record, self._group, count)
         span_kind = self._api.trace.SpanKind.CONSUMER
-        return tracing.tracer(self._api).start_span(f"process {record.topic}", context, span_kind, attributes, links)
+        return tracing.get_tracer(self._api).start_span(
+            f"process {record.topic}", context, span_kind, attributes, links
+        )

@@ -9,11 +9,16 @@ from typing import TYPE_CHECKING
 from redbroker.app.retries import FAILURE_BYTES_MAX
 from redbroker.app.streams.leftovers import check_samples, check_topic_is_drained
 from redbroker.app.topics.creation import READABLE_BYTES
-from redbroker.app.topics.own_topics import FOR_WORK, complete, complete_for_work, for_dead_letters
+from redbroker.app.topics.own_topics import (
+    WORK_TOPIC_CONFIGS,
+    add_missing_configs,
+    add_missing_work_configs,
+    build_dead_letter_configs,
+)
 from redbroker.engine.streams.applications import Applications
 from redbroker.streams.continuation import adopt, adopt_topics
 from redbroker.streams.description import Application, read_application
-from redbroker.streams.topology import Node, Topology, wrong
+from redbroker.streams.topology import Node, Topology, build_topology_error
 
 if TYPE_CHECKING:
     from redbroker.app.topics.declared import DeclaredTopic
@@ -23,7 +28,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("redbroker.streams.continuation")
 
 
-async def create_joined(engine: Engine, topology: Topology, declared: Mapping[str, DeclaredTopic]) -> None:
+async def create_joined_topics(engine: Engine, topology: Topology, declared: Mapping[str, DeclaredTopic]) -> None:
     """Create missing topics without `partitions=` with as many partitions as the topics that they are joined with.
 
     The cluster's `num.partitions` may have changed since those were created.
@@ -87,14 +92,16 @@ async def _create_topics(engine: Engine, topology: Topology, partition_counts: M
     """
     topics = engine.topics
     for name in topology.internal:
-        configs = {**FOR_WORK, "max.message.bytes": READABLE_BYTES}  # whatever the app has read fits
-        await complete_for_work(topics, await topics.ensure(name, partition_counts[name], configs))
+        configs = {**WORK_TOPIC_CONFIGS, "max.message.bytes": READABLE_BYTES}  # whatever the app has read fits
+        await add_missing_work_configs(topics, await topics.ensure(name, partition_counts[name], configs))
     for source in topology.sources.values():
         if source.dlq is not None:
             source_topic = await topics.ensure(source.topic)
             max_bytes = max(source_topic.max_message_bytes + FAILURE_BYTES_MAX, READABLE_BYTES)
-            configs = {**for_dead_letters(source_topic), "max.message.bytes": max_bytes}
-            await complete(topics, await topics.ensure(source.dlq, source_topic.partitions, configs), configs)
+            configs = {**build_dead_letter_configs(source_topic), "max.message.bytes": max_bytes}
+            await add_missing_configs(
+                topics, await topics.ensure(source.dlq, source_topic.partitions, configs), configs
+            )
     for node in topology.nodes:
         if node.topic is not None:
             await topics.ensure(node.topic)
@@ -118,7 +125,7 @@ def _check_partition_counts(topology: Topology, partition_counts: Mapping[str, i
         joined_counts = {source.topic: partition_counts[source.topic] for source in subtopology.sources}
         if len(set(joined_counts.values())) > 1:
             numbers = ", ".join(f"{name} has {count}" for name, count in joined_counts.items())
-            raise wrong(
+            raise build_topology_error(
                 f"joined topics need equal numbers of partitions, but {numbers}. Fix: call .repartition() on one"
                 " of the streams, so that it gets as many as the other"
             )

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.app.hosting.instance import Instance
 from redbroker.app.testing.blocking_test import BlockingAppTest
-from redbroker.base.durations import LONGEST_MS, Duration, in_ms
+from redbroker.base.durations import TIMEDELTA_MS_MAX, Duration, to_ms
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.client.clock import ManualClock
@@ -30,13 +30,13 @@ from redbroker.client.connection import Connection
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.client.types import ConsumerRecord, Sent
 from redbroker.engine import Engine
-from redbroker.engine.interface import on_redis
+from redbroker.engine.interface import require_redis
 from redbroker.engine.log.log import Read
 from redbroker.engine.memory.storage import MemoryNotifications, MemoryStorage
 from redbroker.engine.shares.delayed import APPENDED
-from redbroker.jobs.records import function_of, level_names
+from redbroker.jobs.records import list_priority_topics, parse_function_name
 from redbroker.settings.config import Settings
-from redbroker.streams.values.any_value import reads_as_text
+from redbroker.streams.values.any_value import is_read_as_string
 from redbroker.wire.records import iter_records, read_header
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class MemoryConnection(Connection):
         assert isinstance(self._engine.storage, MemoryStorage)
         self.server = self._engine.storage.server
         self._context = context
-        self.server.added = self._on_key_added
+        self.server.on_entry_added = self._on_key_added
         return self
 
     def _on_key_added(self, key: bytes) -> None:
@@ -129,7 +129,7 @@ class AppTest:
     @property
     def engine(self) -> Engine:
         """The engine in memory."""
-        return on_redis(self._host.connection.engine)
+        return require_redis(self._host.connection.engine)
 
     @property
     def schema_registry(self) -> Any:
@@ -176,7 +176,7 @@ class AppTest:
         declarations = self._declarations_for(topic)
         await declarations.sender.schemas.register(topic)
         typed_topic = declarations.topics.get(topic)
-        if typed_topic is not None and typed_topic.is_untyped and type(value) is str and reads_as_text(value):
+        if typed_topic is not None and typed_topic.is_untyped and type(value) is str and is_read_as_string(value):
             key, _ = typed_topic.encode(key, value=None)
             value = value.encode()
         else:
@@ -194,7 +194,7 @@ class AppTest:
         What can run now finishes first. A handler that still runs after 1 s of real time does not hold the clock back.
         Raises the error that has stopped the app, or TimeoutError if handlers still run 10 s after the last step.
         """
-        duration_ms = in_ms("seconds", seconds, most_ms=LONGEST_MS)
+        duration_ms = to_ms("seconds", seconds, most_ms=TIMEDELTA_MS_MAX)
         await self._wait_until(self._all_submitted)
         step_s = await self._finish_step(STEP_S)
         end_ms = self.clock.now_ms() + duration_ms
@@ -239,7 +239,7 @@ class AppTest:
         assert await t.jobs(resize) == [{"image": 7}]
         """
         partitions: list[tuple[Topic, int]] = []
-        for name in level_names(function.queue.name):
+        for name in list_priority_topics(function.queue.name):
             if topic := self.engine.topics.get(name):
                 partitions += [(topic, partition) for partition in range(topic.partitions)]
         values = []
@@ -247,12 +247,12 @@ class AppTest:
             records = await self._read_partition(topic, partition)
             values += [record.value for record in records]
         for topic, partition in partitions:
-            for delayed in await self.engine.delayed.next(topic, partition, ALL_JOBS):
+            for delayed in await self.engine.delayed.list_waiting(topic, partition, ALL_JOBS):
                 values += [record.value for record in iter_records(delayed.batch)]
         arguments = []
         for value in values:
             with contextlib.suppress(ValueError):  # a test may send what is no job
-                if function_of(value) == function.name:
+                if parse_function_name(value) == function.name:
                     arguments.append(function.signature.decode(value))
         return arguments
 
@@ -343,7 +343,7 @@ class AppTest:
                 if job_and_score := self._server.command("ZRANGEBYSCORE", key, *first_future_job):
                     due_times.append(int(job_and_score[1]))  # the score is its due time
         for runner in self._runners():
-            due_times.append(await runner.next_due_ms())  # noqa: PERF401
+            due_times.append(await runner.find_next_due_ms())  # noqa: PERF401
         future_times = [due_ms for due_ms in due_times if due_ms is not None and due_ms > self.clock.now_ms()]
         return min(future_times, default=None)
 
@@ -352,7 +352,7 @@ class AppTest:
         self.clock.advance((now_ms - self.clock.now_ms()) / 1000)
         notifications = self.engine.notifications
         assert isinstance(notifications, MemoryNotifications)
-        notifications.moved_clock()
+        notifications.wake_after_clock_change()
 
     async def _wait_until(self, condition: Callable[[], Awaitable[bool]], timeout_s: float = SETTLE_S) -> None:
         """Poll until `condition()` is true. After `timeout_s`, raise a TimeoutError with the health of the apps."""
@@ -372,10 +372,10 @@ class AppTest:
 
         One of them may send records to another that was checked before. Then the check does not count.
         """
-        appended_before = self._server.appended
+        appended_before = self._server.appended_count
         return (
             await self._check_all_runners(lambda runner: runner.is_settled())
-            and appended_before == self._server.appended
+            and appended_before == self._server.appended_count
         )
 
     async def _all_submitted(self) -> bool:
@@ -393,9 +393,9 @@ class AppTest:
 
     def _collect_activity(self) -> list[object]:
         """Return a value for each runner that changes whenever a record begins or ends. Raises what stopped the app."""
-        activity = [runner.activity() for runner in self._runners()]
+        activity = [runner.get_activity_marker() for runner in self._runners()]
         for host in self._hosts:
-            host.instance.supervisor.check()
+            host.instance.supervisor.raise_if_failed()
         return activity
 
     async def _read_partition(self, topic: Topic, partition: int) -> list[ConsumerRecord]:

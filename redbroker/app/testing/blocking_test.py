@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from anyio.from_thread import start_blocking_portal
 
 from redbroker.app.calls.threads import TEST_THREAD
-from redbroker.base.background import running_loop
+from redbroker.base.background import get_running_loop_or_none
 
 if TYPE_CHECKING:
     from redbroker.app.calls.runner import Runner
@@ -61,7 +61,7 @@ class BlockingAppTest:
 
     def __init__(self, test: AsyncTest, runners: Callable[[], Sequence[Runner]]) -> None:
         """Start the app."""
-        if running_loop() is not None:
+        if get_running_loop_or_none() is not None:
             raise RuntimeError("This would block the event loop of the test. Fix: `async with app.test() as t`.")
         self._test = test
         self._runners = runners

@@ -56,7 +56,7 @@ class AppSchemas(dict[str, Sequence[Registered]]):
 
         A test has a registry in memory: its own, unless a `mock://` URL names one.
         """
-        from redbroker.schemas.registry import Registry, mock_client
+        from redbroker.schemas.registry import Registry, get_mock_client
 
         if self.registry_owner is not self:
             return self.registry_owner.registry
@@ -72,9 +72,9 @@ class AppSchemas(dict[str, Sequence[Registered]]):
                     ' or RedBroker(…, schema_registry_url="https://…").'
                 )
             if url is None or (under_test and not is_mock):
-                self._registry = Registry("mock://", timeout_s, mock_client())
+                self._registry = Registry("mock://", timeout_s, get_mock_client())
             else:
-                self._registry = Registry(url, timeout_s, mock_client(url) if is_mock else None)
+                self._registry = Registry(url, timeout_s, get_mock_client(url) if is_mock else None)
         return self._registry
 
     def problems(self) -> dict[str, str]:

@@ -14,19 +14,24 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.app.retries import FAILURE_BYTES_MAX
 from redbroker.app.topics.declared import DeclaredTopic, Subscriber, TopicReader
-from redbroker.app.topics.own_topics import FOR_WORK, complete, complete_for_work, for_dead_letters
-from redbroker.base.earlier_names import logger_name
+from redbroker.app.topics.own_topics import (
+    WORK_TOPIC_CONFIGS,
+    add_missing_configs,
+    add_missing_work_configs,
+    build_dead_letter_configs,
+)
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS
-from redbroker.settings.kafka_configs.values import ConfigValue, parse_configs
+from redbroker.settings.kafka_configs.values import ConfigValue, parse_topic_configs
 
 if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.metadata.topic import Topic
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 BYTES_MAX = (1 << 31) - 1
 READABLE_BYTES = int(ConsumerConfig.model_fields["batch_bytes_max"].default) + FAILURE_BYTES_MAX
@@ -76,7 +81,7 @@ class AppTopics:
                 declared = self._declared[name]
                 with contextlib.suppress(KafkaError):
                     await self._engine.topics.ensure(name, declared.new_partitions, declared.configs)
-            # This process has built the message (`Permission.missing`), so the version of the worker does not matter.
+            # This process has built the message (`Permission.format_missing`), so the version of the worker does not matter.
             if "permission Create" not in error.message:
                 raise
             message = f"A topic does not exist. If it is that of another team, they must create it. {error.message}"
@@ -101,7 +106,7 @@ class AppTopics:
                 _warn_if_configs_differ(declared, topic)
         for name, topic in list(topics.all().items()):
             if any(reader.has_work_in(name) for reader in self._readers):
-                await complete_for_work(topics, topic)
+                await add_missing_work_configs(topics, topic)
 
     async def create_again(self, name: str) -> None:
         """Create a topic of this app that was deleted, as declared. The producer would create it with the defaults."""
@@ -135,7 +140,7 @@ class AppTopics:
                 if shared := failure_topics.get(name):
                     partitions = max(partitions, shared.partitions)
                     record_bytes = max(record_bytes, shared.record_bytes)
-                configs = for_dead_letters(source) if name == reader.dlq else FOR_WORK
+                configs = build_dead_letter_configs(source) if name == reader.dlq else WORK_TOPIC_CONFIGS
                 failure_topics[name] = FailureTopic(partitions, record_bytes, configs)
         for name, needs in failure_topics.items():
             await self._create_failure_topic(name, needs)
@@ -159,7 +164,7 @@ class AppTopics:
         configs = {**default_configs, **declared_configs}
         topic = await topics.ensure(name, partitions, configs)
         required_configs = {config: configs[config] for config in default_configs}
-        topic = await complete(topics, topic, required_configs)
+        topic = await add_missing_configs(topics, topic, required_configs)
         if topic.max_message_bytes < needs.record_bytes and topic.defaults is not HIDDEN_CONFIGS:
             log.warning(
                 "Topic %s accepts records of up to %d bytes, but a failed record may be larger: set its"
@@ -192,7 +197,7 @@ def _warn_if_configs_differ(declared: DeclaredTopic, existing: Topic) -> None:
     name = existing.name
     configs = declared.configs
     with contextlib.suppress(KafkaError):  # show an invalid one as it was declared
-        configs = parse_configs(configs)
+        configs = parse_topic_configs(configs)
     differences = [f"{key}={value}" for key, value in configs.items() if existing.configs.get(key) != value]
     if differences and existing.defaults is not HIDDEN_CONFIGS:
         log.warning(

@@ -17,20 +17,20 @@ import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS
-from redbroker.settings.kafka_configs.values import ConfigValue, topic_defaults
+from redbroker.settings.kafka_configs.values import ConfigValue, resolve_topic_defaults
 
 if TYPE_CHECKING:
     from redbroker.engine.interface import ClientTopics
     from redbroker.engine.metadata.topic import Topic
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 NO_LIMIT = -1
-FOR_WORK: Mapping[str, ConfigValue] = {
+WORK_TOPIC_CONFIGS: Mapping[str, ConfigValue] = {
     "cleanup.policy": "delete",
     "retention.ms": NO_LIMIT,
     "retention.bytes": NO_LIMIT,
@@ -39,15 +39,15 @@ FOR_WORK: Mapping[str, ConfigValue] = {
 DEAD_LETTER_RETENTION_MS = 30 * 86_400_000
 
 
-def for_dead_letters(source: Topic) -> Mapping[str, ConfigValue]:
+def build_dead_letter_configs(source: Topic) -> Mapping[str, ConfigValue]:
     """Return the configs of a dead-letter topic. `source` is any topic: it only supplies the cluster's defaults."""
-    cluster_defaults = source.defaults or topic_defaults({}, {})
+    cluster_defaults = source.defaults or resolve_topic_defaults({}, {})
     default_retention_ms = int(cluster_defaults["retention.ms"])
     retention_ms = NO_LIMIT if default_retention_ms < 0 else max(DEAD_LETTER_RETENTION_MS, default_retention_ms)
-    return {**FOR_WORK, "retention.ms": retention_ms}
+    return {**WORK_TOPIC_CONFIGS, "retention.ms": retention_ms}
 
 
-async def complete(topics: ClientTopics, topic: Topic, configs: Mapping[str, ConfigValue]) -> Topic:
+async def add_missing_configs(topics: ClientTopics, topic: Topic, configs: Mapping[str, ConfigValue]) -> Topic:
     """Set those of the configs that are not set on the topic yet, and return the topic as it is then.
 
     If the cluster refuses, log a warning. Only retriable errors are raised.
@@ -55,7 +55,7 @@ async def complete(topics: ClientTopics, topic: Topic, configs: Mapping[str, Con
     missing = {name: value for name, value in configs.items() if name not in topic.configs}
     if not missing or topic.defaults is HIDDEN_CONFIGS:
         return topic
-    inherited = topic.defaults or topic_defaults({}, {})
+    inherited = topic.defaults or resolve_topic_defaults({}, {})
     changes = _format_configs({name: value for name, value in missing.items() if inherited[name] != str(value)})
     try:
         topic = await topics.configure(topic.name, missing)
@@ -75,10 +75,12 @@ async def complete(topics: ClientTopics, topic: Topic, configs: Mapping[str, Con
     return topic
 
 
-async def complete_for_work(topics: ClientTopics, topic: Topic) -> None:
-    """Set the configs of `FOR_WORK` that a topic lacks. Warn if it has other values, with which it can lose records."""
-    topic = await complete(topics, topic, FOR_WORK)
-    unsafe_configs = {name: value for name, value in topic.configs.items() if str(FOR_WORK.get(name, value)) != value}
+async def add_missing_work_configs(topics: ClientTopics, topic: Topic) -> None:
+    """Set the configs of `WORK_TOPIC_CONFIGS` that a topic lacks. Warn if it has other values, with which it can lose records."""
+    topic = await add_missing_configs(topics, topic, WORK_TOPIC_CONFIGS)
+    unsafe_configs = {
+        name: value for name, value in topic.configs.items() if str(WORK_TOPIC_CONFIGS.get(name, value)) != value
+    }
     if unsafe_configs:
         log.warning(
             "Topic %s has %s, so records can be deleted before they are handled. Fix, unless you want that: redbroker"
@@ -86,7 +88,7 @@ async def complete_for_work(topics: ClientTopics, topic: Topic) -> None:
             topic.name,
             _format_configs(unsafe_configs),
             topic.name,
-            " --set ".join(f"{name}={FOR_WORK[name]}" for name in unsafe_configs),
+            " --set ".join(f"{name}={WORK_TOPIC_CONFIGS[name]}" for name in unsafe_configs),
         )
 
 

@@ -12,9 +12,9 @@ from typing import Any
 
 from pydantic import BaseModel, TypeAdapter
 
-from redbroker.client.serializers import BOTH_NAMES
+from redbroker.client.serializers import BY_ALIAS_OR_NAME
 from redbroker.schemas.declared import Declared
-from redbroker.schemas.named import Named, NamedFields, named
+from redbroker.schemas.named import Named, NamedFields, attach_name
 
 
 class ClassNames:
@@ -83,7 +83,7 @@ def _find_classes(union: dict[str, Any], parts_by_ref: dict[str, dict[str, Any]]
 def _with_name(instance: Any, plain: Any) -> Any:
     """Return the plain form of one instance with the name of its class attached."""
     cls: type = type(instance)
-    named_plain = named(plain, cls.__name__)
+    named_plain = attach_name(plain, cls.__name__)
     if isinstance(named_plain, NamedFields):
         named_plain.is_tagged = _is_tagged(cls)
     return named_plain
@@ -170,7 +170,7 @@ def _fits(rival: type, plain: Any, chosen: type) -> bool:
 
 
 def _validate(adapter: TypeAdapter[Any], plain: Any) -> Any:
-    return adapter.validator.validate_python(plain, strict=False, **BOTH_NAMES)
+    return adapter.validator.validate_python(plain, strict=False, **BY_ALIAS_OR_NAME)
 
 
 def _is_class(schema: dict[str, Any]) -> bool:

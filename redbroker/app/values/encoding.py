@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redbroker.app.values.own_serializers import build_user_serdes
 from redbroker.base.errors import ErrorCode
 from redbroker.client.errors import ProducerRecord, SerializationError
-from redbroker.client.serializers import serializer_for
+from redbroker.client.serializers import make_serializer
 from redbroker.streams.values.serdes import JSON, Serde, encode_json
 from redbroker.streams.values.windowed_key import WindowedKey
 
@@ -46,7 +46,7 @@ def build_serdes(topic: str, part: str, data_type: Any, encoding: Encoding) -> S
             raise TypeError(f"{topic} has a {part}_schema and serializers for the {part}. Fix: remove one of them.")
         return Serdes(*build_user_serdes(part, data_type, serializer, deserializer))
     if schema is None:
-        serde = serializer_for(data_type)
+        serde = make_serializer(data_type)
         return Serdes(serde, serde)
     from redbroker.app.values.topic_schema import TopicSchema
 
@@ -118,5 +118,5 @@ def undeclared_serdes(result_serde: Serde) -> tuple[Serde, Serde]:
 BY_TYPE = Encoding()
 JSON_TYPES = frozenset((dict, list, int, float, bool))
 AS_BYTES = Serde(result_as_bytes, lambda data: data)
-cached_serializer = functools.lru_cache(maxsize=256)(serializer_for)
+cached_serializer = functools.lru_cache(maxsize=256)(make_serializer)
 """Creating a serializer takes a millisecond."""

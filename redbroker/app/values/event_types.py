@@ -18,12 +18,12 @@ from pydantic.json_schema import JsonSchemaMode
 
 from redbroker.app.values.json_schemas import json_schema_of
 from redbroker.app.values.value_types import class_of, members_of, text_of
-from redbroker.base.types import record_name
+from redbroker.base.types import format_record_position
 from redbroker.client.errors import DeserializationError
-from redbroker.client.serializers import JSON, reason
+from redbroker.client.serializers import JSON, describe_error
 from redbroker.client.types import ConsumerRecord
 from redbroker.schemas.named import TAGS
-from redbroker.wire.schema_ids import with_id
+from redbroker.wire.schema_ids import prepend_header_id
 
 if TYPE_CHECKING:
     from redbroker.app.values.topic_schema import TopicSchema
@@ -57,7 +57,7 @@ class EventTypes:
         elif schema is None or schema.definition._format == "JSON":
             self._tag_keys, self._members_by_name = _find_tag_field(self.members)
         else:
-            self._check_names(schema.definition._names())
+            self._check_names(schema.definition._list_type_names())
 
     def _check_names(self, record_names: Sequence[str] | None) -> None:
         """Raise TypeError unless each member is a class that shares its name with exactly one record of the schema.
@@ -89,7 +89,7 @@ class EventTypes:
         try:
             name = self._read_type_name(record)
         except Exception as error:
-            raise _undecodable_error(record, reason(error)) from error
+            raise _undecodable_error(record, describe_error(error)) from error
         member = self._members_by_name.get(name)
         if member is None:
             return str(name), record
@@ -108,7 +108,7 @@ class EventTypes:
         """Return the tag in a record's JSON, or the name of its Avro or Protobuf record. Raises if it has no tag."""
         content = record.value
         if self._schema is not None:
-            data = with_id(content, record.headers, "value") or b""
+            data = prepend_header_id(content, record.headers, "value") or b""
             content = self._schema.peek(data)  # JSON, or the name of the record
         if not self._tag_keys:
             return content
@@ -191,5 +191,5 @@ def _describe_member_error(error: BaseException | None, member: Any) -> str | No
 
 
 def _undecodable_error(record: ConsumerRecord, problem: str) -> DeserializationError:
-    name = record_name(record.topic, record.partition, record.offset)
+    name = format_record_position(record.topic, record.partition, record.offset)
     return DeserializationError(f"{problem.rstrip('.')}. The value of {name} cannot be decoded.", record)

@@ -7,8 +7,8 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from redbroker.client.serializers import BYTES, serializer_for
-from redbroker.streams.values.serdes import OwnSerde, Serde
+from redbroker.client.serializers import BYTES, make_serializer
+from redbroker.streams.values.serdes import CustomSerde, Serde
 
 
 def build_user_serdes(
@@ -25,8 +25,8 @@ def build_user_serdes(
     for name, function in ((f"{part}_serializer", serializer), (f"{part}_deserializer", deserializer)):
         if function is not None and (not callable(function) or inspect.iscoroutinefunction(function)):
             raise TypeError(f"{name} = {function!r} is wrong. Fix: pass a function with one parameter, not async.")
-    write = serializer or serializer_for(data_type).encode
-    read = deserializer or serializer_for(data_type).decode
+    write = serializer or make_serializer(data_type).encode
+    read = deserializer or make_serializer(data_type).decode
 
     def encode(value: Any) -> bytes | None:
         data = None if value is None else write(value)
@@ -35,11 +35,11 @@ def build_user_serdes(
         except TypeError:
             raise TypeError(f"{part}_serializer returned {type(data).__name__}. Fix: return bytes") from None
 
-    topic_serde = OwnSerde(encode, lambda data: None if data is None else read(data))
+    topic_serde = CustomSerde(encode, lambda data: None if data is None else read(data))
     if serializer and deserializer and part == "value":
         return topic_serde, as_base64_json(topic_serde)
     try:
-        return topic_serde, serializer_for(data_type)  # so keys are equal to those of other topics, for joins
+        return topic_serde, make_serializer(data_type)  # so keys are equal to those of other topics, for joins
     except TypeError:
         return topic_serde, as_base64_json(topic_serde)
 

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from redbroker.app.values.class_names import ClassNames, with_names
-from redbroker.client.differences import difference
-from redbroker.client.serializers import BOTH_NAMES, adapter_for, has_structs, serializer_for
+from redbroker.client.differences import describe_difference
+from redbroker.client.serializers import BY_ALIAS_OR_NAME, has_structs, make_adapter, make_serializer
 from redbroker.schemas.declared import Declared
-from redbroker.schemas.named import Named, like, named
+from redbroker.schemas.named import Named, attach_name, copy_branch_origin
 from redbroker.streams.values.serdes import Serde
 
 SCALAR_TYPES = frozenset((str, int, float, bool, bytes, type(None)))
@@ -47,7 +47,7 @@ class Converter(NamedTuple):
 
 
 def converter_for(data_type: Any) -> Converter:
-    """Return the converter for a type that `serializer_for` accepts. Plain values have the aliases of fields."""
+    """Return the converter for a type that `make_serializer` accepts. Plain values have the aliases of fields."""
     if data_type in (Any, dict, list):
         return Converter(_simplify, lambda plain: plain)
     if has_structs(data_type):
@@ -57,13 +57,13 @@ def converter_for(data_type: Any) -> Converter:
             lambda value: _simplify(msgspec.to_builtins(value, builtin_types=tuple(NOT_IN_JSON))),
             lambda plain: msgspec.convert(plain, data_type),
         )
-    adapter = adapter_for(data_type)
+    adapter = make_adapter(data_type)
     dump = adapter.serializer.to_python
     validate = adapter.validator.validate_python
     class_names = ClassNames(adapter)
     return Converter(
-        lambda value: _simplify(like(value, dump(value, by_alias=True, warnings=False, round_trip=True))),
-        lambda plain: like(plain, validate(plain, strict=False, **BOTH_NAMES)),
+        lambda value: _simplify(copy_branch_origin(value, dump(value, by_alias=True, warnings=False, round_trip=True))),
+        lambda plain: copy_branch_origin(plain, validate(plain, strict=False, **BY_ALIAS_OR_NAME)),
         class_names.typed if class_names.has_classes else None,
         class_names.declared,
     )
@@ -76,7 +76,7 @@ def _simplify(value: Any) -> Any:
         if SCALAR_TYPES.issuperset(map(type, value.values())):
             return value
         fields = {key: item if type(item) in SCALAR_TYPES else _simplify(item) for key, item in value.items()}
-        return like(value, fields)
+        return copy_branch_origin(value, fields)
     if isinstance(value, list | tuple | set | frozenset):
         return [item if type(item) in SCALAR_TYPES else _simplify(item) for item in value]
     return value.value if isinstance(value, Enum) else value
@@ -89,7 +89,7 @@ def in_state_as_json(data_type: Any, converter: Converter) -> Serde:
     its plain form, with marked bytes, dates and the like. If only names show its classes, these names follow the JSON
     as bits: spaces and tabs. Versions that do not know them ignore them as whitespace.
     """
-    json_serde = serializer_for(data_type)
+    json_serde = make_serializer(data_type)
     if data_type in (str, bytes):
         return json_serde
 
@@ -100,10 +100,10 @@ def in_state_as_json(data_type: Any, converter: Converter) -> Serde:
             plain = converter.plain(value)
             read_without_names = converter.typed(plain)
             data = b"~" + json.dumps(plain, default=_encode_marked).encode()
-            if converter.by_name is None or not difference(value, read_without_names):
+            if converter.by_name is None or not describe_difference(value, read_without_names):
                 return data
             named_plain = with_names(value, plain)
-            if not difference(read_without_names, converter.by_name(named_plain)):  # names change nothing
+            if not describe_difference(read_without_names, converter.by_name(named_plain)):  # names change nothing
                 return data
             return data + _encode_as_blanks(list(_iter_names(named_plain)))
 
@@ -161,7 +161,7 @@ def _attach_names(plain: Any, names: Iterator[str]) -> Any:
         plain = {key: _attach_names(item, names) for key, item in plain.items()}
     elif isinstance(plain, list):
         plain = [_attach_names(item, names) for item in plain]
-    return named(plain, name) if name else plain
+    return attach_name(plain, name) if name else plain
 
 
 def _decode_marked(json_object: dict[str, Any]) -> Any:

@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 from redbroker.app.values.class_names import with_names
 from redbroker.app.values.own_serializers import as_base64_json
 from redbroker.app.values.plain_values import converter_for, in_state_as_json
-from redbroker.client.differences import difference
-from redbroker.client.serializers import JSON, reason, serializer_for
+from redbroker.client.differences import describe_difference
+from redbroker.client.serializers import JSON, describe_error, make_serializer
 from redbroker.schemas.json_schema import JsonSchema
-from redbroker.schemas.named import named
+from redbroker.schemas.named import attach_name
 from redbroker.schemas.protobuf import Protobuf, is_message
-from redbroker.schemas.protobuf_values import plain_of
+from redbroker.schemas.protobuf_values import message_to_plain
 from redbroker.schemas.schema import Schema
 from redbroker.streams.values.serdes import Serde
 
@@ -51,12 +51,12 @@ def build_conversions(part: str, data_type: Any, schema: Schema) -> Conversions:
 
 def _build_for_json(data_type: Any, schema: JsonSchema) -> Conversions:
     """Return the conversions for a JSON Schema, which only checks the JSON of the type."""
-    json_serde = JSON if data_type is str else serializer_for(data_type)
+    json_serde = JSON if data_type is str else make_serializer(data_type)
     return Conversions(
         write=lambda value: schema._write(json_serde.encode(value) or b""),
         to_type=json_serde.decode,
         uses_names=False,
-        state_serde=serializer_for(data_type),
+        state_serde=make_serializer(data_type),
     )
 
 
@@ -91,9 +91,9 @@ def _build_for_plain_values(data_type: Any, schema: Schema) -> Conversions:
     def to_type(decoded: Any) -> Any:
         """Convert to the type. Names choose its classes if the schema has unions, or if any schema may be read."""
         if isinstance(schema, Protobuf):
-            plain = plain_of(decoded, schema._plain_structs)
+            plain = message_to_plain(decoded, schema._plain_structs)
             if uses_names and schema._text is None:
-                return convert_by_name(named(plain, decoded.DESCRIPTOR.name))
+                return convert_by_name(attach_name(plain, decoded.DESCRIPTOR.name))
             return converter.typed(plain)
         if schema._has_choices or schema._text is None:
             return convert_by_name(decoded)
@@ -101,9 +101,9 @@ def _build_for_plain_values(data_type: Any, schema: Schema) -> Conversions:
 
     def find_difference(sent: Any, received: Any) -> str | None:
         """Describe how the received value differs from the sent one. A dict may be sent in place of an instance."""
-        problem = difference(sent, received, defaults=True)
+        problem = describe_difference(sent, received, defaults=True)
         if problem and isinstance(sent, dict):
-            return difference(sent, converter.plain(received), defaults=True)
+            return describe_difference(sent, converter.plain(received), defaults=True)
         return problem
 
     return Conversions(
@@ -126,14 +126,14 @@ def _make_verifying_writer(
 
     Without `find_difference`, it only checks that consumers can decode the value.
     """
-    read = bytes if schema._text is None else schema._read_back(uses_names)
+    read = bytes if schema._text is None else schema._build_own_reader(uses_names)
 
     def write(value: Any) -> bytes:
         data = schema._write(to_plain(value))
         try:
             received = to_type(read(data))
         except Exception as error:
-            raise ValueError(f"consumers would not decode it: {reason(error)}. Fix: {ROUND_TRIP_FIX}") from None
+            raise ValueError(f"consumers would not decode it: {describe_error(error)}. Fix: {ROUND_TRIP_FIX}") from None
         problem = None if find_difference is None else find_difference(value, received)
         if problem:
             raise ValueError(f"consumers would not decode an equal value: {problem}. Fix: {ROUND_TRIP_FIX}")

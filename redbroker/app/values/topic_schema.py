@@ -16,24 +16,24 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
-from redbroker.app.sending.handler_call import CURRENT
+from redbroker.app.sending.handler_call import CURRENT_CALL
 from redbroker.app.values.plain_values import converter_for
 from redbroker.app.values.schema_conversions import build_conversions
 from redbroker.app.values.schema_waits import waiting_for_registry
 from redbroker.base.backoff import Backoff
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode
 from redbroker.base.timeouts import timeout
 from redbroker.client.errors import DeliveryError, ProducerRecord, SerializationError
 from redbroker.schemas.avro import Avro
 from redbroker.schemas.protobuf import Protobuf, is_message
-from redbroker.schemas.readers import Readers
-from redbroker.schemas.registry import Registry, RejectedError, UnavailableError, Written
+from redbroker.schemas.readers import ReaderCache
+from redbroker.schemas.registry import Registry, RejectedError, UnavailableError, WriterSchema
 from redbroker.schemas.schema import Reader, Schema
 from redbroker.streams.values.serdes import SchemaSerde
-from redbroker.wire.schema_ids import head_of, with_id
+from redbroker.wire.schema_ids import prepend_header_id, read_id_prefix
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 BACKOFF_S = 0.1
 BACKOFF_S_MAX = 5.0
@@ -63,7 +63,7 @@ class TopicSchema:
         if data_type is bytes and schema._text not in ('{"type":"bytes"}', '{"type": "bytes"}'):
             raise TypeError(f"{part}_schema needs a type. Fix: add {part}=dict, or a class such as {part}=Order.")
         if isinstance(schema, Protobuf) and is_message(data_type):
-            schema = schema._for_class()
+            schema = schema._copy_for_message_class()
         if isinstance(schema, Avro) and not is_message(data_type):
             schema = copy.copy(schema)  # other topics may use it with other types
             schema._declared = converter_for(data_type).declared
@@ -81,14 +81,14 @@ class TopicSchema:
         self.serde = SchemaSerde(self._encode, self._decode)
         self.serde.schema = self
         self._id_prefix: bytes | None = None
-        self._readers: Readers | None = None
+        self._readers: ReaderCache | None = None
 
     def connect(self, registry: Registry) -> None:
         """Use this registry from now on, and forget all ids and failures: the app's last start may have been a test."""
         self._registry = registry
         self._id_prefix = None
         lag_s = LAG_S if registry.mock is None else 0
-        self._readers = Readers(registry, self._make_reader, subject=self._subject, lag_s=lag_s)
+        self._readers = ReaderCache(registry, self._make_reader, subject=self._subject, lag_s=lag_s)
         self._loading = asyncio.Lock()  # one request at a time
         self._registering = asyncio.Lock()  # one request at a time
         self._versions: dict[str, TopicSchema] = {}  # the schemas of other versions of the app, by their source
@@ -104,7 +104,7 @@ class TopicSchema:
         """Why records wait for the registry now; empty if none does."""
         return next(iter(self._problems.values()), "")
 
-    def is_missing(self, records: Iterable[Any]) -> bool:
+    def needs_load(self, records: Iterable[Any]) -> bool:
         """Return whether one of these records has a schema that `load` must request before it can be decoded."""
         return any(self._iter_data_without_schema(records))
 
@@ -184,8 +184,8 @@ class TopicSchema:
     def _iter_data_without_schema(self, records: Iterable[Any]) -> Iterator[Any]:
         """Yield the keys or values of those records whose schema is not loaded. It is lazy, so it sees each load."""
         assert self._readers is not None
-        all_data = (with_id(getattr(record, self.part), record.headers, self.part) for record in records)
-        return filter(self._readers.is_missing, all_data)
+        all_data = (prepend_header_id(getattr(record, self.part), record.headers, self.part) for record in records)
+        return filter(self._readers.needs_loading, all_data)
 
     async def _load(self, data: bytes) -> None:
         """Request the schema whose id is in `data`, once. Raises `UnavailableError` if that fails.
@@ -194,14 +194,14 @@ class TopicSchema:
         record, and does not delay other schemas.
         """
         assert self._readers is not None
-        head = head_of(data)
+        head = read_id_prefix(data)
         async with self._loading:
             error, failed_s = self._load_failures.pop(head, (None, -math.inf))
             if error is not None and time.monotonic() - failed_s < BACKOFF_S_MAX / 5:
                 self._load_failures[head] = error, failed_s
                 raise UnavailableError(error)
             try:
-                if self._readers.is_missing(data):
+                if self._readers.needs_loading(data):
                     await self._readers.load(data)
             except UnavailableError as failure:
                 self._load_failures[head] = str(failure), time.monotonic()
@@ -210,8 +210,8 @@ class TopicSchema:
     async def _register(self) -> None:
         """Ask the registry for the schema's id, once. Set `_id_prefix`, or `_rejection` if the registry refuses."""
         try:
-            self._id_prefix = await self._registry.call(
-                partial(self._registry.ask, lambda client: self._schema._head(client, self._subject))
+            self._id_prefix = await self._registry.run_in_thread(
+                partial(self._registry.send_request, lambda client: self._schema._fetch_prefix(client, self._subject))
             )
         except RejectedError as error:
             verb = "rejects"
@@ -239,7 +239,7 @@ class TopicSchema:
                 if time.monotonic() - self._logged_s > LOG_S:
                     self._logged_s = time.monotonic()
                     log.warning("%s. Records of %s wait, and the request is repeated.", self._last_problem, self._topic)
-                await backoff.pause()
+                await backoff.sleep()
         finally:
             self._problems.pop(backoff, None)
         if self._last_problem and not self._problems:
@@ -247,7 +247,7 @@ class TopicSchema:
             self._last_problem = ""
             self._logged_s = -math.inf
 
-    def _make_reader(self, written: Written) -> Reader:
+    def _make_reader(self, written: WriterSchema) -> Reader:
         """Return the function that decodes data that was written with this schema of the registry.
 
         If the schema has another format than the topic declares, that function raises ValueError.
@@ -260,8 +260,8 @@ class TopicSchema:
             raise ValueError(f"it is {written.format}, which is not supported")
         if written.format != self._schema._format:
             return refuse
-        readers = self._schema._readers(written, self._uses_names)
-        return partial(self._read_as, readers, self._schema._peeker(written))
+        readers = self._schema._build_readers(written, self._uses_names)
+        return partial(self._read_as, readers, self._schema._build_name_reader(written))
 
     def _read_as(self, readers: list[Reader], peeker: Reader, data: bytes, peek: bool = False) -> Any:
         """Decode `data` with each reader in turn, and return the first result that the topic's type accepts.
@@ -308,7 +308,7 @@ def _without_time_limit() -> Iterator[bool]:
 
     Several sends of one handler can be in such a block at once. Its time continues when the last one leaves.
     """
-    call = CURRENT.get()
+    call = CURRENT_CALL.get()
     loop = asyncio.get_running_loop()
     limit = None if call is None else call.limit
     if limit is None:

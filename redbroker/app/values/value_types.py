@@ -20,7 +20,7 @@ from typing import Annotated, Any, NewType, Union, get_args, get_origin
 from pydantic import BaseModel, TypeAdapter
 from typing_extensions import is_protocol, is_typeddict
 
-from redbroker.base.callables import is_wrapped
+from redbroker.base.callables import is_decorated
 
 PROMOTED = {(int, float), (int, complex), (float, complex)}
 """Type checkers accept the first for the second."""
@@ -40,7 +40,7 @@ def check_value_type(
     passed: Any = GenericAlias(list, declared) if batch else declared
     are_dataclasses = all(isinstance(cls, type) and dataclasses.is_dataclass(cls) for cls in (annotation, passed))
     is_wrong_job_class = source == "queue" and are_dataclasses and not issubclass(passed, annotation)
-    if not is_wrong_job_class and (is_wrapped(function) or not differs(passed, annotation)):
+    if not is_wrong_job_class and (is_decorated(function) or not differs(passed, annotation)):
         return None
     fix = f"annotate it with {text_of(passed)}, or change value= of the {source}"
     if source == "topic" and not batch and not differs(GenericAlias(list, declared), annotation):

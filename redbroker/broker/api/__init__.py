@@ -31,14 +31,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from redbroker.base.errors import KafkaError
 from redbroker.broker.api_index import INDEX
 from redbroker.broker.requests.admin import format_error_message
-from redbroker.engine.groups.errors import coordinator_error
+from redbroker.engine.groups.errors import to_coordinator_error_code
 from redbroker.security.permissions import Permission
 from redbroker.wire import schema
 
 if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
 
-__all__ = ["APIS", "Api", "Codec", "ErrorFields", "api", "find", "load"]
+__all__ = ["APIS", "Api", "Codec", "ErrorFields", "api", "find_api", "load_apis"]
 
 H = TypeVar("H", bound="Handler")
 E = TypeVar("E", bound="ErrorResponse")
@@ -82,7 +82,6 @@ class Api:
     __slots__ = (
         "_codecs",
         "advertised",
-        "bulk",
         "coordinator",
         "delayable",
         "doc",
@@ -91,6 +90,7 @@ class Api:
         "fallback",
         "flexible",
         "handler",
+        "has_records",
         "high",
         "key",
         "low",
@@ -135,7 +135,7 @@ class Api:
         self.resource_permissions = resource_permissions
         self.delayable = delayable
         self.pipelined = pipelined
-        self.bulk = carries_records(self.request)
+        self.has_records = carries_records(self.request)
         self.error_fields = find_error_fields(self.response)
         self.fallback = fallback
         self.plain_header = plain_header
@@ -178,20 +178,20 @@ class Api:
 
     def build_default_error_response(self, request: Any, error: KafkaError, version: int) -> Any:
         """Return a response that has only the `error_code`, and the `error_message` if it has this field."""
-        code = coordinator_error(error) if self.coordinator else error.code
+        code = to_coordinator_error_code(error) if self.coordinator else error.code
         response = self.Response(error_code=code)
         if hasattr(response, "error_message"):
             response.error_message = format_error_message(error)
         return response
 
-    def codec(self, version: int) -> Codec:
+    def get_codec(self, version: int) -> Codec:
         """Return the request decoder and the response encoder of one implemented version. Compile them on first use."""
         codec = self._codecs.get(version)
         if codec is None:
             flexible = version >= self.flexible
             codec = Codec(
-                schema.decoder(self.request, version, flexible),
-                schema.encoder(self.response, version, flexible),
+                schema.get_decoder(self.request, version, flexible),
+                schema.get_encoder(self.response, version, flexible),
                 flexible,
             )
             self._codecs[version] = codec
@@ -219,7 +219,7 @@ def find_error_fields(struct: schema.Struct) -> ErrorFields:
     for field in struct.fields:
         if field.name in ERROR_FIELD_NAMES:
             fields.append((field.name, ()))
-        elif field.struct is not None and field.array:
+        elif field.struct is not None and field.is_array:
             nested_fields = find_error_fields(field.struct)
             if nested_fields:
                 fields.append((field.name, nested_fields))
@@ -232,14 +232,14 @@ def parse_version_range(versions: str) -> tuple[int, int]:
     return int(low), int(high or low)
 
 
-def find(key: int) -> Api | None:
+def find_api(key: int) -> Api | None:
     """Return the API with this key, or None if there is none. Import its module if this is its first request."""
     if key not in APIS and key in INDEX:
         importlib.import_module(f"{__name__}.{INDEX[key].module}")
     return APIS.get(key)
 
 
-def load() -> dict[int, Api]:
+def load_apis() -> dict[int, Api]:
     """Import every module of this package, and return all APIs."""
     for module in pkgutil.iter_modules(__path__):
         if not module.name.startswith("__"):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from redbroker.broker.api import Api, load
+from redbroker.broker.api import Api, load_apis
 
 HEAD = """\
 # Kafka APIs
@@ -81,7 +81,7 @@ INDEX: Mapping[int, Entry] = {
 
 def format_api_tables() -> str:
     """Return the generated part of docs/reference/protocol.md."""
-    api_rows = "".join(format_row(api) for _, api in sorted(load().items()))
+    api_rows = "".join(format_row(api) for _, api in sorted(load_apis().items()))
     missing_rows = "".join(f"| {names} | {reason} |\n" for names, reason in MISSING.items())
     return HEAD + api_rows + MISSING_HEAD + missing_rows
 
@@ -89,7 +89,7 @@ def format_api_tables() -> str:
 def format_api_index() -> str:
     """Return the source of redbroker/broker/api_index.py."""
     lines = []
-    for key, api in sorted(load().items()):
+    for key, api in sorted(load_apis().items()):
         module_name = api.handler.__module__.rpartition(".")[2]
         low, high = api.advertised
         lines.append(f'    {key}: Entry("{module_name}", {low}, {high}),\n')

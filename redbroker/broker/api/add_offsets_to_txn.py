@@ -44,7 +44,7 @@ async def add_offsets_to_txn(request: Any, ctx: RequestContext) -> Any:
     transactional_id = request.transactional_id
     producer = ProducerEpoch(request.producer_id, request.producer_epoch)
     transaction_number = await ctx.engine.transactions.add(transactional_id, producer, groups=[request.group_id])
-    ctx.connection.know_transaction(transactional_id, transaction_number)
+    ctx.connection.remember_transaction(transactional_id, transaction_number)
     return API.Response()
 
 

@@ -142,7 +142,7 @@ async def add_to_transaction(
             await verify_partitions(transactional_id, producer, valid_partitions, partition_results, ctx)
         else:
             transaction_number = await ctx.engine.transactions.add(transactional_id, producer, valid_partitions)
-            ctx.connection.know_transaction(transactional_id, transaction_number)
+            ctx.connection.remember_transaction(transactional_id, transaction_number)
     except KafkaError as error:
         return build_topic_results(requested_topics, translate_transaction_error(error, API.name, ctx.version))
     return topic_results

@@ -16,7 +16,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.security.permissions import Permission
-from redbroker.security.quotas import Changes, check_quota, entity_of, in_kafka_order, pack_quotas
+from redbroker.security.quotas import Changes, build_entity, check_quota, pack_quotas, sort_in_kafka_order
 
 API = api(
     key=49,
@@ -61,7 +61,7 @@ async def alter_client_quotas(request: Any, ctx: RequestContext) -> Any:
         try:
             if entity_key in results:
                 raise KafkaError(ErrorCode.INVALID_REQUEST, "The request contains this entity more than once.")
-            results[entity_key] = Result(entity=build_entity(names_by_type))
+            results[entity_key] = Result(entity=build_entity_structs(names_by_type))
             changes |= parse_changes(names_by_type, entry.ops)
         except KafkaError as error:
             results[entity_key] = build_error_result(names_by_type, error)
@@ -82,7 +82,7 @@ def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
 
 def parse_changes(names_by_type: dict[str, str | None], operations: Any) -> Changes:
     """Return the changed quotas of one entity; None removes one. Raise INVALID_REQUEST if one of them is not valid."""
-    entity = entity_of(names_by_type)
+    entity = build_entity(names_by_type)
     if len({operation.key for operation in operations}) < len(operations):
         raise KafkaError(ErrorCode.INVALID_REQUEST, "The request contains a quota of this entity more than once.")
     for operation in operations:
@@ -91,10 +91,10 @@ def parse_changes(names_by_type: dict[str, str | None], operations: Any) -> Chan
     return {(entity, operation.key): None if operation.remove else operation.value for operation in operations}
 
 
-def build_entity(names_by_type: dict[str, str | None]) -> list[Any]:
+def build_entity_structs(names_by_type: dict[str, str | None]) -> list[Any]:
     """Return an entity as the response contains it: the list of its types and names, in Kafka's order."""
-    return [EntityPart(entity_type, name) for entity_type, name in in_kafka_order(names_by_type)]
+    return [EntityPart(entity_type, name) for entity_type, name in sort_in_kafka_order(names_by_type)]
 
 
 def build_error_result(names_by_type: dict[str, str | None], error: KafkaError) -> Any:
-    return Result(error_code=error.code, error_message=error.message, entity=build_entity(names_by_type))
+    return Result(error_code=error.code, error_message=error.message, entity=build_entity_structs(names_by_type))

@@ -26,7 +26,7 @@ from redbroker.broker.requests.config_changes import (
     require_value,
 )
 from redbroker.broker.requests.config_resources import ALTER_PERMISSIONS
-from redbroker.settings.kafka_configs.tables import OWN_DYNAMIC
+from redbroker.settings.kafka_configs.tables import CLUSTER_RULE_CONFIGS
 
 API = api(
     key=33,
@@ -70,11 +70,11 @@ def plan_replacement(resource: Any, current: CurrentConfigs) -> ConfigChanges:
     """Return the changes that set the configs in the request, and unset all others.
 
     Clients may write back what they read. Therefore a broker's read-only configs are ignored if they do not change.
-    Those that are only dynamic in RedBroker (`OWN_DYNAMIC`) are never unset.
+    Those that are only dynamic in RedBroker (`CLUSTER_RULE_CONFIGS`) are never unset.
     """
     requested = {entry.name: require_value(entry.value, entry.name) for entry in resource.configs}
     to_set = {name: value for name, value in requested.items() if not is_unchanged_read_only(name, value, current)}
-    to_unset = [name for name in current.overrides if name not in to_set and name not in OWN_DYNAMIC]
+    to_unset = [name for name in current.overrides if name not in to_set and name not in CLUSTER_RULE_CONFIGS]
     return ConfigChanges(to_set, to_unset)
 
 
@@ -83,5 +83,5 @@ def is_unchanged_read_only(name: str, value: str, current: CurrentConfigs) -> bo
     definition = current.definitions.get(name)
     if definition is None:
         return False
-    is_read_only_in_kafka = not definition.dynamic or name in OWN_DYNAMIC
+    is_read_only_in_kafka = not definition.dynamic or name in CLUSTER_RULE_CONFIGS
     return is_read_only_in_kafka and value == current.get_value(name)

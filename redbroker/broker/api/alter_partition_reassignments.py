@@ -87,7 +87,7 @@ def check_reassignment(topic_name: str, reassignment: Any, factor_may_change: bo
     if reassignment.replicas is None:
         raise KafkaError(ErrorCode.NO_REASSIGNMENT_IN_PROGRESS, "No partition reassignment is in progress.")
     leader = workers.leader(topic_name, index, ctx.session.listener)
-    current_replicas = ctx.broker.copies.of(topic, index, leader.node_id).all
+    current_replicas = ctx.broker.copies.get_replicas(topic, index, leader.node_id).all
     live_node_ids = {worker.node_id for worker in workers.live()}
     check_replicas(reassignment.replicas, {*current_replicas, *live_node_ids})
     if not factor_may_change and len(reassignment.replicas) != len(current_replicas):

@@ -17,7 +17,7 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import format_error_message
 from redbroker.broker.requests.groups import require_group_type
 from redbroker.broker.requests.topic_lookup import check_partition, find_topics
-from redbroker.engine.groups.errors import check_group_id, coordinator_error
+from redbroker.engine.groups.errors import check_group_id, to_coordinator_error_code
 from redbroker.engine.metadata.topic import Topic
 from redbroker.security.permissions import Permission
 
@@ -93,5 +93,5 @@ async def alter_share_group_offsets(request: Any, ctx: RequestContext) -> Any:
 
 def set_error(result: Any, error: KafkaError) -> None:
     """Write an error into the result of one partition."""
-    result.error_code = coordinator_error(error)
+    result.error_code = to_coordinator_error_code(error)
     result.error_message = format_error_message(error)

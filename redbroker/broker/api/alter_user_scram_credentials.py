@@ -14,7 +14,7 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.security.permissions import Permission
 from redbroker.security.scram import ITERATIONS_MAX, ITERATIONS_MIN, Mechanism, from_salted_password
-from redbroker.security.users import ONLY_SUPER_USERS, Users, field_of, is_protected, name_problem
+from redbroker.security.users import ONLY_SUPER_USERS, Users, find_name_problem, is_protected, make_user_field
 
 API = api(
     key=51,
@@ -86,7 +86,7 @@ async def alter_user_scram_credentials(request: Any, ctx: RequestContext) -> Any
 def check_entry(entry: Any, ctx: RequestContext) -> Mechanism:
     """Return the mechanism of an entry. Raise KafkaError if it is invalid, or the client may not change this user."""
     if not entry.name:
-        raise KafkaError(ErrorCode.UNACCEPTABLE_CREDENTIAL, name_problem(entry.name))
+        raise KafkaError(ErrorCode.UNACCEPTABLE_CREDENTIAL, find_name_problem(entry.name))
     if entry.mechanism not in list(Mechanism):
         raise KafkaError(ErrorCode.UNSUPPORTED_SASL_MECHANISM, "The mechanism is not SCRAM-SHA-256 or SCRAM-SHA-512.")
     if is_protected(entry.name, ctx.session.principal, ctx.settings.super_users):
@@ -96,7 +96,7 @@ def check_entry(entry: Any, ctx: RequestContext) -> Mechanism:
 
 def plan_deletion(users: Users, mechanism: Mechanism, entry: Any) -> Fields:
     """Return the change that deletes a user's password for a mechanism. Raise KafkaError if there is none."""
-    field = field_of(mechanism, entry.name)
+    field = make_user_field(mechanism, entry.name)
     if field not in users:
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"The user has no password for {mechanism.sasl_name}.")
     return {field: None}
@@ -104,7 +104,7 @@ def plan_deletion(users: Users, mechanism: Mechanism, entry: Any) -> Fields:
 
 def plan_upsertion(mechanism: Mechanism, entry: Any) -> Fields:
     """Return the change that stores a user's new credential. Raise UNACCEPTABLE_CREDENTIAL if it is invalid."""
-    problem = name_problem(entry.name)
+    problem = find_name_problem(entry.name)
     if not ITERATIONS_MIN <= entry.iterations <= ITERATIONS_MAX:
         problem = f"The iterations must be between {ITERATIONS_MIN} and {ITERATIONS_MAX}."
     elif len(entry.salted_password) != mechanism.key_bytes or not 0 < len(entry.salt) <= SALT_BYTES_MAX:
@@ -114,7 +114,7 @@ def plan_upsertion(mechanism: Mechanism, entry: Any) -> Fields:
     salted_password = bytes(entry.salted_password)
     salt = bytes(entry.salt)
     credential = from_salted_password(mechanism, salted_password, entry.iterations, salt)
-    return {field_of(mechanism, entry.name): credential.pack()}
+    return {make_user_field(mechanism, entry.name): credential.pack()}
 
 
 def build_error_result(name: str, error: KafkaError) -> Any:

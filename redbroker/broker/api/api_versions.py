@@ -82,7 +82,7 @@ def encode_response(version: int, levels: Levels, include_own_apis: bool) -> byt
     body: list[Any] = []
     api_keys = list_api_keys(include_own_apis=include_own_apis)
     response = Response(api_keys=api_keys, **build_feature_fields(version, levels))
-    API.codec(version).encode(response, body.append)
+    API.get_codec(version).encode(response, body.append)
     return b"".join(body)
 
 

@@ -24,8 +24,8 @@ from redbroker.broker.quotas import Timed
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import format_error_message
 from redbroker.broker.requests.queue_calls import LOADING_CALLS, run_call
-from redbroker.engine.log.log import values
-from redbroker.jobs.call_format import CALLS_MAX, CONSUMING, JSON_BYTES_MAX
+from redbroker.engine.log.log import gather_results
+from redbroker.jobs.call_format import CALLS_MAX, CONSUMING_CALLS, JSON_BYTES_MAX
 from redbroker.security.permissions import ERRORS, Permission
 from redbroker.security.quotas import CONSUMER_BYTES, REQUEST_TIME
 
@@ -83,8 +83,8 @@ async def call_queues(request: Any, ctx: RequestContext) -> Any:
     quotas = ctx.broker.quotas
     response_bytes = 0
     deadline_s = math.inf
-    has_consuming_call = any(call.call in CONSUMING for call in request.calls)
-    is_over_quota = has_consuming_call and quotas.exceeded(CONSUMER_BYTES, ctx)
+    has_consuming_call = any(call.call in CONSUMING_CALLS for call in request.calls)
+    is_over_quota = has_consuming_call and quotas.throttle_if_exceeded(CONSUMER_BYTES, ctx)
 
     async def run_in_turn(call: Any) -> Any:
         """Run one call and return its `Result`. A call that takes turns is rejected if a limit is used up by then."""
@@ -92,7 +92,7 @@ async def call_queues(request: Any, ctx: RequestContext) -> Any:
         async with semaphores.get(call.call) or nullcontext():
             if call.call in semaphores:
                 is_request_used_up = response_bytes > RESPONSE_BYTES or monotonic() > deadline_s
-                if is_request_used_up or (is_over_quota and call.call in CONSUMING):
+                if is_request_used_up or (is_over_quota and call.call in CONSUMING_CALLS):
                     return Result(ErrorCode.THROTTLING_QUOTA_EXCEEDED)
                 deadline_s = min(deadline_s, monotonic() + TURNS_S)
             running_call = run_call(call, ctx)
@@ -109,5 +109,5 @@ async def call_queues(request: Any, ctx: RequestContext) -> Any:
             response_bytes += len(json)
             return Result(json=json)
 
-    results = await values(map(run_in_turn, request.calls))
+    results = await gather_results(map(run_in_turn, request.calls))
     return API.Response(results=results)

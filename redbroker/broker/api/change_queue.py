@@ -11,7 +11,7 @@ from __future__ import annotations
 from contextlib import nullcontext
 from typing import Any
 
-from redbroker.admin.queues import PERMISSIONS, permissions_for
+from redbroker.admin.queues import PERMISSIONS, list_required_permissions
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
@@ -54,7 +54,7 @@ async def change_queue(request: Any, ctx: RequestContext) -> Any:
     if request.change not in PERMISSIONS:
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the command. fix: update it")
     await ctx.engine.topics.reload()
-    for permission, name in permissions_for(request.change, request.queue, ctx.engine.topics.all()):
+    for permission, name in list_required_permissions(request.change, request.queue, ctx.engine.topics.all()):
         ctx.require(permission, name)
     quota = QUOTAS.get(request.change)
     turn = take_turn(request.change, quota, ctx) if quota else nullcontext()

@@ -21,7 +21,7 @@ from redbroker.broker.requests.group_descriptions import (
     build_describe_response,
     require_group,
 )
-from redbroker.machines.assignors import NONE
+from redbroker.machines.assignors import NO_PARTITIONS
 from redbroker.machines.consumer_group import ConsumerGroup
 from redbroker.security.permissions import Permission
 
@@ -89,7 +89,7 @@ def describe_group(name: str, group: ConsumerGroup, ctx: RequestContext) -> Any:
     topic_names = {topic.id: topic_name for topic_name, topic in group.topics.items()}
     members = []
     for member in group.members.values():
-        target = group.target.get(member.id, NONE)
+        target = group.target.get(member.id, NO_PARTITIONS)
         member_entry = Member(
             member_id=member.id,
             instance_id=member.instance_id,

@@ -82,7 +82,7 @@ def parse_acl(creation: Any) -> AclBinding | KafkaError:
             operation=Operation(creation.operation),
             permission=PermissionType(creation.permission_type),
         )
-        mistake = acl.mistake()
+        mistake = acl.find_problem()
     except ValueError as error:  # for example: 99 is not a valid ResourceType
         mistake = f"{error}."
     return KafkaError(ErrorCode.INVALID_REQUEST, mistake) if mistake else acl

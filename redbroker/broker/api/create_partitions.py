@@ -98,5 +98,5 @@ async def add_partitions(requested_topic: Any, validate_only: bool, ctx: Request
                 f" but it contains {len(requested_topic.assignments)} assignment(s)."
             )
         check_assignments([assignment.broker_ids for assignment in requested_topic.assignments], ctx.engine.workers)
-    ctx.broker.quotas.change_partitions(added_count, ctx, rejects=ctx.version >= QUOTA_ERROR_SINCE)
+    ctx.broker.quotas.count_partition_changes(added_count, ctx, rejects=ctx.version >= QUOTA_ERROR_SINCE)
     await ctx.cluster.add_partitions(topic.name, requested_topic.count, validate_only=validate_only)

@@ -123,7 +123,7 @@ async def create_topic(
     else:
         partitions = check_requested_counts(requested_topic, ctx)
     effective_partitions = partitions or ctx.engine.settings.num_partitions
-    ctx.broker.quotas.change_partitions(effective_partitions, ctx, rejects=rejects_over_quota)
+    ctx.broker.quotas.count_partition_changes(effective_partitions, ctx, rejects=rejects_over_quota)
     return await ctx.cluster.create_topic(requested_topic.name, partitions, configs, validate_only=validate_only)
 
 

@@ -13,7 +13,7 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import format_error_message
 from redbroker.broker.requests.groups import find_rejected_groups
-from redbroker.engine.groups.errors import coordinator_error
+from redbroker.engine.groups.errors import to_coordinator_error_code
 from redbroker.security.permissions import Permission
 
 API = api(
@@ -57,4 +57,4 @@ def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
 
 def build_result(name: str, error: KafkaError | None) -> Any:
     """Return the result of one group: a success if `error` is None."""
-    return Result(name, coordinator_error(error), format_error_message(error)) if error else Result(name)
+    return Result(name, to_coordinator_error_code(error), format_error_message(error)) if error else Result(name)

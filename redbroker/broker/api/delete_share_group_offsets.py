@@ -15,7 +15,7 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import format_error_message
 from redbroker.broker.requests.topic_lookup import find_topics
-from redbroker.engine.groups.errors import check_group_id, coordinator_error
+from redbroker.engine.groups.errors import check_group_id, to_coordinator_error_code
 from redbroker.engine.metadata.topic import Topic
 from redbroker.security.permissions import Permission
 
@@ -59,12 +59,12 @@ async def delete_share_group_offsets(request: Any, ctx: RequestContext) -> Any:
     existing_topics = [topic for topic in topics if not isinstance(topic, ErrorCode)]
     existing_names = " ".join(topic.name for topic in existing_topics)
     cleared_topics: Collection[Topic] = ()  # those in which the group had offsets
-    async with ctx.trying("delete offsets", group=request.group_id, topics=existing_names):
+    async with ctx.audit_failure("delete offsets", group=request.group_id, topics=existing_names):
         if existing_topics:
             cleared_topics = await ctx.engine.share_offsets.forget(request.group_id, existing_topics)
     if cleared_topics:
         cleared_names = " ".join(topic.name for topic in cleared_topics)
-        await ctx.changed("delete offsets", group=request.group_id, topics=cleared_names)
+        await ctx.audit_change("delete offsets", group=request.group_id, topics=cleared_names)
     results = [build_result(name, topic, cleared_topics) for name, topic in zip(names, topics, strict=True)]
     return Response(responses=results)
 
@@ -74,4 +74,4 @@ def build_result(name: str, topic: Topic | ErrorCode, cleared_topics: Collection
     if not isinstance(topic, ErrorCode) and topic in cleared_topics:
         return TopicResult(name, topic.id)
     error = KafkaError(topic) if isinstance(topic, ErrorCode) else NO_OFFSETS
-    return TopicResult(name, error_code=coordinator_error(error), error_message=format_error_message(error))
+    return TopicResult(name, error_code=to_coordinator_error_code(error), error_message=format_error_message(error))

@@ -106,7 +106,7 @@ async def delete_topic(requested_topic: Any, duplicates: set[Hashable], ctx: Req
     if name is None:
         raise KafkaError(ErrorCode.UNKNOWN_TOPIC_ID)
     topic = get_existing_topic(ctx, name)
-    ctx.broker.quotas.change_partitions(topic.partitions, ctx, rejects=ctx.version >= QUOTA_ERROR_SINCE)
+    ctx.broker.quotas.count_partition_changes(topic.partitions, ctx, rejects=ctx.version >= QUOTA_ERROR_SINCE)
     await ctx.cluster.delete_topic(topic.name)
     return Result(name=topic.name, topic_id=topic.id)
 

@@ -16,7 +16,7 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.config_resources import build_request_error
 from redbroker.security.permissions import Permission
-from redbroker.security.quotas import KINDS, in_kafka_order, names_of, unpack_quotas
+from redbroker.security.quotas import ENTITY_FIELDS, get_entity_names, sort_in_kafka_order, unpack_quotas
 
 API = api(
     key=48,
@@ -62,10 +62,10 @@ async def describe_client_quotas(request: Any, ctx: RequestContext) -> Any:
     quota_filter = parse_filter(request.components)
     entries = []
     for entity, values in unpack_quotas(ctx.engine.security.quotas).items():
-        names_by_type = names_of(entity)
+        names_by_type = get_entity_names(entity)
         if matches_filter(names_by_type, quota_filter, request.strict):
-            quotas = [Value(key, value) for key, value in in_kafka_order(values)]
-            entity_parts = [EntityPart(entity_type, name) for entity_type, name in in_kafka_order(names_by_type)]
+            quotas = [Value(key, value) for key, value in sort_in_kafka_order(values)]
+            entity_parts = [EntityPart(entity_type, name) for entity_type, name in sort_in_kafka_order(names_by_type)]
             entries.append(Entry(entity_parts, quotas))
     return Response(entries=entries)
 
@@ -85,7 +85,7 @@ def parse_filter(components: Any) -> Filter:
             raise build_request_error("Invalid empty entity type.")
         if entity_type in quota_filter:
             raise build_request_error(f"Entity type {entity_type} cannot appear more than once in the filter.")
-        if entity_type not in KINDS:
+        if entity_type not in ENTITY_FIELDS:
             raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, f"Unsupported entity type {entity_type}")
         if component.match_type not in (EXACT, DEFAULT, ANY):
             raise build_request_error(f"Unknown match type {component.match_type}")

@@ -69,7 +69,7 @@ async def describe_cluster(request: Any, ctx: RequestContext) -> Any:
         ],
     )
     if request.include_cluster_authorized_operations:
-        response.cluster_authorized_operations = ctx.authorized_operations(ResourceType.CLUSTER)
+        response.cluster_authorized_operations = ctx.get_authorized_operations(ResourceType.CLUSTER)
     return response
 
 

@@ -24,7 +24,7 @@ from redbroker.broker.requests.config_resources import (
     describe_resource,
     require_config_permission,
 )
-from redbroker.settings.kafka_configs.types import ConfigType, Described
+from redbroker.settings.kafka_configs.types import ConfigDescription, ConfigType
 
 API = api(
     key=32,
@@ -109,7 +109,7 @@ def build_resource_result(
     return Result(error_message=None, resource_type=resource_type, resource_name=name, configs=entries)
 
 
-def build_config_entry(config: Described, request: Any) -> Any:
+def build_config_entry(config: ConfigDescription, request: Any) -> Any:
     """Return a config as the response contains it. The values of a secret and of its synonyms are null."""
     is_secret = config.type in SECRET_TYPES
     synonyms = []

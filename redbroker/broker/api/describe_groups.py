@@ -18,7 +18,7 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import format_error_message
 from redbroker.broker.requests.group_descriptions import build_group_entries, require_group
-from redbroker.engine.groups.errors import coordinator_error
+from redbroker.engine.groups.errors import to_coordinator_error_code
 from redbroker.security.permissions import Permission
 
 API = api(
@@ -113,7 +113,7 @@ def describe_group(name: str, group: Any, ctx: RequestContext) -> Any:
 def build_error_entry(name: str, error: KafkaError) -> Any:
     """Return the entry of a group that cannot be described. An unknown group also has the state Dead."""
     return GroupEntry(
-        error_code=coordinator_error(error),
+        error_code=to_coordinator_error_code(error),
         error_message=format_error_message(error),
         group_id=name,
         group_state=DEAD if error.code == ErrorCode.GROUP_ID_NOT_FOUND else "",

@@ -115,7 +115,7 @@ async def load_memory_bytes(ctx: RequestContext) -> tuple[int, int]:
 
     Both are `UNKNOWN_BYTES` if a master has no limit or does not reply.
     """
-    masters = await ctx.engine.status.masters()
+    masters = await ctx.engine.status.load_masters()
     if not masters:
         return UNKNOWN_BYTES, UNKNOWN_BYTES
     total_bytes = 0

@@ -68,7 +68,7 @@ async def describe_producers(request: Any, ctx: RequestContext) -> Any:
     limit_per_partition = max(1, PRODUCERS_MAX // max(1, len(lookups)))
     for chunk in split_into_chunks(lookups, PARTITIONS_PER_CALL):
         partitions = [(topic, result.partition_index) for topic, result in chunk]
-        producer_lists = await ctx.engine.log.producers(partitions, limit_per_partition)
+        producer_lists = await ctx.engine.log.load_producers(partitions, limit_per_partition)
         for (_, result), producers in zip(chunk, producer_lists, strict=True):
             if isinstance(producers, KafkaError):
                 result.error_code = producers.code

@@ -23,7 +23,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import format_error_message
-from redbroker.engine.storage import read_address
+from redbroker.engine.storage import parse_address
 from redbroker.machines.quorum.report import QuorumReport
 from redbroker.security.permissions import Permission
 
@@ -103,7 +103,7 @@ async def describe_quorum(request: Any, ctx: RequestContext) -> Any:
         return build_partition_errors(request, ErrorCode.NOT_LEADER_OR_FOLLOWER, "No voter leads now.")
     nodes = []
     for voter_id, address in report.state.voters.items():
-        host, port = read_address(address)
+        host, port = parse_address(address)
         nodes.append(Node(VOTER_ID_BASE + voter_id, [Listener(LISTENER, host, port)]))
     partition_result = build_partition_result(report, leader)
     return Response(topics=[TopicResult(METADATA_TOPIC, [partition_result])], nodes=nodes)

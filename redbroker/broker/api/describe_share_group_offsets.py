@@ -10,14 +10,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.types import TopicPartition
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import format_error_message
 from redbroker.broker.requests.pacing import map_concurrently
 from redbroker.broker.requests.topic_lookup import UNKNOWN_TOPIC_ERRORS, find_topics
-from redbroker.engine.groups.errors import coordinator_error
+from redbroker.engine.groups.errors import to_coordinator_error_code
 from redbroker.engine.groups.lag import Lag
 from redbroker.engine.metadata.topic import Topic
 from redbroker.machines.share_group import ShareGroup
@@ -79,14 +79,16 @@ def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
 
 
 def build_error_result(group: Any, error: KafkaError) -> Any:
-    return GroupResult(group.group_id, error_code=coordinator_error(error), error_message=format_error_message(error))
+    return GroupResult(
+        group.group_id, error_code=to_coordinator_error_code(error), error_message=format_error_message(error)
+    )
 
 
 async def describe_group(group: Any, ctx: RequestContext) -> Any:
     """Return how far a group has read the requested topics, or raise the error of the group."""
     ctx.require(Permission.DESCRIBE_GROUP, group.group_id)
     [group_lag_or_error] = await ctx.engine.lags.read([group.group_id])
-    group_lag = raised(group_lag_or_error)
+    group_lag = value_or_raise(group_lag_or_error)
     lags = group_lag.partitions if isinstance(group_lag.group, ShareGroup) else {}
     indexes_by_topic: dict[str, list[int]] = {}
     if group.topics is None:  # all that the group has read, and the client may describe
@@ -114,7 +116,7 @@ def build_partition_result(index: int, topic: Topic | ErrorCode, lag: Lag | Kafk
         lag = KafkaError(topic)
     if isinstance(lag, KafkaError):
         return PartitionResult(
-            index, NO_OFFSET, error_code=coordinator_error(lag), error_message=format_error_message(lag)
+            index, NO_OFFSET, error_code=to_coordinator_error_code(lag), error_message=format_error_message(lag)
         )
     if lag is None or lag.committed.offset < 0:
         return PartitionResult(index, NO_OFFSET)

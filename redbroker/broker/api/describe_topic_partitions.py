@@ -117,17 +117,17 @@ def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
 
 async def describe_topic(topic: Topic, partitions: Sequence[int], ctx: RequestContext) -> Any:
     """Return the result of a topic, with the leader, the leader epoch and the replicas of these partitions."""
-    (epochs,) = await ctx.broker.leader_epochs.of([topic])
+    (epochs,) = await ctx.broker.leader_epochs.load([topic])
     await ctx.broker.copies.refresh()
     result = TopicResult(
         name=topic.name,
         topic_id=topic.id,
         is_internal=topic.name in INTERNAL_TOPICS,
-        topic_authorized_operations=ctx.authorized_operations(ResourceType.TOPIC, topic.name),
+        topic_authorized_operations=ctx.get_authorized_operations(ResourceType.TOPIC, topic.name),
     )
     for partition in partitions:
         leader_id = ctx.engine.workers.leader(topic.name, partition, ctx.session.listener).node_id
-        replicas = ctx.broker.copies.of(topic, partition, leader_id)
+        replicas = ctx.broker.copies.get_replicas(topic, partition, leader_id)
         result.partitions.append(
             PartitionResult(
                 partition_index=partition,
@@ -151,7 +151,7 @@ def build_unknown_topic_result(name: str, ctx: RequestContext) -> Any:
     return TopicResult(
         name=name,
         error_code=ErrorCode.UNKNOWN_TOPIC_OR_PARTITION,
-        topic_authorized_operations=ctx.authorized_operations(ResourceType.TOPIC, name),
+        topic_authorized_operations=ctx.get_authorized_operations(ResourceType.TOPIC, name),
     )
 
 

@@ -13,7 +13,7 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.security.permissions import Permission
 from redbroker.security.scram import Mechanism, ScramCredential
-from redbroker.security.users import users_of
+from redbroker.security.users import unpack_users
 
 API = api(
     key=50,
@@ -46,7 +46,7 @@ Info = API.response.struct("results.credential_infos")
 @API
 async def describe_user_scram_credentials(request: Any, ctx: RequestContext) -> Any:
     """Return one result for each requested user, or for all users if the request names none."""
-    credentials_by_user = users_of(ctx.engine.security.users)
+    credentials_by_user = unpack_users(ctx.engine.security.users)
     names = [user.name for user in request.users] if request.users else list(credentials_by_user)
     results = [build_result(name, count, credentials_by_user.get(name)) for name, count in Counter(names).items()]
     return Response(results=results)

@@ -73,7 +73,7 @@ async def end_txn(request: Any, ctx: RequestContext) -> Any:
         if error.code is ErrorCode.CONCURRENT_TRANSACTIONS:
             transaction = await transactions.get(transactional_id)
             if transaction is not None:
-                ctx.connection.know_transaction(transactional_id, transaction.number)
+                ctx.connection.remember_transaction(transactional_id, transaction.number)
         raise
     return API.Response(producer_id=next_producer.id, producer_epoch=next_producer.epoch)
 

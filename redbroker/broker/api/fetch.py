@@ -35,8 +35,8 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import Broker, Draining, RequestContext
-from redbroker.broker.requests.topic_lookup import find_topics, outdated
-from redbroker.broker.state.fetch_sessions import FetchContext, Results, WantedPartition
+from redbroker.broker.requests.topic_lookup import find_topics, translate_outdated_topic
+from redbroker.broker.state.fetch_sessions import FetchContext, FetchedPartition, Results
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.engine.metadata.topic import Topic
 from redbroker.security.permissions import Permission
@@ -152,7 +152,7 @@ EXPLAINED_ERRORS = frozenset({ErrorCode.OFFSET_OUT_OF_RANGE, ErrorCode.FENCED_LE
 """With these errors, the response contains what the client would ask for next."""
 
 Outcome = ReadResult | KafkaError
-Reading = tuple[WantedPartition, Topic, Read]
+Reading = tuple[FetchedPartition, Topic, Read]
 """A partition of the request, its topic, and what to read from it. It is a plain tuple for speed."""
 
 
@@ -162,18 +162,18 @@ async def fetch(request: Any, ctx: RequestContext) -> Any:
 
     The bytes count for the client's quota. Above it, the response has no partitions.
     """
-    session = ctx.opened or ctx.broker.fetch_sessions.open(request, ctx.version, ctx.session.principal)
+    session = ctx.fetch_context or ctx.broker.fetch_sessions.open(request, ctx.version, ctx.session.principal)
     if session.error:
         ctx.error_code = session.error
         return Response(error_code=session.error)
     quotas = ctx.broker.quotas
     if quotas.active:
-        if quotas.exceeded(CONSUMER_BYTES, ctx):
+        if quotas.throttle_if_exceeded(CONSUMER_BYTES, ctx):
             return Response(session_id=session.session_id)
-        request.max_bytes = quotas.fetch_bytes(request.max_bytes, ctx)
+        request.max_bytes = quotas.limit_fetch_bytes(request.max_bytes, ctx)
 
     # Each partition either gets a result with its error now, or is read.
-    results: dict[WantedPartition, Any] = {}
+    results: dict[FetchedPartition, Any] = {}
     readings: list[Reading] = []
     by_id = ctx.version >= IDS_SINCE
     committed = request.isolation_level == READ_COMMITTED
@@ -187,7 +187,7 @@ async def fetch(request: Any, ctx: RequestContext) -> Any:
                 partition, KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION), request
             )
         else:
-            readings.append((partition, topic, read_of(partition, topic, committed)))
+            readings.append((partition, topic, build_read(partition, topic, committed)))
     readings = await drop_diverged(readings, results, request, ctx)
 
     early_codes = {result.error_code for result in results.values()}
@@ -195,22 +195,22 @@ async def fetch(request: Any, ctx: RequestContext) -> Any:
     reads = [read for _, _, read in readings]
     outcomes = await read_until_enough(reads, request, ctx, skip_wait=skip_wait)
     if quotas.active:
-        if quotas.exceeded(CONSUMER_BYTES, ctx):  # other requests have used it during the wait
+        if quotas.throttle_if_exceeded(CONSUMER_BYTES, ctx):  # other requests have used it during the wait
             return Response(session_id=session.session_id)
         read_bytes = sum(outcome.nbytes for outcome in outcomes if isinstance(outcome, ReadResult))
         quotas.use(CONSUMER_BYTES, read_bytes, ctx)
 
     for (partition, topic, _), outcome in zip(readings, outcomes, strict=True):
         if isinstance(outcome, KafkaError):
-            outcome = outdated(outcome, ctx.engine.topics, by_id)
+            outcome = translate_outdated_topic(outcome, ctx.engine.topics, by_id)
         elif outcome.nbytes:
             count_read(ctx.broker, topic, outcome)
-        results[partition] = partition_result(partition, outcome, request)
+        results[partition] = build_partition_result(partition, outcome, request)
     leader_nodes = await add_error_details(readings, results, ctx)
     error_codes = (result.error_code for result in results.values() if result.error_code)
     ctx.error_code = next(error_codes, ErrorCode.NONE)
     ordered_results = [(partition, results[partition]) for partition in session.partitions]
-    return response(session, ordered_results, leader_nodes)
+    return build_response(session, ordered_results, leader_nodes)
 
 
 @API.on_error
@@ -228,7 +228,7 @@ def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
     return Response(responses=topic_results)
 
 
-def read_of(partition: WantedPartition, topic: Topic, committed: bool) -> Read:
+def build_read(partition: FetchedPartition, topic: Topic, committed: bool) -> Read:
     """Return the `Read` for a partition of the request. With `committed`, it ends at the last stable offset."""
     offset = partition.fetch_offset
     max_bytes = max(1, partition.max_bytes)
@@ -315,10 +315,10 @@ async def read_once(
     `max_bytes`. Each request gets at least one batch.
     """
     broker = ctx.broker
-    broker.reading += 1
+    broker.reading_fetch_count += 1
     try:
         free_bytes = broker.budget.bytes_max - broker.budget.unread_bytes
-        fair_share_bytes = max(1, free_bytes // broker.reading)
+        fair_share_bytes = max(1, free_bytes // broker.reading_fetch_count)
         return await ctx.engine.log.read(
             reads,
             max_bytes=min(max_bytes, fair_share_bytes),
@@ -327,18 +327,18 @@ async def read_once(
             allow_arriving=True,
         )
     finally:
-        broker.reading -= 1
+        broker.reading_fetch_count -= 1
 
 
 def count_read(broker: Broker, topic: Topic, result: ReadResult) -> None:
     """Add the bytes and the records that a client receives to the metrics of the topic."""
-    stats = broker.metrics.topic(topic.name)
+    stats = broker.metrics.get_topic_stats(topic.name)
     stats.bytes_out += result.nbytes
     stats.records_out += sum([log_slice.records for log_slice in result.slices])
     stats.records_out += count_records([stored.batch for stored in result.batches])
 
 
-def partition_result(partition: WantedPartition, outcome: Outcome, request: Any) -> Any:
+def build_partition_result(partition: FetchedPartition, outcome: Outcome, request: Any) -> Any:
     """Return the result of one partition for the response: its batches and offsets, or its error."""
     if isinstance(outcome, KafkaError):
         return build_error_result(partition, outcome, request)
@@ -356,7 +356,7 @@ def partition_result(partition: WantedPartition, outcome: Outcome, request: Any)
     )
 
 
-def build_error_result(partition: WantedPartition, error: KafkaError, request: Any) -> Any:
+def build_error_result(partition: FetchedPartition, error: KafkaError, request: Any) -> Any:
     """Return the result of a partition without records, and with unknown offsets.
 
     An error that clients do not expect from Fetch becomes NOT_LEADER_OR_FOLLOWER if it is retriable, and otherwise
@@ -375,7 +375,7 @@ def build_error_result(partition: WantedPartition, error: KafkaError, request: A
 
 
 async def drop_diverged(
-    readings: list[Reading], results: dict[WantedPartition, Any], request: Any, ctx: RequestContext
+    readings: list[Reading], results: dict[FetchedPartition, Any], request: Any, ctx: RequestContext
 ) -> list[Reading]:
     """Return the readings without those whose log has lost records that the client has already read.
 
@@ -390,10 +390,10 @@ async def drop_diverged(
         (topic, partition.partition, partition.last_fetched_epoch) for partition, topic in partitions_to_check
     ]
     epoch_ends = await ctx.engine.log.epoch_end(fetched_epochs, fail_fast=True)
-    current_epochs: dict[WantedPartition, int] = {}
+    current_epochs: dict[FetchedPartition, int] = {}
     for (partition, _), epoch_end in zip(partitions_to_check, epoch_ends, strict=True):
         if isinstance(epoch_end, KafkaError):
-            error = outdated(epoch_end, ctx.engine.topics, by_id=ctx.version >= IDS_SINCE)
+            error = translate_outdated_topic(epoch_end, ctx.engine.topics, by_id=ctx.version >= IDS_SINCE)
             results[partition] = build_error_result(partition, error, request)
         elif epoch_end.epoch < 0:  # the log does not know the client's epoch
             results[partition] = build_error_result(partition, KafkaError(ErrorCode.OFFSET_OUT_OF_RANGE), request)
@@ -411,7 +411,7 @@ async def drop_diverged(
 
 
 async def add_error_details(
-    readings: Sequence[Reading], results: dict[WantedPartition, Any], ctx: RequestContext
+    readings: Sequence[Reading], results: dict[FetchedPartition, Any], ctx: RequestContext
 ) -> list[Any]:
     """Add the log's offsets to results with OFFSET_OUT_OF_RANGE, and the leader to those with FENCED_LEADER_EPOCH.
 
@@ -442,7 +442,7 @@ async def add_error_details(
     return list(nodes.values())
 
 
-def response(session: FetchContext, results: Results, nodes: Sequence[Any] = ()) -> Any:
+def build_response(session: FetchContext, results: Results, nodes: Sequence[Any] = ()) -> Any:
     """Return the response with the results grouped by topic. A fetch session omits partitions that have no news."""
     topic_results: dict[str | int, Any] = {}
     for partition, result in session.filter(results):

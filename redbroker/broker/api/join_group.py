@@ -24,7 +24,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.groups import remove_member, wait_for_group
-from redbroker.engine.groups.errors import coordinator_error
+from redbroker.engine.groups.errors import to_coordinator_error_code
 from redbroker.machines.classic_group import JoinGroup, JoinGroupResponse
 from redbroker.security.permissions import Permission
 
@@ -107,7 +107,7 @@ async def join_group(request: Any, ctx: RequestContext) -> Any:
 def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
     """Return the response to a request that has failed as a whole."""
     return Response(
-        error_code=coordinator_error(error),
+        error_code=to_coordinator_error_code(error),
         protocol_name=adapt_protocol_name(None, version),
         member_id=request.member_id,
     )

@@ -65,12 +65,12 @@ async def leave_group(request: Any, ctx: RequestContext) -> Any:
             admin_removals[index] = member.group_instance_id or member.member_id
     audit_failure: AbstractAsyncContextManager[None] = nullcontext()
     if admin_removals:
-        audit_failure = ctx.trying("remove member", group=group_id, member=" ".join(admin_removals.values()))
+        audit_failure = ctx.audit_failure("remove member", group=group_id, member=" ".join(admin_removals.values()))
     async with audit_failure:
         outcome = await ctx.engine.groups.handle(group_id, LeaveGroup(leaves))
     for index, name in admin_removals.items():
         if not outcome.errors[index]:
-            await ctx.changed("remove member", group=group_id, member=name)
+            await ctx.audit_change("remove member", group=group_id, member=name)
     members = [
         Member(leave.member_id, leave.instance_id, error) for leave, error in zip(leaves, outcome.errors, strict=True)
     ]

@@ -30,11 +30,11 @@ from typing import Any, NamedTuple
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.topic_lookup import check_partition, find_topics, outdated
+from redbroker.broker.requests.topic_lookup import check_partition, find_topics, translate_outdated_topic
 from redbroker.broker.state.leader_epochs import check_leader_epoch
 from redbroker.engine.log.log import Bounds
 from redbroker.engine.metadata.topic import Topic
-from redbroker.engine.tier.status import TierOffsets, tier_offsets
+from redbroker.engine.tier.status import TierOffsets, load_tier_offsets
 from redbroker.security.permissions import Permission
 
 API = api(
@@ -166,13 +166,13 @@ async def fill_results(lookups: Sequence[Lookup], ctx: RequestContext, *, commit
     ]
     if tier_lookups:
         tiered_partitions = [(topic, partition.partition_index) for topic, partition, _ in tier_lookups]
-        all_tier_offsets = await tier_offsets(ctx.engine.storage, ctx.settings, tiered_partitions)
+        all_tier_offsets = await load_tier_offsets(ctx.engine.storage, ctx.settings, tiered_partitions)
         for lookup, offsets in zip(tier_lookups, all_tier_offsets, strict=True):
             records_by_result[id(lookup.result)] = select_tier_offset(offsets, lookup.partition.timestamp)
 
     for (topic, partition, result), bounds in zip(lookups, all_bounds, strict=True):
         if isinstance(bounds, KafkaError):
-            bounds = outdated(bounds, ctx.engine.topics)
+            bounds = translate_outdated_topic(bounds, ctx.engine.topics)
         else:
             ctx.broker.leader_epochs.update(topic, partition.partition_index, bounds.leader_epoch)
             if committed:

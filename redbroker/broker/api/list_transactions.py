@@ -14,7 +14,7 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import is_listing_worker
 from redbroker.broker.requests.pacing import iterate_in_turns
-from redbroker.machines.subscriptions import matcher
+from redbroker.machines.subscriptions import compile_pattern
 from redbroker.machines.transaction import Transaction
 from redbroker.security.permissions import Permission
 
@@ -92,10 +92,10 @@ async def list_visible_ids(pattern: str | None, ctx: RequestContext) -> list[str
 
     The list is empty if another worker lists them.
     """
-    matches_pattern = matcher(pattern) if pattern else bool  # without a pattern, each id matches: none is empty
+    matches_pattern = compile_pattern(pattern) if pattern else bool  # without a pattern, each id matches: none is empty
     if not is_listing_worker(ctx):
         return []
-    all_ids = await ctx.engine.transactions.names()
+    all_ids = await ctx.engine.transactions.list_ids()
     return [
         transactional_id
         async for transactional_id in iterate_in_turns(sorted(all_ids))

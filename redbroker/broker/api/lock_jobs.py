@@ -13,8 +13,8 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
-from redbroker.base.durations import MAX_MS
-from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.durations import JOB_WAIT_MS_MAX
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.broker.api import api
 from redbroker.broker.request_context import Draining, RequestContext
 from redbroker.broker.requests.admin import format_error_message
@@ -97,12 +97,12 @@ async def lock_jobs(request: Any, ctx: RequestContext) -> Any:
         results[topic.id, index].ranges += [Range(*dead_range) for dead_range in dead_ranges]
 
     reader = build_reader(request, ctx, add_dead_ranges)
-    if quotas.exceeded(CONSUMER_BYTES, ctx):
+    if quotas.throttle_if_exceeded(CONSUMER_BYTES, ctx):
         return API.Response(unread=UNKNOWN, partitions=list(results.values()))
     if request.max_records > 0:
         max_records = min(request.max_records, RECORDS_MAX)
         max_bytes = max(1, min(request.max_bytes, BYTES_MAX, ctx.settings.fetch_bytes_max))
-        max_bytes = quotas.fetch_bytes(max_bytes, ctx)
+        max_bytes = quotas.limit_fetch_bytes(max_bytes, ctx)
         deliveries = await reader.read(partitions, max_records=max_records, max_bytes=max_bytes)
         for requested_partition, (topic, index), delivery in zip(
             request.partitions, partitions, deliveries, strict=True
@@ -114,7 +114,7 @@ async def lock_jobs(request: Any, ctx: RequestContext) -> Any:
             await ctx.delay(reader.wait(partitions, wait_s))
         require_queue_permissions(ctx, MEMBER_PERMISSIONS, request.queue)  # they may have changed during the wait
     else:
-        await reader.look(partitions)
+        await reader.refresh_backlog(partitions)
     response = API.Response(
         unread=reader.unread, oldest_ms=reader.oldest_ms or UNKNOWN, partitions=list(results.values())
     )
@@ -150,7 +150,7 @@ async def find_partitions(request: Any, ctx: RequestContext) -> list[tuple[Topic
     if any(isinstance(topic, KafkaError) for topic in find_in_cache()):
         await ctx.engine.topics.reload()
     topics = find_in_cache()
-    return [(raised(topic), entry.partition) for topic, entry in zip(topics, request.partitions, strict=True)]
+    return [(value_or_raise(topic), entry.partition) for topic, entry in zip(topics, request.partitions, strict=True)]
 
 
 def build_reader(request: Any, ctx: RequestContext, on_dead: OnDead) -> ShareReader:
@@ -158,7 +158,7 @@ def build_reader(request: Any, ctx: RequestContext, on_dead: OnDead) -> ShareRea
     engine = ctx.engine
     queue = request.queue
     check_member(queue, request.member_id)
-    if not (0 < request.lock_ms <= MAX_MS and 0 < request.alone_from <= request.attempts_max <= ATTEMPTS_MAX):
+    if not (0 < request.lock_ms <= JOB_WAIT_MS_MAX and 0 < request.alone_from <= request.attempts_max <= ATTEMPTS_MAX):
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"A job needs a lock, and 1 to {ATTEMPTS_MAX} attempts.")
     in_flight_max = max(1, min(request.in_flight_max, IN_FLIGHT_MAX))
     limits = ShareLimits(
@@ -209,7 +209,7 @@ def fill_result(
     result.ranges += [
         Range(locked.first_offset, locked.last_offset, locked.attempts, locked.expired) for locked in delivery.ranges
     ]
-    stats = ctx.broker.metrics.topic(topic.name)
+    stats = ctx.broker.metrics.get_topic_stats(topic.name)
     sent_bytes = sum(len(stored.batch) for stored in new_batches)
     stats.bytes_out += sent_bytes
     stats.records_out += delivery.records

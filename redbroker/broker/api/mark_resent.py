@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Any
 
-from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.engine.log.offset_ranges import LEASE_MS, load_resent, save_resent, take_resending
+from redbroker.engine.log.offset_ranges import LEASE_MS, load_resent, save_resent, take_resend_lease
 from redbroker.engine.metadata.topic import Topic
 from redbroker.security.permissions import Permission
 
@@ -60,9 +60,9 @@ async def mark_resent(request: Any, ctx: RequestContext) -> Any:
     storage = ctx.engine.storage
     first_partition = ctx.engine.log.partitions.get(topic, 0)
     lease_ms = 0 if request.release else LEASE_MS  # a lease of 0 ms releases it
-    wait_ms = await take_resending(storage, first_partition, request.holder, lease_ms)
+    wait_ms = await take_resend_lease(storage, first_partition, request.holder, lease_ms)
     if request.letters and not wait_ms:
-        async with ctx.changing("resend dead letters", topic=topic.name, letters=str(len(request.letters))):
+        async with ctx.audit_block("resend dead letters", topic=topic.name, letters=str(len(request.letters))):
             await store_marks(topic, request.letters, ctx)
     return API.Response(wait_ms=wait_ms)
 
@@ -79,7 +79,7 @@ async def store_marks(topic: Topic, dead_letters: list[Any], ctx: RequestContext
         offsets_by_partition[dead_letter.partition].append(dead_letter.offset)
     all_bounds = await log.bounds([(topic, index) for index in offsets_by_partition])
     for index, bounds_or_error in zip(offsets_by_partition, all_bounds, strict=True):
-        bounds = raised(bounds_or_error)
+        bounds = value_or_raise(bounds_or_error)
         partition = log.partitions.get(topic, index)
         resent_offsets = await load_resent(storage, partition)
         resent_offsets.drop_before(bounds.log_start_offset)

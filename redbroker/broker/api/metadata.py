@@ -30,7 +30,7 @@ from redbroker.broker.requests.pacing import iterate_in_turns, map_concurrently
 from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.metadata.topic import Topic, check_name
 from redbroker.security.permissions import Permission
-from redbroker.wire.schema import NULL_UUID, Encoded, Struct, encoder
+from redbroker.wire.schema import NULL_UUID, Encoded, Struct, get_encoder
 
 API = api(
     key=3,
@@ -77,8 +77,8 @@ Response = API.Response
 Broker = API.response.struct("brokers")
 TopicResult = API.response.struct("topics")
 PartitionResult = API.response.struct("topics.partitions")
-TOPIC_STRUCT = API.response.nested("topics")
-PARTITION_STRUCT = API.response.nested("topics.partitions")
+TOPIC_STRUCT = API.response.get_nested_struct("topics")
+PARTITION_STRUCT = API.response.get_nested_struct("topics.partitions")
 UNKNOWN_OPERATIONS = -(1 << 31)
 UNKNOWN_EPOCH = -1
 
@@ -110,7 +110,7 @@ async def metadata(request: Any, ctx: RequestContext) -> Any:
     async for entry in iterate_in_turns(entries):
         operations = UNKNOWN_OPERATIONS
         if request.include_topic_authorized_operations:
-            operations = ctx.authorized_operations(ResourceType.TOPIC, entry.name or "")
+            operations = ctx.get_authorized_operations(ResourceType.TOPIC, entry.name or "")
         if isinstance(entry, Topic):
             encoded_topics.append(await encode_topic(entry, epochs_by_topic_id[entry.id], operations, ctx))
         else:
@@ -118,14 +118,15 @@ async def metadata(request: Any, ctx: RequestContext) -> Any:
             encoded_topics.append(encode_struct(TOPIC_STRUCT, entry, ctx.version))
     response = Response(
         brokers=[
-            Broker(worker.node_id, worker.host, worker.port, worker.rack) for worker in workers.reported(listener)
+            Broker(worker.node_id, worker.host, worker.port, worker.rack)
+            for worker in workers.list_for_clients(listener)
         ],
         cluster_id=ctx.engine.cluster_id,
         controller_id=workers.controller(listener).node_id,
         topics=Encoded(len(encoded_topics), b"".join(encoded_topics)),
     )
     if request.include_cluster_authorized_operations:
-        response.cluster_authorized_operations = ctx.authorized_operations(ResourceType.CLUSTER)
+        response.cluster_authorized_operations = ctx.get_authorized_operations(ResourceType.CLUSTER)
     return response
 
 
@@ -140,7 +141,7 @@ async def load_leader_epochs(topics: list[Topic], ctx: RequestContext) -> dict[U
     """Return the leader epochs of each topic's partitions, by topic id. They are empty for versions without epochs."""
     if ctx.version < EPOCHS_SINCE:
         return {topic.id: () for topic in topics}
-    epoch_lists = await ctx.broker.leader_epochs.of(topics)
+    epoch_lists = await ctx.broker.leader_epochs.load(topics)
     return {topic.id: epochs for topic, epochs in zip(topics, epoch_lists, strict=True)}
 
 
@@ -195,7 +196,7 @@ async def create_or_reject(
     if not ctx.allows(Permission.CREATE_CLUSTER, quiet=True):
         ctx.require(Permission.CREATE_TOPIC, requested_topic.name)
     partitions = ctx.engine.settings.num_partitions
-    ctx.broker.quotas.change_partitions(partitions, ctx, rejects=True)  # the client retries
+    ctx.broker.quotas.count_partition_changes(partitions, ctx, rejects=True)  # the client retries
     return await ctx.cluster.ensure_topic(requested_topic.name)
 
 
@@ -217,7 +218,7 @@ async def encode_topic(topic: Topic, epochs: Sequence[int], operations: int, ctx
     broker = ctx.broker
     listener = ctx.session.listener
     cache_key = topic.id, ctx.version, listener, operations
-    inputs = topic, epochs, ctx.engine.workers.live(listener), broker.copies.version()
+    inputs = topic, epochs, ctx.engine.workers.live(listener), broker.copies.get_version_token()
     encoded_topic = broker.encoded_topics.get(cache_key, inputs)
     if encoded_topic is None:
         partitions = []
@@ -239,7 +240,7 @@ async def encode_topic(topic: Topic, epochs: Sequence[int], operations: int, ctx
 def describe_partition(topic: Topic, index: int, epochs: Sequence[int], ctx: RequestContext) -> Any:
     """Return the result of a partition, with its leader and replicas. Without `epochs`, its leader epoch is unknown."""
     leader_id = ctx.engine.workers.leader(topic.name, index, ctx.session.listener).node_id
-    replicas = ctx.broker.copies.of(topic, index, leader_id)
+    replicas = ctx.broker.copies.get_replicas(topic, index, leader_id)
     epoch = epochs[index] if epochs else UNKNOWN_EPOCH
     return PartitionResult(
         error_code=ErrorCode.NONE,
@@ -255,6 +256,6 @@ def encode_struct(struct: Struct, value: Any, version: int) -> bytes:
     """Return the bytes of one struct of the response in this version."""
     parts: list[bytes] = []
     is_flexible = version >= API.flexible
-    encode = encoder(struct, version, is_flexible)
+    encode = get_encoder(struct, version, is_flexible)
     encode(value, parts.append)
     return b"".join(parts)

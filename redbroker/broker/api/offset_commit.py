@@ -17,15 +17,15 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from redbroker.base.errors import KafkaError, raised
+from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.base.types import TopicPartition
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.commits import build_commit_response, store_offsets
-from redbroker.engine.audit.changes import places
-from redbroker.engine.groups.errors import check_group_id, coordinator_error
+from redbroker.engine.audit.changes import format_offsets
+from redbroker.engine.groups.errors import check_group_id, to_coordinator_error_code
 from redbroker.engine.groups.offsets import Commit
-from redbroker.engine.log.log import values
+from redbroker.engine.log.log import gather_results
 from redbroker.security.permissions import Permission
 
 API = api(
@@ -83,11 +83,16 @@ async def offset_commit(request: Any, ctx: RequestContext) -> Any:
         if request.member_id or not await is_admin_commit(request.group_id, commits, ctx):
             return await commit_offsets(commits)
         offsets = {TopicPartition(commit.topic, commit.partition): commit.offset for commit in commits}
-        async with ctx.changing("move offsets", group=request.group_id, offsets=places(offsets)):
+        async with ctx.audit_block("move offsets", group=request.group_id, offsets=format_offsets(offsets)):
             return await commit_offsets(commits)
 
     return await store_offsets(
-        request, API.response, ctx, store=store, translate_error=coordinator_error, by_id=ctx.version >= IDS_SINCE
+        request,
+        API.response,
+        ctx,
+        store=store,
+        translate_error=to_coordinator_error_code,
+        by_id=ctx.version >= IDS_SINCE,
     )
 
 
@@ -98,17 +103,17 @@ async def is_admin_commit(group_id: str, commits: list[Commit], ctx: RequestCont
     time. But the first commit can be that of an admin who prepares the group, and a consumer never moves back.
     """
     offsets = {TopicPartition(commit.topic, commit.partition): commit.offset for commit in commits}
-    group, previous_commits = await values(
+    group, previous_commits = await gather_results(
         [ctx.engine.groups.get(group_id), ctx.engine.offsets.fetch(group_id, list(offsets))]
     )
-    if raised(group) is None:  # the first commit
+    if value_or_raise(group) is None:  # the first commit
         return True
     if group.protocol_type:  # the group has had members
         return True
-    return any(offset < raised(previous_commits)[partition].offset for partition, offset in offsets.items())
+    return any(offset < value_or_raise(previous_commits)[partition].offset for partition, offset in offsets.items())
 
 
 @API.on_error
 def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
     """Return the response to a request that has failed as a whole."""
-    return build_commit_response(request, API.response, coordinator_error(error))
+    return build_commit_response(request, API.response, to_coordinator_error_code(error))

@@ -15,7 +15,7 @@ from redbroker.base.types import TopicPartition
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.topic_lookup import check_partition, find_topics
-from redbroker.engine.groups.errors import check_group_id, coordinator_error
+from redbroker.engine.groups.errors import check_group_id, to_coordinator_error_code
 from redbroker.security.permissions import Permission
 
 API = api(
@@ -63,15 +63,15 @@ async def offset_delete(request: Any, ctx: RequestContext) -> Any:
         for result in partition_results:
             topic = check_partition(topic_or_error, result.partition_index)
             if isinstance(topic, ErrorCode):
-                result.error_code = coordinator_error(KafkaError(topic))
+                result.error_code = to_coordinator_error_code(KafkaError(topic))
             else:
                 deletions.append(TopicPartition(topic.name, result.partition_index))
                 results.append(result)
-    async with ctx.trying("delete offsets", group=request.group_id, partitions=" ".join(map(str, deletions))):
+    async with ctx.audit_failure("delete offsets", group=request.group_id, partitions=" ".join(map(str, deletions))):
         errors = await ctx.engine.offsets.delete(request.group_id, deletions)
     for result, error in zip(results, errors, strict=True):
-        result.error_code = coordinator_error(error) if error else ErrorCode.NONE
+        result.error_code = to_coordinator_error_code(error) if error else ErrorCode.NONE
     deleted_partitions = [str(partition) for partition, error in zip(deletions, errors, strict=True) if not error]
     if deleted_partitions:
-        await ctx.changed("delete offsets", group=request.group_id, partitions=" ".join(deleted_partitions))
+        await ctx.audit_change("delete offsets", group=request.group_id, partitions=" ".join(deleted_partitions))
     return response

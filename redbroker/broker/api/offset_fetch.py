@@ -23,7 +23,7 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.pacing import map_concurrently
 from redbroker.broker.requests.topic_lookup import find_topics
-from redbroker.engine.groups.errors import check_group_id, coordinator_error
+from redbroker.engine.groups.errors import check_group_id, to_coordinator_error_code
 from redbroker.engine.groups.offsets import NO_COMMIT, UNSTABLE, Committed
 from redbroker.security.permissions import Permission
 
@@ -110,7 +110,7 @@ def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
 
 
 def build_error_result(group: Any, error: KafkaError) -> Any:
-    return GroupResult(group.group_id, error_code=coordinator_error(error))
+    return GroupResult(group.group_id, error_code=to_coordinator_error_code(error))
 
 
 def list_requested_groups(request: Any, version: int) -> list[Any]:
@@ -170,7 +170,8 @@ async def resolve_topic_names(requested_topics: Sequence[Any], ctx: RequestConte
     if ctx.version >= IDS_SINCE:
         topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, [topic.topic_id for topic in requested_topics])
         return [
-            coordinator_error(KafkaError(topic)) if isinstance(topic, ErrorCode) else topic.name for topic in topics
+            to_coordinator_error_code(KafkaError(topic)) if isinstance(topic, ErrorCode) else topic.name
+            for topic in topics
         ]
     return [
         topic.name if ctx.allows(Permission.DESCRIBE_TOPIC, topic.name) else ErrorCode.TOPIC_AUTHORIZATION_FAILED

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.topic_lookup import check_partition, find_topics, outdated
+from redbroker.broker.requests.topic_lookup import check_partition, find_topics, translate_outdated_topic
 from redbroker.broker.state.leader_epochs import check_leader_epoch
 from redbroker.engine.metadata.topic import Topic
 from redbroker.security.permissions import Permission
@@ -96,7 +96,7 @@ async def fill_results(lookups: Sequence[Lookup], ctx: RequestContext) -> None:
     epoch_ends = await ctx.engine.log.epoch_end(requested_epochs)
     for (topic, partition, result), epoch_end in zip(lookups, epoch_ends, strict=True):
         if isinstance(epoch_end, KafkaError):
-            result.error_code = outdated(epoch_end, ctx.engine.topics).code
+            result.error_code = translate_outdated_topic(epoch_end, ctx.engine.topics).code
             continue
         ctx.broker.leader_epochs.update(topic, partition.partition, epoch_end.leader_epoch)
         result.error_code = check_leader_epoch(partition.current_leader_epoch, epoch_end.leader_epoch)

@@ -26,10 +26,15 @@ from concurrent.futures import ThreadPoolExecutor
 from time import time
 from typing import Any
 
-from redbroker.base.errors import ErrorCode, KafkaError, without_servers
+from redbroker.base.errors import ErrorCode, KafkaError, hide_redis_addresses
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.topic_lookup import UNKNOWN_TOPIC_ERRORS, find_cached_topic, find_topics, outdated
+from redbroker.broker.requests.topic_lookup import (
+    UNKNOWN_TOPIC_ERRORS,
+    find_cached_topic,
+    find_topics,
+    translate_outdated_topic,
+)
 from redbroker.broker.requests.transactional_appends import enter_transaction, retry_outdated_appends
 from redbroker.broker.session import CloseConnection
 from redbroker.engine.log.log import Append, Appended
@@ -43,7 +48,7 @@ from redbroker.wire.records import (
     with_append_time,
     with_max_timestamp,
 )
-from redbroker.wire.validation import check_produced, is_plausible, largest_timestamp, recompress
+from redbroker.wire.validation import check_produced, find_max_timestamp, is_plausible, recompress
 
 API = api(
     key=0,
@@ -159,7 +164,7 @@ async def produce(request: Any, ctx: RequestContext) -> Any:
                     appends.append(append)
                     append_results.append(result)
                 except KafkaError as error:
-                    fail(result, error)
+                    set_error(result, error)
                     first_error_code = first_error_code or error.code
             topic_results.append(TopicResult(topic_data.name, topic_data.topic_id, partition_results))
         if request.transactional_id is not None:
@@ -180,8 +185,8 @@ async def produce(request: Any, ctx: RequestContext) -> Any:
         append_error_code = write_outcomes(appends, outcomes, append_results, now_ms, ctx)
         first_error_code = first_error_code or append_error_code
     throttle_ms = 0
-    if ctx.engine.pressure.active:  # the fullest Redis master of the request decides
-        throttle_times_ms = [ctx.engine.log.throttle_ms(append.topic, append.partition) for append in appends]
+    if ctx.engine.pressure.is_memory_short:  # the fullest Redis master of the request decides
+        throttle_times_ms = [ctx.engine.log.get_throttle_ms(append.topic, append.partition) for append in appends]
         throttle_ms = max(throttle_times_ms, default=0)
     ctx.error_code = first_error_code
     if not first_error_code:
@@ -202,7 +207,7 @@ def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
     for topic_data in request.topic_data:
         results = [PartitionResult(partition_data.index) for partition_data in topic_data.partition_data]
         for result in results:
-            fail(result, error)
+            set_error(result, error)
         topic_results.append(TopicResult(topic_data.name, topic_data.topic_id, results))
     return Response(topic_results)
 
@@ -225,14 +230,16 @@ def write_outcomes(
     first_error_code = 0
     for append, result, outcome in zip(appends, results, outcomes, strict=True):
         if isinstance(outcome, KafkaError):
-            error = outdated(outcome, ctx.engine.topics, by_id=ctx.version >= IDS_SINCE)
-            fail(result, error)
+            error = translate_outdated_topic(outcome, ctx.engine.topics, by_id=ctx.version >= IDS_SINCE)
+            set_error(result, error)
             first_error_code = first_error_code or error.code
             continue
         if not outcome.duplicate:
             name = append.topic.name
-            stats = metrics.topics[name] if name in metrics.topics else metrics.topic(name)  # usually saves a call
-            stats.appended(append.header.count, len(append.batch))
+            stats = (
+                metrics.topics[name] if name in metrics.topics else metrics.get_topic_stats(name)
+            )  # usually saves a call
+            stats.count_appended(append.header.count, len(append.batch))
         result.base_offset = outcome.base_offset
         result.log_start_offset = outcome.log_start_offset
         if append.topic.log_append_time:
@@ -295,7 +302,7 @@ def convert_batch(append: Append, now_ms: int) -> Append:
     header = append.header
     if topic.compacted and has_null_keys(batch):
         raise build_null_key_error(batch)
-    largest_ms = largest_timestamp(batch, header, now_ms)
+    largest_ms = find_max_timestamp(batch, header, now_ms)
     if topic.log_append_time:
         batch = with_append_time(batch, now_ms)
     else:
@@ -338,10 +345,10 @@ def build_null_key_error(batch: Any) -> InvalidRecords:
     return InvalidRecords(ErrorCode.INVALID_RECORD, "In a compacted topic, every record must have a key.", indexes)
 
 
-def fail(result: Any, error: KafkaError) -> None:
+def set_error(result: Any, error: KafkaError) -> None:
     """Write an error into the result of one partition."""
     result.error_code = error.code
-    result.error_message = without_servers(error.message)
+    result.error_message = hide_redis_addresses(error.message)
     result.base_offset = UNKNOWN_OFFSET
     if isinstance(error, InvalidRecords):
         result.record_errors = [RecordError(index, error.message) for index in error.indexes]

@@ -17,10 +17,10 @@ from typing import Any
 
 import orjson
 
-from redbroker.admin.reports import Question
+from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.index import REPORTS
-from redbroker.admin.reports.queues import topic_names
-from redbroker.base.errors import ErrorCode, KafkaError, UsageError, without_servers
+from redbroker.admin.reports.queues import list_queue_topics
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, hide_redis_addresses
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import refresh_topics
@@ -98,16 +98,16 @@ async def build_report_json(request: Any, ctx: RequestContext) -> bytes:
     await refresh_topics(ctx)
     if subject == "queue":
         topic_permission = Permission.READ_TOPIC if request.report == "queue.jobs" else Permission.DESCRIBE_TOPIC
-        for name in topic_names(ctx.engine.topics.all(), request.name):
+        for name in list_queue_topics(ctx.engine.topics.all(), request.name):
             ctx.require(topic_permission, name)
-    question = Question(
+    question = ReportRequest(
         request.name,
         [(offsets.partition, offsets.start, offsets.end) for offsets in request.ranges],
         sees_topic=partial(ctx.allows, Permission.DESCRIBE_TOPIC, quiet=True),
         sees_group=partial(ctx.allows, Permission.DESCRIBE_GROUP, quiet=True),
         sees_transaction=partial(ctx.allows, Permission.DESCRIBE_TRANSACTIONAL_ID, quiet=True),
         listener=ctx.session.listener,
-        shown=without_servers,
+        redact_error=hide_redis_addresses,
         allows=partial(ctx.allows, quiet=True),
         options={option.name: option.value for option in request.options},
     )

@@ -17,7 +17,7 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import format_error_message
 from redbroker.broker.requests.share_acknowledgements import apply_acknowledgements, check_member
-from redbroker.broker.state.share_sessions import BEGIN, END
+from redbroker.broker.state.share_sessions import BEGIN_EPOCH, END_EPOCH
 from redbroker.security.permissions import Permission
 
 API = api(
@@ -72,12 +72,12 @@ PartitionResult = API.response.struct("responses.partitions")
 async def share_acknowledge(request: Any, ctx: RequestContext) -> Any:
     """Apply the acknowledgements in the member's session, and return the error of each partition. Epoch -1 ends it."""
     check_member(request.group_id, request.member_id)
-    if request.share_session_epoch == BEGIN:
+    if request.share_session_epoch == BEGIN_EPOCH:
         raise KafkaError(ErrorCode.INVALID_SHARE_SESSION_EPOCH, "Only ShareFetch can begin a session.")
     sessions = ctx.broker.share_sessions
     session = sessions.advance(request.group_id, request.member_id, request.share_session_epoch)
     errors = await apply_acknowledgements(request, session, ctx, allows_renew=request.is_renew_ack)
-    if request.share_session_epoch == END:
+    if request.share_session_epoch == END_EPOCH:
         await sessions.end(session)
     topic_results: dict[Any, Any] = {}
     for (topic_id, index), error in errors.items():

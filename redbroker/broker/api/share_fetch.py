@@ -28,8 +28,8 @@ from redbroker.broker.api import api
 from redbroker.broker.request_context import Draining, RequestContext
 from redbroker.broker.requests.admin import format_error_message, refresh_topics
 from redbroker.broker.requests.share_acknowledgements import apply_acknowledgements, check_member
-from redbroker.broker.requests.topic_lookup import check_partition, find_topics, outdated
-from redbroker.broker.state.share_sessions import BEGIN, END, Partition, ShareSession
+from redbroker.broker.requests.topic_lookup import check_partition, find_topics, translate_outdated_topic
+from redbroker.broker.state.share_sessions import BEGIN_EPOCH, END_EPOCH, Partition, ShareSession
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.reader import Delivery
 from redbroker.security.permissions import Permission
@@ -140,7 +140,7 @@ async def share_fetch(request: Any, ctx: RequestContext) -> Any:
     session = await open_session(request, ctx)
     acknowledge_errors = await apply_acknowledgements(request, session, ctx, allows_renew=only_renews)
     outcomes: Outcomes = {}
-    if request.share_session_epoch == END:
+    if request.share_session_epoch == END_EPOCH:
         await ctx.broker.share_sessions.end(session)
     elif not only_renews and request.max_records > 0 and request.max_bytes > 0 and session.partitions:
         outcomes = await acquire_records(request, session, ctx)
@@ -156,7 +156,7 @@ async def share_fetch(request: Any, ctx: RequestContext) -> Any:
 async def open_session(request: Any, ctx: RequestContext) -> ShareSession:
     """Begin or continue the member's session, add and remove the partitions of this request, and return the session."""
     sessions = ctx.broker.share_sessions
-    if request.share_session_epoch == BEGIN:
+    if request.share_session_epoch == BEGIN_EPOCH:
         if any(partition.acknowledgement_batches for topic in request.topics for partition in topic.partitions):
             raise KafkaError(ErrorCode.INVALID_REQUEST, "The first request of a session cannot acknowledge records.")
         try:
@@ -169,8 +169,8 @@ async def open_session(request: Any, ctx: RequestContext) -> ShareSession:
     added = [(topic.topic_id, partition.partition_index) for topic in request.topics for partition in topic.partitions]
     forgotten = [(topic.topic_id, index) for topic in request.forgotten_topics_data for index in topic.partitions]
     existing_count = sum(topic.partitions for topic in ctx.engine.topics.all().values())
-    session.change(added, forgotten, existing_count + UNKNOWN_PARTITIONS_MAX)
-    if request.share_session_epoch == BEGIN:
+    session.change_partitions(added, forgotten, existing_count + UNKNOWN_PARTITIONS_MAX)
+    if request.share_session_epoch == BEGIN_EPOCH:
         await refresh_topics(ctx)  # the configs of the group may just have been set at another worker
     return session
 
@@ -182,7 +182,7 @@ async def acquire_records(request: Any, session: ShareSession, ctx: RequestConte
     that the member holds in topics that it may not read any more are released.
     """
     quotas = ctx.broker.quotas
-    if quotas.active and quotas.exceeded(CONSUMER_BYTES, ctx):
+    if quotas.active and quotas.throttle_if_exceeded(CONSUMER_BYTES, ctx):
         return {}
     readable, errors = await find_session_topics(session, ctx)
     denied = {partition for partition, error in errors.items() if error.code == ErrorCode.TOPIC_AUTHORIZATION_FAILED}
@@ -193,7 +193,7 @@ async def acquire_records(request: Any, session: ShareSession, ctx: RequestConte
     session.reader.use(readable.values())
     max_bytes = min(request.max_bytes, ctx.settings.fetch_bytes_max)
     if quotas.active:
-        max_bytes = quotas.fetch_bytes(max_bytes, ctx)
+        max_bytes = quotas.limit_fetch_bytes(max_bytes, ctx)
     deadline_s = monotonic() + get_wait_s(request, ctx)
 
     while True:
@@ -215,12 +215,12 @@ async def acquire_records(request: Any, session: ShareSession, ctx: RequestConte
                 request.max_wait_ms = 0  # begin again, to reject these topics, but do not wait again
                 return await acquire_records(request, session, ctx)
 
-    session.served(partition for partition, outcome in outcomes.items() if isinstance(outcome, Delivery))
+    session.note_served(partition for partition, outcome in outcomes.items() if isinstance(outcome, Delivery))
     count_deliveries(outcomes, readable, ctx)
     all_outcomes: dict[Partition, Delivery | KafkaError] = dict(errors)
     for partition, outcome in outcomes.items():
         if isinstance(outcome, KafkaError):
-            outcome = outdated(outcome, ctx.engine.topics, by_id=True)
+            outcome = translate_outdated_topic(outcome, ctx.engine.topics, by_id=True)
         all_outcomes[partition] = outcome
     return all_outcomes
 
@@ -288,7 +288,7 @@ def count_deliveries(outcomes: Outcomes, readable: Readable, ctx: RequestContext
             batches = [stored.batch for stored in outcome.batches]
             sent_bytes = sum(map(len, batches))
             topic, _ = readable[partition]
-            stats = ctx.broker.metrics.topic(topic.name)
+            stats = ctx.broker.metrics.get_topic_stats(topic.name)
             stats.bytes_out += sent_bytes
             stats.records_out += count_records(batches)
             if ctx.broker.quotas.active:

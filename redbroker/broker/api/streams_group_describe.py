@@ -125,7 +125,7 @@ API.on_error(partial(build_describe_error_response, API.response))
 def describe_group(name: str, group: StreamsGroup, ctx: RequestContext) -> Any:
     """Return the entry of a group. Raise KafkaError if it is no streams group, or the client may not see a topic."""
     require_group(name, group, "streams", ctx)
-    require_topics(group.topology.names, ctx)
+    require_topics(group.topology.all_topic_names, ctx)
     return GroupEntry(
         group_id=name,
         group_state=group.state,
@@ -217,5 +217,5 @@ def describe_assignment(field: str, tasks: Tasks) -> Any:
 def measure_bytes(entry: Any) -> int:
     """Return the size of a group in the response, by encoding a response with only this entry."""
     parts: list[bytes] = []
-    API.codec(API.high).encode(Response(groups=[entry]), parts.append)
+    API.get_codec(API.high).encode(Response(groups=[entry]), parts.append)
     return sum(map(len, parts))

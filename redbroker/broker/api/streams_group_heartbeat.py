@@ -23,7 +23,7 @@ from redbroker.broker.requests.streams_groups import build_heartbeat_event, buil
 from redbroker.machines.streams.group import StreamsGroup
 from redbroker.machines.streams.heartbeat import StreamsResponse
 from redbroker.machines.streams.internal_topics import Status
-from redbroker.machines.streams.topology import InternalTopic, Topology, check, check_names
+from redbroker.machines.streams.topology import InternalTopic, Topology, check_names, check_topology
 from redbroker.security.permissions import Permission
 from redbroker.settings.config import Settings
 
@@ -187,12 +187,12 @@ async def check_join(group_id: str, topology: Topology, ctx: RequestContext) -> 
     """
     require_group_type(ctx, "streams")
     check_names(topology)
-    for name in sorted(topology.names):
+    for name in sorted(topology.all_topic_names):
         ctx.require(Permission.DESCRIBE_TOPIC, name)
-    check(topology)
+    check_topology(topology)
     [group] = await ctx.engine.groups.describe([group_id])  # an error is left to the heartbeat
     if isinstance(group, StreamsGroup):
-        require_topics(group.topology.names, ctx)
+        require_topics(group.topology.all_topic_names, ctx)
 
 
 async def create_internal_topics(missing: Sequence[InternalTopic], ctx: RequestContext) -> str | None:

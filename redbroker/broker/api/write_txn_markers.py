@@ -101,7 +101,9 @@ async def write_marker(write: MarkerWrite, ctx: RequestContext) -> None:
     except KafkaError as error:
         result.error_code = error.code
         partition = f"{topic.name}:{result.partition_index}"
-        await ctx.changed(name_change(marker), producer_id=str(marker.producer_id), partitions=partition, failure=error)
+        await ctx.audit_change(
+            name_change(marker), producer_id=str(marker.producer_id), partitions=partition, failure=error
+        )
 
 
 async def log_written_partitions(marker: Any, marker_result: Any, ctx: RequestContext) -> None:
@@ -110,7 +112,9 @@ async def log_written_partitions(marker: Any, marker_result: Any, ctx: RequestCo
     for topic in marker_result.topics:
         partitions += [f"{topic.name}:{result.partition_index}" for result in topic.partitions if not result.error_code]
     if partitions:
-        await ctx.changed(name_change(marker), producer_id=str(marker.producer_id), partitions=" ".join(partitions))
+        await ctx.audit_change(
+            name_change(marker), producer_id=str(marker.producer_id), partitions=" ".join(partitions)
+        )
 
 
 def name_change(marker: Any) -> str:

@@ -236,12 +236,12 @@ class ClientConnection(asyncio.BufferedProtocol):
         """Keep the responses and stop reading, because the client reads too slowly."""
         self._write_paused = True
         self.update_reading()
-        self._budget.count_unread(self, self._transport.get_write_buffer_size(), self._loop.time())
+        self._budget.set_unread_bytes(self, self._transport.get_write_buffer_size(), self._loop.time())
 
     def resume_writing(self) -> None:
         """Send the kept responses and read again, because the client has read the earlier ones."""
         self._write_paused = False
-        self._budget.count_unread(self, nbytes=0, now_s=self._loop.time())
+        self._budget.set_unread_bytes(self, nbytes=0, now_s=self._loop.time())
         self._flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -252,7 +252,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         """
         self._forget(self)
         self._state.end()
-        self._budget.count_unread(self, nbytes=0, now_s=self._loop.time())
+        self._budget.set_unread_bytes(self, nbytes=0, now_s=self._loop.time())
         self.closing = True
         self._is_lost = True
         self._write_paused = False
@@ -277,7 +277,7 @@ class ClientConnection(asyncio.BufferedProtocol):
     @property
     def user_or_machine(self) -> str:
         """The principal of the client, or without a login its machine."""
-        return self.session.holder
+        return self.session.user_or_machine
 
     def measure_stall_s(self, now_s: float) -> float:
         """Return for how long the client has stopped inside a frame, or has not read its responses.
@@ -602,7 +602,7 @@ class ClientConnection(asyncio.BufferedProtocol):
     def _note_closed(self, error: CloseConnection) -> None:
         """Count and log that the worker closes this connection, and why."""
         self._broker.metrics.count_closed(error.reason)
-        log_key = (self.session.holder, error.reason)
+        log_key = (self.session.user_or_machine, error.reason)
         message = "The connection from %s is closed: %s."
         self._broker.closed_log.add(log_key, logging.INFO, message, self.session.host, error)
 

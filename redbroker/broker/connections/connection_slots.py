@@ -24,8 +24,8 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import TYPE_CHECKING, Protocol
 
-from redbroker.base.folded_log import FoldedLog
-from redbroker.security.addresses import identify_machine, normal_address
+from redbroker.base.folded_log import RateLimitedLog
+from redbroker.security.addresses import identify_machine, normalize_address
 from redbroker.security.items_by_owner import ItemsByOwner
 
 if TYPE_CHECKING:
@@ -74,9 +74,9 @@ class ConnectionSlots:
         self._metrics = metrics
         self._connections_possible = connections_possible
         self._unidentified: ItemsByOwner[Client] = ItemsByOwner()  # by machine
-        self._with_slot: ItemsByOwner[Client] = ItemsByOwner()  # by `Session.holder`
+        self._with_slot: ItemsByOwner[Client] = ItemsByOwner()  # by `Session.user_or_machine`
         self._counts_by_address: Counter[str] = Counter()
-        self._log = FoldedLog(log)
+        self._log = RateLimitedLog(log)
 
     def make_room(self, host: str) -> int:
         """Return how many more clients may connect that are not identified yet, if the next has this address.
@@ -84,7 +84,7 @@ class ConnectionSlots:
         If the address has reached its own limit, count and log a rejection, and return 0. If unidentified clients have
         taken all the room, close the oldest one of the machine with most of them, and return 1.
         """
-        address = normal_address(host)
+        address = normalize_address(host)
         address_limit = self._get_address_limit(address)
         if self._counts_by_address[address] >= address_limit:
             self._note_rejection(address, address_limit, address_limit, fix="increase max.connections.per.ip")
@@ -103,7 +103,7 @@ class ConnectionSlots:
 
     def add(self, client: Client) -> None:
         """Add a client that has connected, after `make_room`. It counts as unidentified until `assign_slot`."""
-        self._counts_by_address[normal_address(client.session.host)] += 1
+        self._counts_by_address[normalize_address(client.session.host)] += 1
         self._unidentified.add(client, identify_machine(client.session.host))
 
     def assign_slot(self, client: Client) -> bool:
@@ -114,7 +114,7 @@ class ConnectionSlots:
         if client not in self._unidentified:
             return client in self._with_slot  # it has logged in again, or was closed during its login
         self._unidentified.remove(client)
-        user = client.session.holder
+        user = client.session.user_or_machine
         limit, fix = self._get_slot_limit()
         if len(self._with_slot) >= limit and not self._free_slot_for(user, limit, fix):
             self._note_rejection(user, self._with_slot.count(user), limit, fix)
@@ -149,7 +149,7 @@ class ConnectionSlots:
         """Remove a client that has disconnected."""
         self._unidentified.remove(client)
         self._with_slot.remove(client)
-        address = normal_address(client.session.host)
+        address = normalize_address(client.session.host)
         self._counts_by_address[address] -= 1
         if self._counts_by_address[address] <= 0:
             del self._counts_by_address[address]
@@ -182,5 +182,5 @@ def parse_overrides(config_value: str) -> dict[str, int]:
     for entry in config_value.split(","):
         if entry:
             address, _, limit = entry.rpartition(":")
-            limits[normal_address(address)] = int(limit)
+            limits[normalize_address(address)] = int(limit)
     return limits

@@ -14,7 +14,7 @@ The size that a client announces needs no memory. The buffer of an incomplete fr
 
 from __future__ import annotations
 
-from redbroker.wire.frame import SIZE, new_buffer
+from redbroker.wire.frame import SIZE, allocate_buffer
 
 SCRATCH_BYTES = 262_144
 FIRST_BYTES = 16_384
@@ -131,7 +131,7 @@ class FrameReader:
         For one frame, all calls together copy at most a third of it.
         """
         self.held_bytes = min(self._frame_size, max(FIRST_BYTES, GROWTH * self._filled_bytes))
-        self._frame = new_buffer(None, self.held_bytes)
+        self._frame = allocate_buffer(None, self.held_bytes)
         self._frame_view = memoryview(self._frame)
         self._frame_view[: self._filled_bytes] = received
 

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from time import perf_counter
 from typing import TYPE_CHECKING, Protocol
 
-from redbroker.base.folded_log import FoldedLog
+from redbroker.base.folded_log import RateLimitedLog
 from redbroker.broker.audit import Audit, Event
 from redbroker.broker.session import Session
 from redbroker.security.addresses import identify_machine
@@ -81,7 +81,7 @@ class Handshakes:
         self._is_scheduled = False
         self._spent_s = 0.0  # since the last pause
         self._ended_s = 0.0  # when the last handshake stopped or ended
-        self._log = FoldedLog(log)
+        self._log = RateLimitedLog(log)
 
     def __len__(self) -> int:
         return len(self._begun_s)

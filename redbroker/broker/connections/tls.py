@@ -58,7 +58,7 @@ class Certificates:
         self._changes = FileChanges(self._cert_file, self._key_file, self._ca_file)
         self._contexts, self.ends_s = self._load()
 
-    def context(self, listener: Listener) -> ssl.SSLContext:
+    def get_context(self, listener: Listener) -> ssl.SSLContext:
         """Return the context for the next connection of a listener."""
         return self._contexts[listener.client_auth]
 
@@ -70,7 +70,7 @@ class Certificates:
 
     def reload_if_changed(self) -> None:
         """Load the files again if they have changed. If they are unusable, log that once, and keep the certificate."""
-        if not self._changes.found():
+        if not self._changes.detect_change():
             return
         try:
             self._contexts, self.ends_s = self._load()
@@ -100,8 +100,8 @@ class Certificates:
         if self._ca_file is not None:
             read_certificates("tls_client_ca_file", self._ca_file)
         for listener in self._listeners:
-            host, _ = listener.address(bound_port=0)
-            if not covers(worker_certificate, host):
+            host, _ = listener.get_advertised_address(bound_port=0)
+            if not is_valid_for_host(worker_certificate, host):
                 log.warning(
                     "The certificate in tls_cert_file is not valid for %s, the advertised name of listener %s, so"
                     " clients reject it. fix: issue it for this name (subjectAltName), or advertise another one.",
@@ -156,7 +156,7 @@ def check_order(certificates: list[Certificate], file: Path) -> None:
             )
 
 
-def covers(certificate: Certificate, host: str) -> bool:
+def is_valid_for_host(certificate: Certificate, host: str) -> bool:
     """Return True if clients accept the certificate for this name or address (RFC 6125)."""
     from cryptography.x509 import DNSName, ExtensionNotFound, IPAddress, SubjectAlternativeName
 

@@ -17,9 +17,9 @@ from urllib.parse import parse_qs
 
 from starlette.responses import PlainTextResponse, RedirectResponse
 
-from redbroker.broker.http.login import Credentials, host_of
+from redbroker.broker.http.login import Credentials, get_client_host
 from redbroker.broker.http.prefix import read_prefix, strip_prefix_from_path
-from redbroker.broker.listeners import named_listeners, needs_no_login
+from redbroker.broker.listeners import needs_no_login, parse_listeners
 from redbroker.broker.logins.sasl.plain import Plain
 from redbroker.broker.session import ANONYMOUS
 from redbroker.security.addresses import is_loopback
@@ -70,7 +70,7 @@ class ConsoleLogin:
         self._accepts_anonymous = http.anonymous and needs_no_login(settings)
         self._principal_rules = PrincipalRules(settings.tls_principal_mapping_rules)
         self._plain = Plain(security)  # not that of the Kafka port, whose clients must not wait for these logins
-        listeners = named_listeners(settings)
+        listeners = parse_listeners(settings)
         may_send_passwords = settings.http_tls or is_loopback(settings.http_host) or settings.sasl_secrets_without_tls
         self._accepts_kafka_users = may_send_passwords and any(listener.requires_login for listener in listeners)
         self._kafka_accepts_certificates = any(
@@ -91,7 +91,7 @@ class ConsoleLogin:
         That is the console, a rejection, or at `LOGIN_PATH` a redirect to the first page after a successful login.
         """
         credentials = Credentials.from_request(scope)
-        principal, works_at_kafka_port = await self._identify(credentials, host_of(scope))
+        principal, works_at_kafka_port = await self._identify(credentials, get_client_host(scope))
         scope["state"]["kafka_login"] = works_at_kafka_port
         if principal is None and credentials.scheme:
             await self._http.record_failure(credentials, scope)

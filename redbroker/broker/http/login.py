@@ -25,10 +25,10 @@ from starlette.responses import PlainTextResponse
 
 from redbroker.broker.audit import Event
 from redbroker.broker.http.login_files import parse_password_hashes, parse_token_digests, verify_password, watch_file
-from redbroker.broker.listeners import advertised_hosts
+from redbroker.broker.listeners import list_advertised_hosts
 from redbroker.broker.logins.passwords import FAILURE_S, PasswordChecks
 from redbroker.broker.session import Session
-from redbroker.security.addresses import PROBES, is_loopback, loopback_refusal
+from redbroker.security.addresses import PROBES, explain_refused_host, is_loopback
 from redbroker.security.principals import NoPrincipalError, read_subject
 from redbroker.settings.config import SettingsError
 
@@ -71,7 +71,7 @@ class HttpLogin:
                 "Passwords and tokens for the HTTP port can be read on their way, because it does not use TLS."
                 " fix: set http_tls, or encrypt the connection outside of the worker."
             )
-        self._own_hosts = advertised_hosts(settings)
+        self._own_hosts = list_advertised_hosts(settings)
         self._allows_any_host = settings.http_allow_anonymous
         self._password_checks = PasswordChecks(threads=1)
         self._token_checks = PasswordChecks(threads=1)
@@ -99,7 +99,7 @@ class HttpLogin:
         if self._allows_any_host:
             return None
         host_header = dict(scope["headers"]).get(b"host", b"")
-        refusal = loopback_refusal(host_header, self._own_hosts)
+        refusal = explain_refused_host(host_header, self._own_hosts)
         return PlainTextResponse(f"{refusal} {HOST_FIX}\n", status_code=403) if refusal else None
 
     async def _check_login(self, scope: Scope) -> PlainTextResponse | None:
@@ -113,7 +113,7 @@ class HttpLogin:
                 log.warning(NO_LOGIN)
             return PlainTextResponse(f"{NO_LOGIN}\n", status_code=403)
         credentials = Credentials.from_request(scope)
-        if await self._is_valid(credentials, host_of(scope)):
+        if await self._is_valid(credentials, get_client_host(scope)):
             return None
         if credentials.scheme:
             await self.record_failure(credentials, scope)
@@ -123,7 +123,7 @@ class HttpLogin:
 
     async def record_failure(self, credentials: Credentials, scope: Scope) -> None:
         """Write a failed login to the audit log, then wait for `FAILURE_S`, as the Kafka port does."""
-        session = Session(host_of(scope), listener="http")
+        session = Session(get_client_host(scope), listener="http")
         user = credentials.user.decode(errors="replace")
         self._audit.record(Event.LOGIN_FAILED, session, mechanism=credentials.scheme, user=user)
         await asyncio.sleep(FAILURE_S)
@@ -194,7 +194,7 @@ class Credentials:
         return cls(scheme="")
 
 
-def host_of(scope: Scope) -> str:
+def get_client_host(scope: Scope) -> str:
     """Return the IP address of the client, or an empty string if it is unknown."""
     client = scope.get("client")
     return str(client[0]) if client else ""

@@ -12,9 +12,9 @@ from typing import Generic, TypeVar
 import bcrypt
 
 from redbroker.base.files import FileChanges
-from redbroker.base.text_files import as_utf8
+from redbroker.base.text_files import to_utf8
 from redbroker.settings.config import SettingsError
-from redbroker.settings.secret_files import shown
+from redbroker.settings.secret_files import format_path_unless_secret
 
 T = TypeVar("T")
 log = logging.getLogger("redbroker.broker.http_login")
@@ -86,7 +86,7 @@ def parse_token_digests(content: bytes) -> list[bytes]:
 
 def _split_lines(content: bytes) -> list[tuple[int, bytes]]:
     """Return the stripped lines with their numbers, without empty lines and comments."""
-    lines = [line.strip() for line in as_utf8(content).splitlines()]
+    lines = [line.strip() for line in to_utf8(content).splitlines()]
     return [(line_number, line) for line_number, line in enumerate(lines, 1) if line and not line.startswith(b"#")]
 
 
@@ -108,7 +108,7 @@ class WatchedFile(Generic[T]):
 
         While the file is missing or wrong, return None. The log has the reason.
         """
-        if self._changes.found():
+        if self._changes.detect_change():
             self._content = None
             try:
                 self._content = self._read()
@@ -126,7 +126,7 @@ class WatchedFile(Generic[T]):
             reason = f"it cannot be read: {error.strerror}."
         except ValueError as error:
             reason = str(error)
-        file_name = shown(self._setting, self._path)  # empty if it can be a secret
+        file_name = format_path_unless_secret(self._setting, self._path)  # empty if it can be a secret
         setting = f"{self._setting} = {file_name!r}" if file_name else self._setting
         raise SettingsError(f"{setting} is wrong: {reason}")
 

@@ -33,13 +33,13 @@ def strip_prefix_from_path(scope: Scope) -> str:
     return path
 
 
-def with_prefix(html: str, scope: Scope) -> str:
+def add_prefix_to_links(html: str, scope: Scope) -> str:
     """Return a page with the prefix of the proxy before each link that begins with a slash."""
     prefix = read_prefix(scope)
     return LINK.sub(rf"\1{prefix}/", html) if prefix else html
 
 
-class Prefixed:
+class PrefixMiddleware:
     """ASGI middleware that removes the prefix of the proxy from the paths of requests, and adds it to redirects."""
 
     def __init__(self, app: ASGIApp) -> None:

@@ -32,7 +32,7 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from redbroker.base.ports import listening_socket
+from redbroker.base.ports import listen_on_host
 from redbroker.broker.connections.handshakes import Handshakes
 from redbroker.broker.connections.tls_transport import CHUNK_BYTES, TlsTransport
 from redbroker.broker.http.console_login import ConsoleLogin
@@ -194,7 +194,7 @@ class HttpServer(Uvicorn):
             self.login.console = ConsoleLogin(console, self.login, settings, broker.engine.security)
         self._get_tls_context = tls
         self._handshakes = Handshakes(broker.metrics, broker.audit, make_room=lambda host: CONNECTIONS_MAX)
-        self._socket = listening_socket(settings.http_host, settings.http_port or 0)
+        self._socket = listen_on_host(settings.http_host, settings.http_port or 0)
         super().__init__(self.login, ("Connection", "close"))
 
     async def serve_on_port(self) -> None:

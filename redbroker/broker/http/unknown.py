@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from starlette.responses import HTMLResponse, PlainTextResponse
 
-from redbroker.broker.http.prefix import with_prefix
+from redbroker.broker.http.prefix import add_prefix_to_links
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -48,5 +48,5 @@ def is_browser(request: Request) -> bool:
 async def respond_not_found(request: Request, error: Exception) -> Response:
     """Return status 404. For a browser, and for the path `/`, the response explains that the console is off."""
     if is_browser(request):
-        return HTMLResponse(with_prefix(PAGE, request.scope), status_code=404, headers=HEADERS)
+        return HTMLResponse(add_prefix_to_links(PAGE, request.scope), status_code=404, headers=HEADERS)
     return PlainTextResponse(NO_CONSOLE if request.url.path == "/" else "Not Found", status_code=404)

@@ -27,7 +27,7 @@ from redbroker.broker.logins.sasl.plain import Plain
 from redbroker.broker.logins.sasl.scram import Scram
 from redbroker.broker.session import CloseConnection, Session
 from redbroker.security.scram import Mechanism
-from redbroker.wire.frame import Buffer, peek
+from redbroker.wire.frame import Buffer, peek_request_header
 
 if TYPE_CHECKING:
     from redbroker.broker.listeners import Listener
@@ -101,7 +101,7 @@ class Login:
         """Raise `CloseConnection` if the client must log in before this request. The frame is not decoded yet."""
         if self._completed_exchange is not None:
             return
-        api_key, _, _ = peek(frame)
+        api_key, _, _ = peek_request_header(frame)
         if api_key not in (HANDSHAKE_KEY, API_VERSIONS_KEY, AUTHENTICATE_KEY):
             self.failed = True
             raise CloseConnection(

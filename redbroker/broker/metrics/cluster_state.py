@@ -9,14 +9,14 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.admin.reports.memory import sampled
+from redbroker.admin.reports.memory import sample_unlisted_keys
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.broker.metrics.cluster import write_groups, write_partitions, write_transactions
 from redbroker.broker.metrics.tier import write_tiered_partitions
-from redbroker.engine.log.log import values
-from redbroker.engine.tier.status import tier_status
-from redbroker.jobs.activity import running_of
+from redbroker.engine.log.log import gather_results
+from redbroker.engine.tier.status import load_tier_status
+from redbroker.jobs.activity import load_running_jobs
 from redbroker.machines.transaction import Transaction
 from redbroker.metrics import Text, format_labels
 
@@ -48,7 +48,7 @@ async def render_cluster_state(
     workers = engine.workers
     if workers.node_id < 0 or not workers.live():
         return b""
-    group_names = [name for name in list(engine.groups.listed.summaries) if workers.owns(name)]
+    group_names = [name for name in list(engine.groups.group_list.summaries) if workers.owns(name)]
     transactional_ids = list(engine.transactions.maintained)
     left_out_counts = {
         "partitions": max(0, len(led_partitions) - settings.metrics_partitions_max),
@@ -95,10 +95,10 @@ async def _append_partitions(
     engine = broker.engine
     settings = broker.settings
     node_id = engine.workers.node_id
-    states = await engine.status.partitions(partitions)
+    states = await engine.status.load_partitions(partitions)
     write_partitions(text, partitions, states, node_id, kafka_names=settings.metrics_kafka_names)
 
-    estimates = await memory.of(partitions, states)
+    estimates = await memory.estimate_bytes(partitions, states)
     memory_bytes = []
     for (topic, partition), nbytes in zip(partitions, estimates, strict=True):
         if nbytes is not None:
@@ -108,7 +108,7 @@ async def _append_partitions(
     )
 
     tiered_partitions = [(topic, partition) for topic, partition in partitions if topic.tiered]
-    tier_states = await tier_status(engine.storage, settings, tiered_partitions)
+    tier_states = await load_tier_status(engine.storage, settings, tiered_partitions)
     write_tiered_partitions(text, tiered_partitions, tier_states, settings, kafka_names=settings.metrics_kafka_names)
 
 
@@ -128,16 +128,16 @@ async def _append_totals(text: Text, engine: Engine, memory: RecentMemory) -> No
     """Append the numbers of workers, topics and groups, and the memory of the results of jobs."""
     workers = engine.workers
     text.gauge("redbroker_workers", "Live workers.", len(workers.live()))
-    last_seen_ms = await workers.missing()
+    last_seen_ms = await workers.find_missing()
     forgotten_before_ms = time.time() * 1_000 - MISSING_MS
     missing_count = sum(seen_ms > forgotten_before_ms for seen_ms in last_seen_ms.values())
     text.gauge("redbroker_workers_missing", "Workers that have ended, but were not stopped.", missing_count)
     text.gauge("kafka_brokers", "Live workers.", len(workers.live()))
     text.gauge("redbroker_topics", "Topics.", len(engine.topics.all()))
-    text.gauge("redbroker_groups", "Groups.", len(engine.groups.listed.summaries))
+    text.gauge("redbroker_groups", "Groups.", len(engine.groups.group_list.summaries))
     result_bytes = Counter[str]()  # by the labels of the queue
     if memory.is_allowed:
-        for part in await sampled(engine, ("results",), SAMPLED_KEYS, notes=[]):
+        for part in await sample_unlisted_keys(engine, ("results",), SAMPLED_KEYS, notes=[]):
             if part.name and engine.topics.get(part.name):
                 result_bytes[format_labels(queue=part.name)] += round(part.memory_bytes)
     text.gauge("redbroker_results_memory_bytes", "Estimated memory of the results of jobs.", result_bytes.items())
@@ -152,7 +152,7 @@ async def _measure_oldest_jobs(engine: Engine, groups: Mapping[str, GroupLag]) -
                 members_by_group.setdefault(name, set()).update(lag.backlog.members)
     samples = []
     for names in split_into_chunks(list(members_by_group), READS_AT_ONCE):
-        results = await values(running_of(engine, name, members_by_group[name]) for name in names)
+        results = await gather_results(load_running_jobs(engine, name, members_by_group[name]) for name in names)
         for name, reports in zip(names, results, strict=True):
             if isinstance(reports, KafkaError):
                 continue
@@ -167,7 +167,7 @@ async def _measure_open_transactions(engine: Engine, transactional_ids: Sequence
     """Return the age in seconds of each open transaction of these transactional ids."""
     ages_s = []
     for chunk in split_into_chunks(transactional_ids, READS_AT_ONCE):
-        transactions = await values(map(engine.transactions.get, chunk))
+        transactions = await gather_results(map(engine.transactions.get, chunk))
         for transactional_id, transaction in zip(chunk, transactions, strict=True):
             if isinstance(transaction, Transaction) and transaction.is_open:
                 now_ms = engine.transactions.now_ms(transactional_id)

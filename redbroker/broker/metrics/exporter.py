@@ -27,7 +27,7 @@ from redbroker.broker.metrics.tier import write_tier
 from redbroker.engine.health.memory import RecentMemory
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.slots import key_slot
-from redbroker.engine.storage_url import free_disk_bytes
+from redbroker.engine.storage_url import read_free_disk_bytes
 from redbroker.metrics import Text, format_labels
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ class Exporter:
         self._is_redis_up = False
         self._read_task: asyncio.Task[None] | None = None
 
-    async def text(self) -> bytes:
+    async def render(self) -> bytes:
         """Return all metrics in Prometheus' text format. Never fails, and waits at most `metrics_timeout_ms`.
 
         If the cached state of Redis is older than `metrics_age_ms`, it is read again first. Scrapes share one read.
@@ -70,7 +70,7 @@ class Exporter:
             finished_tasks, _ = await asyncio.wait({self._read_task}, timeout=settings.metrics_timeout_ms / 1000)
             if not finished_tasks:
                 self._is_redis_up = False
-        own_text = self._broker.metrics.text() + self._render_own_metrics()
+        own_text = self._broker.metrics.render() + self._render_own_metrics()
         return own_text + self._quorum_text + self._masters_text + self._state_text
 
     def close(self) -> None:
@@ -141,10 +141,10 @@ class Exporter:
                 text = Text()
                 write_quorum(text, report, kafka_names=settings.metrics_kafka_names)
                 self._quorum_text = text.encode()
-            masters, rejections = await asyncio.gather(engine.status.masters(), engine.storage.rejections())
+            masters, rejections = await asyncio.gather(engine.status.load_masters(), engine.storage.rejections())
             self._is_redis_up = all(masters.values())
             self._count_restarts(masters)
-            led_partitions = await engine.workers.led(engine.topics.all().values())
+            led_partitions = await engine.workers.find_led_partitions(engine.topics.all().values())
             self._masters_text = await render_masters(self._broker, masters, report, led_partitions, rejections)
             if any(masters.values()):  # otherwise the last known state stays
                 self._state_text = await render_cluster_state(self._broker, led_partitions, self._memory)
@@ -205,7 +205,7 @@ async def render_masters(
     write_masters(text, masters, owned, rejections)
     evictable = [(format_labels(node=address), engine.pressure.evictable.get(address, 0)) for address in owned]
     text.gauge("redbroker_redis_memory_evictable_bytes", "What a volatile-… policy can free; an estimate.", evictable)
-    free_bytes = await free_disk_bytes(broker.settings.storage_url)
+    free_bytes = await read_free_disk_bytes(broker.settings.storage_url)
     if free_bytes is not None:
         samples = [(format_labels(node=address), free_bytes) for address in owned]
         text.gauge("redbroker_redis_disk_free_bytes", "Free space on the disk of embedded Valkey.", samples)
@@ -240,5 +240,5 @@ def count_copies(
         yield CopyCounts(
             in_sync=in_sync_counts.get(master_address, 0),
             expected=1 + engine.durability.replicas(slot),
-            required=engine.durability.copies(topic, slot),
+            required=engine.durability.required_copies(topic, slot),
         )

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.engine.tier.stats import FAILURES
-from redbroker.engine.tier.status import TierStatus, overdue
+from redbroker.engine.tier.status import TierStatus, compute_overdue
 from redbroker.metrics import Text, format_labels
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ def write_tier(text: Text, tier: WorkerTier, *, kafka_names: bool) -> None:
     text.gauge(
         "redbroker_tier_pauses",
         "1 if it may not write for some minutes after a failover, or as a test.",
-        int(tier.owner.pauses),
+        int(tier.owner.is_paused),
     )
     if kafka_names:
         for name, value in (
@@ -83,7 +83,7 @@ def write_tiered_partitions(
         if not isinstance(state, TierStatus):
             continue
         labels = format_labels(topic=topic.name, partition=partition)
-        lag = overdue(state, topic, settings)
+        lag = compute_overdue(state, topic, settings)
         bucket_bytes.append((labels, state.bucket_bytes))
         lag_bytes.append((labels, lag.nbytes))
         lag_seconds.append((labels, lag.seconds))

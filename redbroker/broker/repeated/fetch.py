@@ -5,7 +5,7 @@ it has a session.
 
 Everything else goes to the normal handler, `api/fetch.py`: consumers that are behind, quotas, errors, and records that
 only Redis has. A request can change to it at any time before its response. Its session has then already advanced, so
-the handler receives it as `Request.opened`.
+the handler receives it as `Request.fetch_context`.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from redbroker.broker.api.fetch import (
     IDS_SINCE,
     READ_COMMITTED,
     READ_TOPIC,
+    build_partition_result,
+    build_read,
+    build_response,
     count_read,
-    partition_result,
-    read_of,
-    response,
 )
 from redbroker.broker.dispatch import Request, encode_response
-from redbroker.broker.state.fetch_sessions import SESSIONLESS_EPOCH, WantedPartition
+from redbroker.broker.state.fetch_sessions import SESSIONLESS_EPOCH, FetchedPartition
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.wire.primitives import to_uvarint
 
@@ -87,7 +87,7 @@ class Following:
         request = self._request
         waited_s = perf_counter() - self._began_s
         body = request.body
-        fetch_context = request.opened
+        fetch_context = request.fetch_context
         if result is None or not self._may_send(result):
             wait_ms = min(body.max_wait_ms, broker.settings.fetch_wait_ms_max)
             body.max_wait_ms = max(0, wait_ms - int(waited_s * 1000))
@@ -101,11 +101,11 @@ class Following:
             read_committed = body.isolation_level == READ_COMMITTED
             return encode_response(request, encode_sessionless_body(partitions_with_results, read_committed))
         changed_results = [
-            (partition, partition_result(partition, read_result, body))
+            (partition, build_partition_result(partition, read_result, body))
             for partition, read_result in partitions_with_results
             if read_result.nbytes or not partition.has_sent_offsets(read_result)
         ]
-        return encode_response(request, response(fetch_context, changed_results))
+        return encode_response(request, build_response(fetch_context, changed_results))
 
     def _may_send(self, results: list[ReadResult]) -> bool:
         """Return True if the records fit into a response, no ACL has changed during the wait, and no quota is set."""
@@ -127,7 +127,7 @@ class Following:
         return True
 
 
-def encode_sessionless_body(results: Iterable[tuple[WantedPartition, ReadResult]], read_committed: bool) -> list[Any]:
+def encode_sessionless_body(results: Iterable[tuple[FetchedPartition, ReadResult]], read_committed: bool) -> list[Any]:
     """Return the body of a Fetch response without a session, from v13 on, as segments.
 
     It contains every partition, and most have no records. The general encoder would need several objects for each.
@@ -175,14 +175,14 @@ def try_follow(broker: Broker, request: Request, client: Session) -> Following |
         min_bytes <= 0
         or wait_ms <= 0
         or request.is_large
-        or broker.audit.allowed
+        or broker.audit.logs_allowed
         or broker.quotas.active
         or broker.draining.is_set()
     ):
         return None
-    request.opened = broker.fetch_sessions.open(body, request.version, client.principal)
+    request.fetch_context = broker.fetch_sessions.open(body, request.version, client.principal)
     read_committed = body.isolation_level == READ_COMMITTED
-    reads = _plan_reads(broker, client, request.opened.partitions, read_committed)
+    reads = _plan_reads(broker, client, request.fetch_context.partitions, read_committed)
     if not reads:  # also after an error of the session
         return None
     following = Following(broker, request, reads)
@@ -191,7 +191,7 @@ def try_follow(broker: Broker, request: Request, client: Session) -> Following |
 
 
 def _plan_reads(
-    broker: Broker, client: Session, partitions: Iterable[WantedPartition], read_committed: bool
+    broker: Broker, client: Session, partitions: Iterable[FetchedPartition], read_committed: bool
 ) -> list[Read] | None:
     """Return a read for each partition, or None if one of them needs the normal handler.
 
@@ -210,5 +210,5 @@ def _plan_reads(
                 return None
         if topic is None or not 0 <= partition.partition < topic.partitions or partition.last_fetched_epoch >= 0:
             return None
-        reads.append(read_of(partition, topic, read_committed))
+        reads.append(build_read(partition, topic, read_committed))
     return reads

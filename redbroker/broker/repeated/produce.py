@@ -30,13 +30,13 @@ from redbroker.broker.api.produce import (
     PartitionResult,
     Response,
     TopicResult,
-    fail,
+    set_error,
 )
 from redbroker.broker.dispatch import Request, encode_response
-from redbroker.broker.requests.topic_lookup import outdated
+from redbroker.broker.requests.topic_lookup import translate_outdated_topic
 from redbroker.engine.log.appends import PendingBatches
 from redbroker.engine.metadata.producer_ids import TRANSACTIONAL_FROM
-from redbroker.wire.frame import PEEK
+from redbroker.wire.frame import REQUEST_START
 from redbroker.wire.record_set import INT64_MAX
 from redbroker.wire.records import Buffer, crc32c, read_header
 from redbroker.wire.repeated import compiled
@@ -81,7 +81,7 @@ class Repeats:
     def begin(self, done: Callable[[PendingBatches], object]) -> None:
         """Submit the batches to the log, which calls `done` with the results."""
         produce = self._produce
-        produce.log.submit_again(
+        produce.log.submit_repeated(
             produce.topic,
             produce.partition,
             PendingBatches(self.batches, done),
@@ -134,7 +134,7 @@ class RepeatedProduce:
         [partition_data] = self._topic_data.partition_data
         partition_data.records = None  # the frame is not needed any more
         self.partition = partition_data.index
-        self.repeated_bytes = bytes(frame[PEEK.size : size_position])
+        self.repeated_bytes = bytes(frame[REQUEST_START.size : size_position])
 
         allowed_codecs = ALL_CODECS if topic.codec is None else 1 << topic.codec
         if request.version < ZSTD_SINCE:
@@ -162,7 +162,7 @@ class RepeatedProduce:
 
         That is also necessary if ACLs or the topic have changed, or if memory, quotas or timestamps must be checked.
         """
-        if not frames[0].startswith(self.repeated_bytes, PEEK.size):
+        if not frames[0].startswith(self.repeated_bytes, REQUEST_START.size):
             return None
         broker = self._broker
         topic = self.topic
@@ -170,7 +170,7 @@ class RepeatedProduce:
         if (
             broker.authorizer.version != self._acl_version
             or broker.engine.topics.get(topic.name) is not topic
-            or broker.engine.pressure.active
+            or broker.engine.pressure.is_memory_short
             or broker.quotas.active
             or topic.timestamp_before_max_ms < now_ms  # the topic limits how old a timestamp may be
         ):
@@ -186,7 +186,7 @@ class RepeatedProduce:
         offsets = stored.offsets
         if offsets:  # all batches were appended, so the responses differ only in their correlation ids and offsets
             nbytes = sum(map(len, repeats.batches))
-            metrics.topic(self.topic.name).appended(repeats.record_count, nbytes, repeats.request_count)
+            metrics.get_topic_stats(self.topic.name).count_appended(repeats.record_count, nbytes, repeats.request_count)
             request_stats.count_requests(ErrorCode.NONE, seconds, repeats.request_count)
             responses = compiled.encode_responses(
                 self._bytes_before_offsets,
@@ -206,7 +206,7 @@ class RepeatedProduce:
             else:
                 request_stats.count_requests(ErrorCode.NONE, seconds)
                 if not outcome.duplicate:
-                    metrics.topic(self.topic.name).appended(read_header(batch).count, len(batch))
+                    metrics.get_topic_stats(self.topic.name).count_appended(read_header(batch).count, len(batch))
         return segments
 
     def _encode_one_response(self, correlation_id: int, outcome: Appended | KafkaError) -> list[Any]:
@@ -214,7 +214,7 @@ class RepeatedProduce:
         result = PartitionResult(self.partition)
         if isinstance(outcome, KafkaError):
             uses_topic_id = not self._topic_data.name
-            fail(result, outdated(outcome, self._broker.engine.topics, uses_topic_id))
+            set_error(result, translate_outdated_topic(outcome, self._broker.engine.topics, uses_topic_id))
         else:
             result.base_offset = outcome.base_offset
             result.log_start_offset = outcome.log_start_offset
@@ -255,7 +255,7 @@ def learn_produce(broker: Broker, request: Request, session: Session) -> Repeate
         or topic is None
         or topic.log_append_time
         or topic.mirror_source
-        or broker.audit.allowed
+        or broker.audit.logs_allowed
         or not 0 <= partition_data.index < topic.partitions
     ):
         return None

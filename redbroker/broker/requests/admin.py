@@ -11,7 +11,7 @@ import logging
 from collections import Counter
 from collections.abc import Hashable, Iterable
 
-from redbroker.base.errors import ErrorCode, KafkaError, without_servers
+from redbroker.base.errors import ErrorCode, KafkaError, hide_redis_addresses
 from redbroker.broker.request_context import RequestContext
 from redbroker.engine.metadata.topic import Topic, check_name
 from redbroker.wire.frame import CLIENT_ID
@@ -52,7 +52,7 @@ def find_duplicates(keys: Iterable[Hashable]) -> set[Hashable]:
 
 def format_error_message(error: KafkaError) -> str:
     """Return the error's message for a client, cut to a length that every version can encode."""
-    return without_servers(error.message)[:MESSAGE_LENGTH_MAX]
+    return hide_redis_addresses(error.message)[:MESSAGE_LENGTH_MAX]
 
 
 async def refresh_topics(ctx: RequestContext) -> None:

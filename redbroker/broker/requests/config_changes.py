@@ -16,7 +16,7 @@ from redbroker.broker.requests.config_resources import (
     ALTER_PERMISSIONS,
     ConfigResourceType,
     build_request_error,
-    build_static_configs,
+    build_worker_configs,
     describe_resource,
     find_worker,
     require_config_permission,
@@ -26,7 +26,7 @@ from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIG
 from redbroker.settings.kafka_configs.types import Config
 from redbroker.settings.kafka_configs.values import (
     HIDDEN,
-    topic_default,
+    resolve_topic_default,
 )
 from redbroker.wire.schema import Struct
 
@@ -76,7 +76,7 @@ async def alter_resources(request: Any, response_struct: Struct, plan_changes: P
             if request.validate_only:
                 await store_changes(changes.set, changes.unset, validate_only=True)
             else:
-                async with ctx.changing("change configs", **build_audit_fields(resource, changes, current)):
+                async with ctx.audit_block("change configs", **build_audit_fields(resource, changes, current)):
                     await store_changes(changes.set, changes.unset)
             errors.append(None)
         except KafkaError as error:
@@ -122,10 +122,10 @@ def prepare_resource(
     if resource_type == ConfigResourceType.TOPIC:
         topic = get_existing_topic(ctx, name)
         broker_configs = topics.configs.broker
-        static_values = build_static_configs(ctx)
+        static_values = build_worker_configs(ctx)
 
         def get_topic_default(config_name: str) -> str:
-            return topic_default(config_name, broker_configs, static_values)
+            return resolve_topic_default(config_name, broker_configs, static_values)
 
         return CurrentConfigs(TOPIC_CONFIGS, topic.configs, get_topic_default), partial(topics.configure, topic.name)
 
@@ -133,11 +133,13 @@ def prepare_resource(
         if not name:
             raise build_request_error("Default group resources are not allowed.")
         values = {config.name: config.value or "" for config in describe_resource(resource_type, name, ctx)}
-        current = CurrentConfigs(GROUP_CONFIGS, topics.configs.of_group(name), lambda config_name: values[config_name])
+        current = CurrentConfigs(
+            GROUP_CONFIGS, topics.configs.get_group_configs(name), lambda config_name: values[config_name]
+        )
         return current, partial(topics.configs.change_group, name)
 
     worker = find_worker(resource_type, name, ctx)
-    static_values = build_static_configs(ctx, worker)
+    static_values = build_worker_configs(ctx, worker)
 
     def get_broker_default(config_name: str) -> str:
         return static_values.get(config_name, BROKER_CONFIGS[config_name].default or "")

@@ -26,13 +26,13 @@ from redbroker.engine.metadata.rendezvous import Worker
 from redbroker.machines.classic_group import INITIAL_DELAY_MS
 from redbroker.security.permissions import Permission
 from redbroker.settings.config import Settings
-from redbroker.settings.kafka_configs.types import ConfigSource, Described, Source
+from redbroker.settings.kafka_configs.types import ConfigDescription, ConfigSource, SourcedValue
 from redbroker.settings.kafka_configs.values import (
+    build_static_configs,
     describe_broker,
     describe_group,
     describe_topic,
-    static_configs,
-    topic_default,
+    resolve_topic_default,
 )
 
 DESCRIBE_PERMISSIONS = (
@@ -65,11 +65,11 @@ def format_log_dir(settings: Settings) -> str:
     return without_credentials.partition("#")[0]
 
 
-def build_static_configs(ctx: RequestContext, worker: Worker | None = None) -> dict[str, str]:
+def build_worker_configs(ctx: RequestContext, worker: Worker | None = None) -> dict[str, str]:
     """Return this worker's static broker configs. The node id, addresses and rack are those of `worker`, if given."""
     directory = format_log_dir(ctx.settings)
     durability = ctx.engine.durability
-    configs = static_configs(
+    configs = build_static_configs(
         ctx.settings,
         log_dir=directory,
         log_dirs=directory,
@@ -102,18 +102,18 @@ def format_listeners(worker: Worker) -> str:
 
 def get_cluster_defaults(ctx: RequestContext, static_values: Mapping[str, str]) -> dict[str, str]:
     """Return the dynamic broker configs. If no client has set min.insync.replicas, add the value that is in effect."""
-    min_insync_replicas = topic_default("min.insync.replicas", {}, static_values)
+    min_insync_replicas = resolve_topic_default("min.insync.replicas", {}, static_values)
     return {"min.insync.replicas": min_insync_replicas, **ctx.engine.topics.configs.broker}
 
 
-def describe_topic_configs(overrides: Mapping[str, str], ctx: RequestContext) -> list[Described]:
+def describe_topic_configs(overrides: Mapping[str, str], ctx: RequestContext) -> list[ConfigDescription]:
     """Return all configs of a topic, sorted by name. `overrides` are those that are set on the topic itself."""
-    static_values = build_static_configs(ctx)
+    static_values = build_worker_configs(ctx)
     cluster_defaults = get_cluster_defaults(ctx, static_values)
     return sorted(describe_topic(overrides, cluster_defaults, static_values))
 
 
-def describe_resource(resource_type: int, name: str, ctx: RequestContext) -> list[Described]:
+def describe_resource(resource_type: int, name: str, ctx: RequestContext) -> list[ConfigDescription]:
     """Return all configs of a resource, sorted by name. Raise KafkaError if there is no such resource."""
     if resource_type == ConfigResourceType.TOPIC:
         topic = get_existing_topic(ctx, name)
@@ -122,9 +122,11 @@ def describe_resource(resource_type: int, name: str, ctx: RequestContext) -> lis
     if resource_type == ConfigResourceType.GROUP:
         if not name:
             raise build_request_error("Group name must not be empty")
-        return sorted(describe_group(stored_configs.of_group(name), stored_configs.broker, build_static_configs(ctx)))
+        return sorted(
+            describe_group(stored_configs.get_group_configs(name), stored_configs.broker, build_worker_configs(ctx))
+        )
     worker = find_worker(resource_type, name, ctx)
-    static_values = build_static_configs(ctx, worker)
+    static_values = build_worker_configs(ctx, worker)
     configs = sorted(describe_broker(get_cluster_defaults(ctx, static_values), static_values))
     if worker is None:  # as in Kafka, the cluster has only dynamic configs
         dynamic_configs = [config for config in configs if config.source is ConfigSource.DYNAMIC_DEFAULT_BROKER]
@@ -132,12 +134,12 @@ def describe_resource(resource_type: int, name: str, ctx: RequestContext) -> lis
     return [mark_as_node_config(config) if config.name in stored_configs.broker else config for config in configs]
 
 
-def mark_as_node_config(config: Described) -> Described:
+def mark_as_node_config(config: ConfigDescription) -> ConfigDescription:
     """Return a copy of a config with the source DYNAMIC_BROKER, as if a client had set it for a single node.
 
     Dynamic configs always apply to all workers. But tools that ask for a node filter by this source.
     """
-    node_synonym = Source(config.name, config.value, ConfigSource.DYNAMIC_BROKER)
+    node_synonym = SourcedValue(config.name, config.value, ConfigSource.DYNAMIC_BROKER)
     return config._replace(source=node_synonym.source, synonyms=(node_synonym, *config.synonyms))
 
 

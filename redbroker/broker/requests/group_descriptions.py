@@ -18,7 +18,7 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import format_error_message
 from redbroker.broker.requests.groups import find_rejected_groups
 from redbroker.broker.requests.pacing import iterate_in_turns
-from redbroker.engine.groups.errors import coordinator_error
+from redbroker.engine.groups.errors import to_coordinator_error_code
 from redbroker.machines.assigned_group import AssignedGroup
 from redbroker.machines.assignors import Partitions
 from redbroker.machines.reconciliation import partitions_to_json
@@ -66,7 +66,7 @@ async def build_group_entries(
                 except KafkaError as error:
                     entry = build_error_entry(name, error)
             if include_operations and not entry.error_code:
-                entry.authorized_operations = ctx.authorized_operations(ResourceType.GROUP, name)
+                entry.authorized_operations = ctx.get_authorized_operations(ResourceType.GROUP, name)
             remaining_bytes -= estimate_bytes(entry)
             entries.append(entry)
     return entries
@@ -100,7 +100,9 @@ def build_describe_error_response(response_struct: Struct, request: Any, error: 
 def build_group_error_entry(response_struct: Struct, name: str, error: KafkaError) -> Any:
     """Return the entry of a consumer, share or streams group that cannot be described because of this error."""
     GroupEntry = response_struct.struct("groups")
-    return GroupEntry(error_code=coordinator_error(error), error_message=format_error_message(error), group_id=name)
+    return GroupEntry(
+        error_code=to_coordinator_error_code(error), error_message=format_error_message(error), group_id=name
+    )
 
 
 def require_group(name: str, group: Any, group_type: str, ctx: RequestContext) -> None:

@@ -10,7 +10,7 @@ from pydantic import Field, TypeAdapter
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import Topic
 from redbroker.jobs.batches import HEADERS_MAX
-from redbroker.jobs.store import Ms, Text
+from redbroker.jobs.store import BoundedString, Ms
 from redbroker.wire.record_set import count_headers
 from redbroker.wire.records import HEADER_BYTES, build_batch, iter_records
 from redbroker.wire.validation import check_produced
@@ -26,10 +26,10 @@ REPORT_BYTES_MAX = {"errors": 1_200, "running": 32_768, "functions": 524_288}
 Attempts = Annotated[int, Field(ge=0, le=10**9)]
 Seconds = Annotated[float, Field(ge=-1e12, le=1e12)]
 PERIODS = TypeAdapter[Any](
-    Annotated[list[tuple[Text, Ms, Ms, Attempts, Attempts, Seconds, Seconds]], Field(fail_fast=True)]
+    Annotated[list[tuple[BoundedString, Ms, Ms, Attempts, Attempts, Seconds, Seconds]], Field(fail_fast=True)]
 )
 """Validates a report on functions. Each row has the fields of `Period` in `jobs/activity.py`."""
-RUNNING = TypeAdapter(tuple[Text, dict[Text, Ms]])
+RUNNING = TypeAdapter(tuple[BoundedString, dict[BoundedString, Ms]])
 """Validates a report on running jobs: the process, and for how long each job has run."""
 
 

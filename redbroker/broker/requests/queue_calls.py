@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 import orjson
 from pydantic import ValidationError
 
-from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.broker.requests.queue_arguments import check_report, check_schedule, check_value_count, rebuild_job_batch
 from redbroker.broker.requests.queue_permissions import (
     CALL_PERMISSIONS,
@@ -23,8 +23,8 @@ from redbroker.broker.requests.queue_quotas import get_user_semaphore, take_turn
 from redbroker.broker.requests.queue_results import QueueResults
 from redbroker.engine.loads import count_load
 from redbroker.engine.metadata.topic import Topic
-from redbroker.jobs.call_format import CALLS_MAX, CONSUMING, format_of
-from redbroker.jobs.records import level_names, state_id
+from redbroker.jobs.call_format import CALLS_MAX, CONSUMING_CALLS, get_call_format
+from redbroker.jobs.records import list_priority_topics, to_state_id
 from redbroker.jobs.redis_store import RedisStore
 from redbroker.jobs.store import Ending
 from redbroker.security.permissions import Permission
@@ -71,7 +71,7 @@ async def run_call(call: Any, ctx: RequestContext) -> bytes:
         # Members have a category of their own, because senders must not hold up the jobs that run.
         category = "member" if permissions is MEMBER_PERMISSIONS else "call"
         concurrent_max = CALLS_MAX
-    quota = CONSUMER_BYTES if call_name in CONSUMING else PRODUCER_BYTES
+    quota = CONSUMER_BYTES if call_name in CONSUMING_CALLS else PRODUCER_BYTES
     async with take_turn(category, quota, ctx, concurrent_max, waits_for_quota=False):
         count_load(len(queue) + len(call.arguments) + len(call.data or b""))
         return await execute_call(call, authorize(), ctx)
@@ -92,13 +92,13 @@ async def execute_call(call: Any, topics: Sequence[Topic], ctx: RequestContext) 
             # Only a new queue needs more permissions, and has a line in the audit log.
             ctx.require(Permission.ALTER_CONFIGS_GROUP, queue)
             if arguments["priorities"]:
-                for topic_name in level_names(queue):
+                for topic_name in list_priority_topics(queue):
                     ctx.require(Permission.DESCRIBE_TOPIC, topic_name)
-            async with ctx.changing("create queue", queue=queue):
+            async with ctx.audit_block("create queue", queue=queue):
                 await store.create(**arguments)
         method = getattr(store, call_name)
         result = await method(**arguments)
-        return format_of(call_name).result.dump_json(result)
+        return get_call_format(call_name).result.dump_json(result)
     except ValidationError as error:
         raise KafkaError(ErrorCode.INVALID_REQUEST, format_validation_error(error)) from None
     except ValueError as error:
@@ -121,12 +121,12 @@ async def parse_arguments(call: Any, topics: Sequence[Topic], ctx: RequestContex
     """
     call_name = call.call
     data = bytes(call.data or b"")
-    parameter_types, arguments_model, _ = format_of(call_name)
+    parameter_types, arguments_model, _ = get_call_format(call_name)
     arguments_json = bytes(call.arguments)
     check_value_count(call_name, arguments_json)
     arguments = vars(arguments_model.model_validate_json(arguments_json))
     if "id" in arguments:
-        arguments["id"] = state_id(arguments["id"])
+        arguments["id"] = to_state_id(arguments["id"])
     if "topic" in parameter_types:
         arguments["topic"] = None
         is_topic_required = parameter_types["topic"] is Topic
@@ -141,7 +141,7 @@ async def parse_arguments(call: Any, topics: Sequence[Topic], ctx: RequestContex
     else:
         check_data(call_name, data)
 
-    if call_name == "end" and arguments["level"] not in level_names(call.queue):
+    if call_name == "end" and arguments["level"] not in list_priority_topics(call.queue):
         raise ValueError("The level is no topic of the queue.")
     if call_name == "create" and await ctx.engine.topics.find(call.queue) is None:
         raise build_no_topic_error()
@@ -169,7 +169,7 @@ async def find_call_topic(call: Any, topics: Sequence[Topic], partition: int, ct
         await ctx.engine.topics.reload()
         topics = require_queue_permissions(ctx, CALL_PERMISSIONS[call.call], call.queue)
         topic = find_queue_topic(topics, call.topic_id, partition)
-    return raised(topic)
+    return value_or_raise(topic)
 
 
 def check_data(call_name: str, data: bytes) -> None:

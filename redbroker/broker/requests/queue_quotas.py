@@ -9,7 +9,7 @@ from time import monotonic
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.quotas import overdrawn
+from redbroker.broker.quotas import make_overdrawn_error
 from redbroker.engine.loads import counting_loads
 from redbroker.security.quota_rates import PAUSE_S_MAX
 from redbroker.security.quotas import CONSUMER_BYTES
@@ -40,8 +40,8 @@ def _charge_loads(quota: str, ctx: RequestContext, deadline_s: float) -> Iterato
     def charge_and_check() -> None:
         """Charge the loaded bytes. Raise KafkaError if the quota is overdrawn, or if the deadline has passed."""
         charge()
-        if quotas.exceeded(quota, ctx) and ctx.throttle_ms >= PAUSE_S_MAX * 1000:
-            raise overdrawn(quota)
+        if quotas.throttle_if_exceeded(quota, ctx) and ctx.throttle_ms >= PAUSE_S_MAX * 1000:
+            raise make_overdrawn_error(quota)
         if monotonic() > deadline_s:
             message = f"The worker has stopped this after {TURN_S:.0f} seconds. fix: repeat it, or use --storage"
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, message)
@@ -56,7 +56,7 @@ def _charge_loads(quota: str, ctx: RequestContext, deadline_s: float) -> Iterato
 
 def get_user_semaphore(category: str, ctx: RequestContext, concurrent_max: int) -> asyncio.Semaphore:
     """Return the semaphore that limits a user's concurrent requests of one category, across all of its clients."""
-    return ctx.broker.turns.setdefault((ctx.session.holder, category), asyncio.Semaphore(concurrent_max))
+    return ctx.broker.turns.setdefault((ctx.session.user_or_machine, category), asyncio.Semaphore(concurrent_max))
 
 
 @asynccontextmanager
@@ -77,7 +77,7 @@ async def take_turn(
     """
     deadline_s = monotonic() + TURN_S
     async with get_user_semaphore(category, ctx, concurrent_max):
-        while waits_for_quota and quota == CONSUMER_BYTES and ctx.broker.quotas.exceeded(quota, ctx):
+        while waits_for_quota and quota == CONSUMER_BYTES and ctx.broker.quotas.throttle_if_exceeded(quota, ctx):
             throttle_s = ctx.throttle_ms / 1000
             if monotonic() + throttle_s > deadline_s:
                 message = f"The quota {quota} is exceeded. Retry later, or increase the quota."

@@ -65,11 +65,11 @@ class QueueResults:
         That is the queue that has the id, if the client may read it or send to it. Otherwise it is the queue in which
         the user has stored a job under the second id.
         """
-        queue = await self._results.queue_of(job_id)
+        queue = await self._results.find_queue(job_id)
         permissions = (*READER_PERMISSIONS, *SENDER_PERMISSIONS)
         if queue and any(self._ctx.allows(permission, queue, quiet=True) for permission in permissions):
             return queue
-        return await self._results.queue_of(self._build_user_entry_id(job_id)) or ""
+        return await self._results.find_queue(self._build_user_entry_id(job_id)) or ""
 
     def _build_user_entry_id(self, job_id: str) -> str:
         """Return the id of the entry that names the queue in which this user has a job under the second id."""
@@ -89,9 +89,9 @@ class QueueResults:
         ctx = self._ctx
         stored_id, job = await self._find_job(job_id)
         redis_key = ResultKeys(ctx.settings.key_prefix, stored_id).result
-        rejection = ctx.engine.pressure.rejection(redis_key)
+        rejection = ctx.engine.pressure.get_rejection(redis_key)
         if job and job.value is not None and method_name in ("begin", "store", "cancel"):
-            count_load(await self._results.value_bytes(stored_id))  # their scripts load the value
+            count_load(await self._results.measure_value(stored_id))  # their scripts load the value
         if not await self._has_topic():
             rejection = build_no_topic_error()
 
@@ -102,7 +102,7 @@ class QueueResults:
             is_cancelled = job is not None and job.cancel
             # The mark of a cancellation has no expiry until such a call ends it, so this call always runs.
             ends_cancellation = is_cancelled and (method_name == "begin" or fields.get("cancelled"))
-            if ctx.engine.pressure.share(redis_key) > MEMORY_SHARE_MAX and not ends_cancellation:
+            if ctx.engine.pressure.get_used_share(redis_key) > MEMORY_SHARE_MAX and not ends_cancellation:
                 if method_name == "cancel":
                     raise rejection
                 return get_skipped_result(method_name, is_cancelled=is_cancelled)
@@ -114,7 +114,7 @@ class QueueResults:
                 await self._remember_queue(job_id)
         elif method_name == "register" and job.sent and not self._is_member():
             # A client that may only send can repeat the registration, but not change it.
-            delay_ms = max(0, Origin.of(job).due_ms - job.now_ms)
+            delay_ms = max(0, Origin.from_state(job).due_ms - job.now_ms)
             args = (self._queue, job.sent, delay_ms)
 
         method = getattr(self._results, method_name)
@@ -143,7 +143,7 @@ class QueueResults:
 
     async def _remember_queue(self, job_id: str) -> None:
         """Store that this user means a job of this queue by the id, unless the user has such an entry already."""
-        if await self._results.queue_of(self._build_user_entry_id(job_id)) is None:
+        if await self._results.find_queue(self._build_user_entry_id(job_id)) is None:
             await self._results.note(self._build_user_entry_id(job_id), queue=self._queue)
 
     def _is_member(self) -> bool:

@@ -69,7 +69,7 @@ def check_partition(topic: Topic | ErrorCode, partition_index: int) -> Topic | E
     return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
 
-def outdated(error: KafkaError, topics: Topics, by_id: bool = False) -> KafkaError:
+def translate_outdated_topic(error: KafkaError, topics: Topics, by_id: bool = False) -> KafkaError:
     """Return the error of the log as clients must receive it.
 
     UNKNOWN_TOPIC_ID means that the topic was deleted and created again, and this worker has the old one in its cache.

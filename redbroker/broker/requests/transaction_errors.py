@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine.groups.errors import coordinator_error
+from redbroker.engine.groups.errors import to_coordinator_error_code
 
 FENCED_SINCE = {"InitProducerId": 4, "AddPartitionsToTxn": 2, "AddOffsetsToTxn": 2, "EndTxn": 2}
 """The first version of each API whose clients know PRODUCER_FENCED. Other APIs never return it (KIP-588)."""
@@ -14,4 +14,4 @@ def translate_transaction_error(error: KafkaError, api_name: str, version: int) 
     knows_fenced = api_name in FENCED_SINCE and version >= FENCED_SINCE[api_name]
     if error.code is ErrorCode.PRODUCER_FENCED and not knows_fenced:
         return ErrorCode.INVALID_PRODUCER_EPOCH
-    return coordinator_error(error)
+    return to_coordinator_error_code(error)

@@ -65,7 +65,9 @@ async def retry_outdated_appends(
         if not isinstance(result, KafkaError) or not append.transaction or result.code not in OUTDATED:
             return result
         writes = ctx.engine.transactional_writes
-        second_result = await writes.again(transactional_id, append, result, timeout_ms, add=ctx.version >= ADDS_SINCE)
+        second_result = await writes.append_again(
+            transactional_id, append, result, timeout_ms, add=ctx.version >= ADDS_SINCE
+        )
         if isinstance(second_result, KafkaError):
             return translate_produce_error(second_result, ctx.version)
         return second_result

@@ -23,7 +23,7 @@ class ConnectionState:
         self.on_end: Callable[[], None] | None = None
         """Ends the share sessions of the connection, if it has begun any."""
 
-    def know_transaction(self, transactional_id: str, transaction_number: int) -> None:
+    def remember_transaction(self, transactional_id: str, transaction_number: int) -> None:
         """Remember that the client knows this transaction of a transactional id.
 
         If `known_transactions` is full, all others are forgotten: their clients repeat EndTxn once.

@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.engine.storage import Address, read_address
+from redbroker.engine.storage import Address, parse_address
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -85,7 +85,7 @@ class Copies:
         if remaining_s > 0:  # otherwise a master hangs
             await asyncio.wait([self._read_task], timeout=remaining_s)
 
-    def of(self, topic: Topic, partition: int, leader: int) -> Replicas:
+    def get_replicas(self, topic: Topic, partition: int, leader: int) -> Replicas:
         """Return the node ids of a partition's replicas: the worker `leader`, and with voters the other copies."""
         storage = self._engine.storage
         if storage.quorum is None:
@@ -93,11 +93,11 @@ class Copies:
             return Replicas(all=only_leader, in_sync=only_leader, eligible=[])
         if storage.quorum is not self._state:
             self._apply_state(storage.quorum)
-        master = self._engine.log.master_of(topic, partition)
+        master = self._engine.log.get_master(topic, partition)
         others = self._replicas_by_address.get(master, Replicas(all=[], in_sync=[], eligible=[]))
         return Replicas(all=[leader, *others.all], in_sync=[leader, *others.in_sync], eligible=others.eligible)
 
-    def version(self) -> object:
+    def get_version_token(self) -> object:
         """Return a token for caches: the same object as long as the replicas of all partitions stay the same."""
         quorum = self._engine.storage.quorum
         if quorum is None:
@@ -111,7 +111,7 @@ class Copies:
     async def _read_connected(self) -> None:
         """Ask each master which of its replicas are connected, and have the node ids computed anew at the next use."""
         try:
-            masters = await self._engine.status.masters()
+            masters = await self._engine.status.load_masters()
             self._connected_by_master = {
                 address: set(parse_connected_replicas(master.info)) for address, master in masters.items() if master
             }
@@ -131,7 +131,7 @@ class Copies:
         for shard in state.shards:
             replicas = self._number_copies(shard, first_node_id)
             for copy in shard.copies:
-                self._replicas_by_address[read_address(copy)] = replicas
+                self._replicas_by_address[parse_address(copy)] = replicas
             first_node_id += len(shard.copies)
         slots_by_shard = [shard.slots for shard in state.shards]
         if previous_replicas != self._replicas_by_address or slots_by_shard != self._slots_by_shard:
@@ -151,7 +151,7 @@ class Copies:
             replicas.all.append(node_id)
             if copy not in shard.in_sync:
                 continue
-            if connected_addresses is None or read_address(copy) in connected_addresses:
+            if connected_addresses is None or parse_address(copy) in connected_addresses:
                 replicas.in_sync.append(node_id)
             else:
                 replicas.eligible.append(node_id)

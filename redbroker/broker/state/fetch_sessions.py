@@ -34,10 +34,10 @@ NO_ID = UUID(int=0)
 NOT_SENT = -1  # never equal to an offset, so that the next result is sent
 
 Key = tuple[UUID | str, int]
-Results = Sequence[tuple["WantedPartition", Any]]
+Results = Sequence[tuple["FetchedPartition", Any]]
 
 
-class WantedPartition:
+class FetchedPartition:
     """One partition that a client fetches. From v13 on, `topic` is empty; before, `topic_id` is zero.
 
     The `sent_…` offsets are those that the client has last received in its session.
@@ -104,7 +104,7 @@ class FetchSession:
     __slots__ = ("epoch", "id", "owner", "partitions", "used_s", "uses_topic_ids")
 
     def __init__(
-        self, id: int, owner: str, partitions: dict[Key, WantedPartition], uses_topic_ids: bool, now_s: float
+        self, id: int, owner: str, partitions: dict[Key, FetchedPartition], uses_topic_ids: bool, now_s: float
     ) -> None:
         self.id = id
         self.owner = owner
@@ -122,7 +122,7 @@ class FetchContext:
 
     __slots__ = ("error", "partitions", "session_id")
 
-    def __init__(self, partitions: list[WantedPartition], error: ErrorCode = ErrorCode.NONE) -> None:
+    def __init__(self, partitions: list[FetchedPartition], error: ErrorCode = ErrorCode.NONE) -> None:
         self.error = error
         self.partitions = partitions
         self.session_id = NO_SESSION
@@ -138,7 +138,7 @@ class FullContext(FetchContext):
     __slots__ = ("_owner", "_sessions", "_uses_topic_ids")
 
     def __init__(
-        self, sessions: FetchSessions, owner: str, partitions: list[WantedPartition], uses_topic_ids: bool
+        self, sessions: FetchSessions, owner: str, partitions: list[FetchedPartition], uses_topic_ids: bool
     ) -> None:
         super().__init__(partitions)
         self._owner = owner
@@ -239,7 +239,7 @@ class FetchSessions:
             return FetchContext([], ErrorCode.FETCH_SESSION_TOPIC_ID_ERROR)
         return self._advance(session, request)
 
-    def create(self, partitions: Sequence[WantedPartition], uses_topic_ids: bool, owner: str = "") -> int:
+    def create(self, partitions: Sequence[FetchedPartition], uses_topic_ids: bool, owner: str = "") -> int:
         """Create a session and return its id, or 0 if there are no partitions or too many sessions."""
         if not partitions or not self._make_room(len(partitions)):
             return NO_SESSION
@@ -303,15 +303,15 @@ def make_key(topic: str, topic_id: UUID, partition: int, uses_topic_ids: bool) -
     return (topic_id if uses_topic_ids else topic), partition
 
 
-def read_partitions(request: Any, uses_topic_ids: bool) -> dict[Key, WantedPartition]:
+def read_partitions(request: Any, uses_topic_ids: bool) -> dict[Key, FetchedPartition]:
     """Return the partitions of a Fetch request by their keys. If one occurs twice, the last one is used."""
-    partitions: dict[Key, WantedPartition] = {}
+    partitions: dict[Key, FetchedPartition] = {}
     for topic in request.topics:
         name = "" if uses_topic_ids else topic.topic
         topic_id = topic.topic_id if uses_topic_ids else NO_ID
         for requested in topic.partitions:
             key = make_key(name, topic_id, requested.partition, uses_topic_ids)
-            partitions[key] = WantedPartition(name, topic_id, requested)
+            partitions[key] = FetchedPartition(name, topic_id, requested)
     return partitions
 
 

@@ -117,7 +117,7 @@ class FrameBudget:
             heavy_user=heavy_user,
         )
 
-    def count_unread(self, receiver: Receiver, nbytes: int, now_s: float) -> None:
+    def set_unread_bytes(self, receiver: Receiver, nbytes: int, now_s: float) -> None:
         """Set the size of the responses that a client has not read yet. 0 means that it has read enough.
 
         Fetch responses become smaller when all clients together reach `bytes_max`. If they reach twice as much, the

@@ -82,7 +82,7 @@ class LeaderEpochs:
         self._cache: dict[UUID, CachedEpochs] = {}
         self._read_tasks: dict[UUID, asyncio.Task[None]] = {}
 
-    async def of(self, topics: Sequence[Topic]) -> list[tuple[int, ...]]:
+    async def load(self, topics: Sequence[Topic]) -> list[tuple[int, ...]]:
         """Return the epochs of each topic by partition. Unknown ones are `UNKNOWN`.
 
         Outdated epochs are read from Redis first. After `READ_TIMEOUT_S`, the cached ones are returned instead.
@@ -143,7 +143,7 @@ class LeaderEpochs:
             for chunk in split_into_chunks(partitions, PARTITIONS_PER_TURN):
                 if master_tasks:
                     await asyncio.sleep(0)  # let other tasks run
-                for master_partitions in self._engine.log.by_master(chunk):
+                for master_partitions in self._engine.log.group_by_master(chunk):
                     task = asyncio.create_task(self._read_from_master(master_partitions))
                     master_tasks.append(task)
             await asyncio.gather(*master_tasks)
@@ -160,7 +160,7 @@ class LeaderEpochs:
     async def _read_from_master(self, partitions: Sequence[tuple[Topic, int]]) -> None:
         """Read the epochs of partitions of one master into the cache. After an error, the cached epoch stays."""
         for chunk in split_into_chunks(partitions, PARTITIONS_PER_CALL):
-            epochs = await self._engine.log.leader_epochs(chunk)
+            epochs = await self._engine.log.load_leader_epochs(chunk)
             for (topic, partition), epoch in zip(chunk, epochs, strict=True):
                 cached = self._cache.get(topic.id) or self._cache.setdefault(topic.id, CachedEpochs())
                 cached.raise_to(partition, UNKNOWN if isinstance(epoch, KafkaError) else epoch)

@@ -20,7 +20,7 @@ from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-from redbroker.base.background import Tasks
+from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.metadata.creators import CREATOR, limit_for
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("redbroker.broker.share_sessions")
 
-BEGIN = 0
-END = -1
+BEGIN_EPOCH = 0
+END_EPOCH = -1
 EPOCH_MAX = 2**31 - 1
 
 Partition = tuple[UUID, int]
@@ -73,7 +73,7 @@ class ShareSession:
             exists=group_exists,
         )
 
-    def change(self, added: Iterable[Partition], removed: Iterable[Partition], partitions_max: int) -> None:
+    def change_partitions(self, added: Iterable[Partition], removed: Iterable[Partition], partitions_max: int) -> None:
         """Add and remove partitions. If more than `partitions_max` remain, remove all and raise INVALID_REQUEST."""
         self.partitions |= dict.fromkeys(added)
         for partition in removed:
@@ -83,7 +83,7 @@ class ShareSession:
             message = f"A share session cannot have more than {partitions_max:,} partitions. So many exist."
             raise KafkaError(ErrorCode.INVALID_REQUEST, message)
 
-    def served(self, partitions: Iterable[Partition]) -> None:
+    def note_served(self, partitions: Iterable[Partition]) -> None:
         """Remember that the member has received records of these partitions, and move them behind the others."""
         for partition in partitions:
             self.holding.add(partition)
@@ -102,7 +102,7 @@ class ShareSessions:
         self.sessions_max = sessions_max
         self._engine = engine
         self._sessions: dict[tuple[str, str], ShareSession] = {}
-        self._releasing = Tasks()
+        self._releasing = TaskSet()
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -131,12 +131,12 @@ class ShareSessions:
     def advance(self, group: str, member: str, epoch: int) -> ShareSession:
         """Return the member's existing session for a request with this epoch, and advance it to the next epoch.
 
-        With the epoch `END`, only return it. Raises KafkaError if there is no session, or if it has another epoch.
+        With the epoch `END_EPOCH`, only return it. Raises KafkaError if there is no session, or if it has another epoch.
         """
         session = self._sessions.get((group, member))
         if session is None:
             raise KafkaError(ErrorCode.SHARE_SESSION_NOT_FOUND, "This worker has no session of the member.")
-        if epoch != END:
+        if epoch != END_EPOCH:
             if epoch != session.epoch:
                 raise KafkaError(
                     ErrorCode.INVALID_SHARE_SESSION_EPOCH, f"The session has epoch {session.epoch}, not {epoch}."

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.base.background import Tasks
+from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
@@ -64,7 +64,7 @@ class Commits:
         self._engine = engine
         self.membership: Membership | None = None
         """The membership whose epoch commits contain; None if the partitions were assigned without the group."""
-        self._background = Tasks()
+        self._background = TaskSet()
         self._waiting_commit: tuple[PendingOffsets, asyncio.Task[None]] | None = None
         """The last background commit, if it has not begun and no other commit was requested since."""
         self.lock = asyncio.Lock()
@@ -196,17 +196,17 @@ class Commits:
             self._config.group_id, partitions, stable=self._config.reads_committed
         )
 
-    def leader_epoch_of(self, partition: TopicPartition) -> int:
+    def get_leader_epoch(self, partition: TopicPartition) -> int:
         """Return the leader epoch to commit with any offset up to the position; -1 if it is unknown."""
         self._buffer.sync_position()
         state = self._partitions.get(partition)
         return -1 if state is None else state.record_epoch
 
-    async def truncated_to(self, partition: TopicPartition, leader_epoch: int) -> int | None:
+    async def find_truncation_offset(self, partition: TopicPartition, leader_epoch: int) -> int | None:
         """Return the offset from which records that were read in a leader epoch are lost; None if it is unknown."""
         return await load_epoch_end_offset(self._engine(), partition, leader_epoch)
 
-    def first_positions(self) -> dict[TopicPartition, int]:
+    def get_first_positions(self) -> dict[TopicPartition, int]:
         """Return the offset at which reading began, for each partition that had no committed offset.
 
         It is worth a commit, because the next consumer would begin later. With `earliest` it would not, so the result
@@ -221,7 +221,7 @@ class Commits:
         }
 
     def forget_first_position(self, partition: TopicPartition) -> None:
-        """Leave a partition out of `first_positions`: from now on, a commit of that offset could undo a later one."""
+        """Leave a partition out of `get_first_positions`: from now on, a commit of that offset could undo a later one."""
         if state := self._partitions.get(partition):
             state.first_position = UNKNOWN
 
@@ -284,7 +284,7 @@ class Commits:
                 if error.code is ErrorCode.STALE_MEMBER_EPOCH and membership is not None:
                     with contextlib.suppress(TimeoutError):
                         async with timeout(1):
-                            await membership.next_response()  # it has the new epoch
+                            await membership.wait_for_heartbeat()  # it has the new epoch
                 elif error.retriable:
                     await asyncio.sleep(RETRY_S * (attempt + 1))
                 else:

@@ -11,7 +11,7 @@ from pydantic_core import PydanticCustomError
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.base.units import time_ms
+from redbroker.base.units import parse_time_ms
 from redbroker.client.config import ClientConfig
 from redbroker.engine.metadata.topic import check_name
 
@@ -118,7 +118,7 @@ def _parse_duration_ms(policy: str) -> int | None:
     if prefix != "by_duration":
         return None
     if not duration.startswith("P"):
-        return time_ms(duration)
+        return parse_time_ms(duration)
     try:
         interval = DURATION.validate_python(duration)
     except ValidationError:

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 import anyio
 
-from redbroker.base.background import stop
-from redbroker.base.durations import Duration, time_left_s
+from redbroker.base.background import cancel_and_wait
+from redbroker.base.durations import Duration, parse_wait_s
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
@@ -404,13 +404,13 @@ class Consumer:
         if (type(timeout_ms) is int or type(timeout_ms) is float) and timeout_ms >= 0:  # saves a call for each poll
             timeout_s = timeout_ms / 1000
         else:
-            timeout_s = time_left_s("timeout_ms", timeout_ms)
+            timeout_s = parse_wait_s("timeout_ms", timeout_ms)
         self._check_not_in_transaction()
         buffer = self._buffer
         buffer.finish_polled()
         await self._let_other_tasks_run()
         has_records = buffer.index < len(buffer.records)
-        if has_records and (self.membership is None or not self.membership.overdue):
+        if has_records and (self.membership is None or not self.membership.is_session_overdue):
             return True
         return await self._wait_for_records(timeout_s)
 
@@ -603,7 +603,7 @@ class Consumer:
 
             await consumer.commit({TopicPartition(record.topic, record.partition): record.offset + 1})
         """
-        limit_ms = None if timeout_ms is None else time_left_s("timeout_ms", timeout_ms) * 1000
+        limit_ms = None if timeout_ms is None else parse_wait_s("timeout_ms", timeout_ms) * 1000
         await self.commits.commit(offsets, limit_ms)
 
     def commit_nowait(self, offsets: Offsets | None = None) -> asyncio.Task[None]:
@@ -661,4 +661,4 @@ class Consumer:
 
     async def _stop_task(self, name: str) -> None:
         """Cancel the task with this name, if there is one, and wait for its end."""
-        await stop(self._tasks.pop(name, None))
+        await cancel_and_wait(self._tasks.pop(name, None))

@@ -9,7 +9,7 @@ from operator import itemgetter
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.types import TopicPartition, record_name
+from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.types import ConsumerRecord
 from redbroker.wire.record_set import decode_records
@@ -90,7 +90,7 @@ def _deserialize(
         except Exception as cause:
             error = KafkaError(
                 ErrorCode.CORRUPT_MESSAGE,
-                f"{record_name(*partition, record.offset)}: the deserializer failed with"
+                f"{format_record_position(*partition, record.offset)}: the deserializer failed with"
                 f" {type(cause).__name__}: {cause}.",
             )
             error.__cause__ = cause

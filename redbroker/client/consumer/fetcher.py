@@ -18,7 +18,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from redbroker.base.background import all_of
+from redbroker.base.background import run_all
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.client.consumer.aborted import hide_aborted
@@ -77,7 +77,7 @@ class Fetcher:
         self._partitions = partitions
         self._fetch_committed = fetch_committed
         self._discard = discard
-        self._fetches = engine.log.fetches()
+        self._fetches = engine.log.create_fetches()
         self.in_group = False
         self.reassign: Callable[[TopicPartition], None] | None = None
         """If set, it is called for a partition whose log has lost polled records, and the fetcher does not go back."""
@@ -146,7 +146,7 @@ class Fetcher:
 
         states_with_versions = list(zip(existing, versions, strict=True))
         for chunk in split_into_chunks(states_with_versions, CONCURRENT_LOOK_UPS):
-            await all_of(*(find(state, version) for state, version in chunk))
+            await run_all(*(find(state, version) for state, version in chunk))
         self.arrived.set()
 
     async def _find_position(self, state: PartitionState, committed: Committed | None) -> None:

@@ -20,13 +20,13 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING
 from uuid import UUID, uuid4
 
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.config import warn_once
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.machines.assigned_group import HeartbeatResponse
-from redbroker.machines.assignors import NONE, Partitions
+from redbroker.machines.assignors import NO_PARTITIONS, Partitions
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.reconciliation import LEAVE, LEAVE_STATIC
 
@@ -82,8 +82,8 @@ class Membership:
         self._lose = lose
         self.member_id = str(uuid4())
         self.epoch = 0  # 0: not a member yet, so the next heartbeat joins
-        self.owned: Partitions = NONE  # what this member reads now
-        self.target: Partitions = NONE  # what the group wants it to read
+        self.owned: Partitions = NO_PARTITIONS  # what this member reads now
+        self.target: Partitions = NO_PARTITIONS  # what the group wants it to read
         self.reconciled = False  # whether the group has assigned all partitions of the target
         self.fatal: KafkaError | None = None
         """The error that ended the membership."""
@@ -123,7 +123,7 @@ class Membership:
         return self.epoch <= 0 or not self.reconciled or self.owned != self.target
 
     @property
-    def overdue(self) -> bool:
+    def is_session_overdue(self) -> bool:
         """Whether the session may have expired: the group has responded to no heartbeat for that long."""
         return self._confirmed_s > 0 and asyncio.get_running_loop().time() - self._confirmed_s > self._session_s
 
@@ -148,19 +148,19 @@ class Membership:
             unwatch()
             self._ended = True
             self._responded.set()  # no other response will arrive
-            await stop(self._reconciling)
+            await cancel_and_wait(self._reconciling)
 
     async def confirm_session(self) -> None:
         """Wait until the group has responded to a heartbeat within the session timeout. Usually it returns at once.
 
         Until then, other members may own the partitions. Raises `fatal` or RuntimeError if the membership has ended.
         """
-        while self.overdue:
+        while self.is_session_overdue:
             if self._ended:
                 raise self.fatal or RuntimeError("This consumer was closed, or has left its group.")
-            await self.next_response()
+            await self.wait_for_heartbeat()
 
-    async def next_response(self) -> None:
+    async def wait_for_heartbeat(self) -> None:
         """Send a heartbeat now, and wait for the response. It may contain a new member epoch."""
         self._responded.clear()
         self._wakeup.wake()
@@ -192,8 +192,8 @@ class Membership:
                 error,
             )
         self.epoch = 0
-        self.owned = NONE
-        self.target = NONE
+        self.owned = NO_PARTITIONS
+        self.target = NO_PARTITIONS
 
     # --- heartbeats ----------------------------------------------------------------------------------------------
 
@@ -248,7 +248,7 @@ class Membership:
         sends_all_fields = is_joining or (self._engine.is_remote and self.last_error is not None)
         owned: Partitions | None
         if is_joining:
-            owned = NONE
+            owned = NO_PARTITIONS
         elif sends_all_fields or not self._owned_reported:
             owned = self.owned
         else:
@@ -270,7 +270,7 @@ class Membership:
 
     def _check_session(self) -> bool:
         """Return whether the session may have expired, and log a warning once for each such gap between heartbeats."""
-        if self.epoch <= 0 or not self.overdue:
+        if self.epoch <= 0 or not self.is_session_overdue:
             return False
         if self._warned_s == self._confirmed_s:
             return True
@@ -282,7 +282,7 @@ class Membership:
             self.group,
             silent_s,
             self._session_s,
-            self._engine.groups.pauses.reason(silent_s, "run blocking code in a thread"),
+            self._engine.groups.pauses.explain_silence(silent_s, "run blocking code in a thread"),
         )
         return True
 
@@ -376,12 +376,12 @@ class Membership:
 
         The next heartbeat joins again.
         """
-        await stop(self._reconciling)
+        await cancel_and_wait(self._reconciling)
         lost = self.owned
         self.epoch = 0
         self.reconciled = False
-        self.owned = NONE
-        self.target = NONE
+        self.owned = NO_PARTITIONS
+        self.target = NO_PARTITIONS
         self._to_reassign.clear()
         self._owned_reported = True
         if lost:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 REPEAT_S = 0.1
-LOST = frozenset(
+PARTITION_LOST_ERRORS = frozenset(
     {
         ErrorCode.FENCED_MEMBER_EPOCH,
         ErrorCode.GROUP_ID_NOT_FOUND,
@@ -65,7 +65,7 @@ class MemberTransactions:
     ) -> None:
         """Store records and offsets. Returns when that is certain. While Redis is unreachable, it waits.
 
-        Raises an error in `LOST` if the group has given a partition to another member, `Fenced`, and the error of a
+        Raises an error in `PARTITION_LOST_ERRORS` if the group has given a partition to another member, `Fenced`, and the error of a
         record that can never be stored. Then nothing is stored.
         """
         membership = self._consumer_commits.membership

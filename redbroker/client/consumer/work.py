@@ -18,10 +18,10 @@ import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.base.background import shielded
+from redbroker.base.background import await_shielded
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.client.consumer.transactions import LOST, MemberTransactions
+from redbroker.client.consumer.transactions import PARTITION_LOST_ERRORS, MemberTransactions
 from redbroker.client.producer.transactions import Encode, EncodedRecord
 from redbroker.client.types import ConsumerRecord, Headers, OffsetAndMetadata
 
@@ -147,7 +147,7 @@ class WorkSource:
         committing = self._committing
         if committing is not None:
             try:
-                await shielded(committing)
+                await await_shielded(committing)
             finally:
                 if committing.done():
                     self._committing = None
@@ -170,7 +170,7 @@ class WorkSource:
                     return
             reason = "Partitions were revoked before its end."
         except KafkaError as error:
-            if error.code not in LOST:
+            if error.code not in PARTITION_LOST_ERRORS:
                 self._rewind()
                 raise
             reason = str(error)

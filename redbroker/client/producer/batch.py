@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 from redbroker.base.errors import KafkaError
 from redbroker.client.producer.delivery import BatchResult, Delivery
 from redbroker.client.types import EncodedHeaders
-from redbroker.engine.log.compression import AutoCompression, compressed_batch
-from redbroker.wire.record_set import join_columns
+from redbroker.engine.log.compression import AutoCompression, build_compressed_batch
+from redbroker.wire.record_set import encode_columns
 from redbroker.wire.records import TRANSACTIONAL, with_append_time
 
 if TYPE_CHECKING:
@@ -103,8 +103,8 @@ class Batch:
         Otherwise the broker sets it.
         """
         times_ms = self.result.timestamps_ms
-        payload = join_columns(self.values, self._keys, self._headers, self.result.run_starts, times_ms)
-        encoded = compressed_batch(
+        payload = encode_columns(self.values, self._keys, self._headers, self.result.run_starts, times_ms)
+        encoded = build_compressed_batch(
             payload,
             len(self.values),
             first_ms=times_ms[0],

@@ -18,14 +18,14 @@ from itertools import count, repeat
 from typing import Any
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.python_internals import LikeFuture
+from redbroker.base.python_internals import FutureMixin
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.types import EncodedHeaders, Sent
 
 __all__ = ["WHOLE_BATCH", "BatchResult", "Delivery"]
 
 
-class Delivery(tuple["BatchResult", int], LikeFuture):
+class Delivery(tuple["BatchResult", int], FutureMixin):
     """The delivery of one record: `await` it for a `Sent`, or a `DeliveryError` that carries the record.
 
         delivery = producer.send_nowait("orders", b"1 x tea")

@@ -33,7 +33,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
-from redbroker.base.background import Tasks
+from redbroker.base.background import TaskSet
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.clock import Clock
@@ -107,7 +107,7 @@ class ProducerState:
         self.sent: Counter[str] = Counter()
         self.failed: Counter[str] = Counter()
         self.windows: WeakValueDictionary[tuple[str, object], Window] = WeakValueDictionary()
-        self.retries = Tasks()
+        self.retries = TaskSet()
         self.flushes = 0  # callers for which batches are sent at once, full or not
 
     def create_queue(self, topic: Topic, partition: int) -> PartitionQueue:
@@ -316,7 +316,7 @@ class PartitionQueue:
     def _find_window(self) -> Window:
         """Return the window of this topic at the partition's present master. It is created if there is none."""
         state = self._state
-        key = (self.topic.name, state.engine.log.master_of(self.topic, self.partition))
+        key = (self.topic.name, state.engine.log.get_master(self.topic, self.partition))
         window = state.windows.get(key)
         if window is None:
             window = Window(self._config.buffer_bytes)
@@ -334,7 +334,7 @@ class PartitionQueue:
             self._last_error = error
             if not error.retriable:
                 self.fail_all(error)
-            await self._backoff.pause()
+            await self._backoff.sleep()
         self._resume()
 
     def _make_timeout_error(self) -> KafkaError:
@@ -421,7 +421,7 @@ class PartitionQueue:
 
     def _throttle(self) -> None:
         """Pause while the partition's master fills up, as a Kafka client does that a broker throttles."""
-        throttle_ms = self._state.engine.log.throttle_ms(self.topic, self.partition)
+        throttle_ms = self._state.engine.log.get_throttle_ms(self.topic, self.partition)
         if throttle_ms and not self._throttled:
             self._throttled = True
             self._loop.call_later(throttle_ms / 1000, self._end_throttle)
@@ -454,7 +454,7 @@ class PartitionQueue:
         """Back off, check that the topic still exists, fail expired batches, and send the others again."""
         failure = self._failure
         assert failure is not None
-        await self._backoff.pause()
+        await self._backoff.sleep()
         if failure.code not in TOPIC_CHANGED or await self._find_topic():
             self._expire(failure)
         self._resume()

@@ -13,7 +13,7 @@ import random
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.wire.partitioner import partition_of
+from redbroker.wire.partitioner import choose_partition
 
 if TYPE_CHECKING:
     from redbroker.client.producer.partition_queue import PartitionQueue
@@ -24,12 +24,14 @@ STICK_BYTES = 16 * 1024
 
 CACHED_KEY_BYTES_MAX = 64
 
-_cached_partition_of = functools.lru_cache(maxsize=16_384)(partition_of)
+_cached_partition_of = functools.lru_cache(maxsize=16_384)(choose_partition)
 
 
-def partition_of_key(key: bytes, partitions: int) -> int:
+def choose_partition_for_key(key: bytes, partitions: int) -> int:
     """Return the partition of a key, as Kafka's Java client chooses it. Results for short keys are cached."""
-    return _cached_partition_of(key, partitions) if len(key) <= CACHED_KEY_BYTES_MAX else partition_of(key, partitions)
+    return (
+        _cached_partition_of(key, partitions) if len(key) <= CACHED_KEY_BYTES_MAX else choose_partition(key, partitions)
+    )
 
 
 def choose_sticky_queue(queues: Sequence[PartitionQueue], current: int) -> PartitionQueue:

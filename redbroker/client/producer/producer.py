@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, Unpack
 from uuid import uuid4
 
-from redbroker.base.durations import Duration, time_left_s
+from redbroker.base.durations import Duration, parse_wait_s
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
@@ -30,7 +30,7 @@ from redbroker.client.producer.partition_queue import ProducerState
 from redbroker.client.producer.topic_queues import KnownTopics
 from redbroker.client.producer.transactions import EncodedRecord, Transaction, TransactionalSessions
 from redbroker.client.producer.validation import RECORD_BYTES, encode_record, measure_headers
-from redbroker.client.tracing import OpenTelemetry, context_headers, merge_headers, opentelemetry
+from redbroker.client.tracing import OpenTelemetry, load_opentelemetry, make_trace_headers, merge_headers
 from redbroker.client.types import EncodedHeaders, Headers, Sent
 
 if TYPE_CHECKING:
@@ -93,7 +93,7 @@ class Producer:
         )
         self._unwatch = engine.topics.watch(self._mark_topics_outdated)
         self._send_lock = asyncio.Lock()  # held by the first call of `send` that waits for buffer space
-        self._tracing = opentelemetry()
+        self._tracing = load_opentelemetry()
         self._closed = False
         return self
 
@@ -110,7 +110,7 @@ class Producer:
         """
         if timeout_s is None:
             timeout_s = self.config.delivery_timeout_ms / 1000 + CLOSE_MARGIN_S
-        timeout_s = time_left_s("timeout_s", timeout_s)
+        timeout_s = parse_wait_s("timeout_s", timeout_s)
         stack = self._stack
         self._stack = None
         if stack is None:
@@ -190,7 +190,7 @@ class Producer:
             deliveries = [producer.send_nowait("orders", line) for line in lines]
             await producer.flush()
         """
-        trace_headers = () if self._tracing is None else context_headers(self._tracing)
+        trace_headers = () if self._tracing is None else make_trace_headers(self._tracing)
         reserved = self._reservation
         # The fast path of bulk loads: a record with only a value goes straight into the reserved space of a batch.
         # It runs for each record, so it makes as few calls as possible.
@@ -288,7 +288,7 @@ class Producer:
     ) -> EncodedRecord:
         """Encode a record for a transaction, with the headers of the current trace. Raises SerializationError."""
         key, value, encoded_headers, nbytes = encode_record(topic, key, value, headers, *self._encoders)
-        trace_headers = () if self._tracing is None else context_headers(self._tracing)
+        trace_headers = () if self._tracing is None else make_trace_headers(self._tracing)
         if trace_headers:
             encoded_headers = merge_headers(encoded_headers, trace_headers)
             nbytes += measure_headers(trace_headers)
@@ -324,7 +324,7 @@ class Producer:
         It does not raise the errors of records: their deliveries have them, and they are logged. Raises `KafkaError`
         with REQUEST_TIMED_OUT after `timeout_s`; by default, `delivery_timeout_ms` limits the wait.
         """
-        timeout_s = None if timeout_s is None else time_left_s("timeout_s", timeout_s)
+        timeout_s = None if timeout_s is None else parse_wait_s("timeout_s", timeout_s)
         state = self._state
         with state.flushing():
             try:

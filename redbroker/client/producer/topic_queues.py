@@ -9,14 +9,14 @@ import asyncio
 from time import time_ns
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.base.background import Tasks
+from redbroker.base.background import TaskSet
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.producer.delivery import WHOLE_BATCH, BatchResult, Delivery
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
-from redbroker.client.producer.partitioning import STICK_BYTES, choose_sticky_queue, partition_of_key
+from redbroker.client.producer.partitioning import STICK_BYTES, choose_partition_for_key, choose_sticky_queue
 from redbroker.client.producer.validation import check_record, is_timestamp
 from redbroker.client.types import EncodedHeaders
 from redbroker.wire.records import HEADER_BYTES
@@ -69,7 +69,7 @@ class TopicQueues:
         if partition is not None:
             queue = self._require_queue(partition, key, value, headers)
         elif key is not None:
-            queue = self._queues[partition_of_key(key, len(self._queues))]
+            queue = self._queues[choose_partition_for_key(key, len(self._queues))]
         else:
             queue = self._sticky
             if queue.close_if_full(nbytes) or queue.sticky_bytes >= STICK_BYTES:
@@ -109,7 +109,7 @@ class KnownTopics:
         config = state.config
         self.by_name: dict[str, TopicQueues] = {}
         self.outdated = False
-        self.look_ups = Tasks()
+        self.look_ups = TaskSet()
         self._state = state
         self._topics = state.engine.topics
         self._timeout_s = min(max(config.max_block_ms, LOOK_UP_MS_MIN), config.delivery_timeout_ms) / 1000

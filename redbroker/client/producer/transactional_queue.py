@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING
 
-from redbroker.base.background import Tasks, shielded
+from redbroker.base.background import TaskSet, await_shielded
 from redbroker.base.errors import KafkaError
 from redbroker.client.producer.batch import Batch
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
@@ -46,7 +46,7 @@ class TransactionState(ProducerState):
         self.sent = producer_state.sent
         self.failed = producer_state.failed
         self.name = name
-        self.joins = Tasks()
+        self.joins = TaskSet()
         self.begun_count = 0
         self.begin(NO_PRODUCER)
 
@@ -94,7 +94,7 @@ class TransactionState(ProducerState):
             self._joining = self.joins.start(self._join())
             # Mark an error as retrieved, also if all callers are cancelled: the batches report it.
             self._joining.add_done_callback(lambda task: task.cancelled() or task.exception())
-        return await shielded(self._joining)
+        return await await_shielded(self._joining)
 
     async def _join(self) -> int:
         """Send one request that adds all collected partitions to the transaction, and return its number."""

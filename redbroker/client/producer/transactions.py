@@ -26,7 +26,7 @@ from redbroker.client.producer.topic_queues import KnownTopics
 from redbroker.client.producer.transactional_queue import TransactionState
 from redbroker.client.producer.validation import check_record
 from redbroker.client.types import EncodedHeaders, Headers
-from redbroker.machines.transaction import ENDED
+from redbroker.machines.transaction import TRANSACTION_OVER_ERRORS
 
 if TYPE_CHECKING:
     from redbroker.client.producer.delivery import Delivery
@@ -148,14 +148,14 @@ class TransactionalSession:
                 await self._retry_until_timeout(self._commit)
                 self.undecided = False
         except KafkaError as error:
-            if self.undecided and error.code not in ENDED:
+            if self.undecided and error.code not in TRANSACTION_OVER_ERRORS:
                 self._can_begin = False
                 raise
             self.undecided = False
-            await self._abort(fenced=error.code in ENDED)
+            await self._abort(fenced=error.code in TRANSACTION_OVER_ERRORS)
             if self._fenced is not None:
                 raise self._fenced from error
-            if error.retriable or error.code in ENDED:
+            if error.retriable or error.code in TRANSACTION_OVER_ERRORS:
                 raise _make_aborted_error(str(error)) from error
             raise
         except BaseException:
@@ -287,7 +287,7 @@ class TransactionalSession:
         try:
             state.producer = await self._transactions.end(self.name, state.producer, commit=True)
         except KafkaError as error:
-            if error.code not in ENDED or not await self._is_committed():
+            if error.code not in TRANSACTION_OVER_ERRORS or not await self._is_committed():
                 raise
             self._can_begin = False
 
@@ -307,7 +307,7 @@ class TransactionalSession:
         await state.wait_for_joins()
         if state.number is None and self._can_begin and not fenced:
             # It may have timed out before the reply to its first request. Then the next one needs a new epoch.
-            self._can_begin = state.failure is None or state.failure.code not in ENDED
+            self._can_begin = state.failure is None or state.failure.code not in TRANSACTION_OVER_ERRORS
             return
         self._can_begin = False
         try:
@@ -317,7 +317,7 @@ class TransactionalSession:
                 state.producer = await self._transactions.end(self.name, state.producer, commit=False)
                 self._can_begin = True
         except KafkaError as error:
-            if error.code in ENDED:
+            if error.code in TRANSACTION_OVER_ERRORS:
                 return
             log.warning(
                 "Transactional id %r: a transaction could not be aborted yet. Consumers wait for it until its time-out,"

@@ -13,7 +13,7 @@ from redbroker.client.errors import DeliveryError, ProducerRecord, Serialization
 from redbroker.client.types import EncodedHeaders
 from redbroker.wire.record_set import join_records
 from redbroker.wire.records import HEADER_BYTES, Record
-from redbroker.wire.validation import too_large
+from redbroker.wire.validation import format_too_large
 
 if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
@@ -98,7 +98,7 @@ def check_record(topic: Topic, record: ProducerRecord, nbytes: int, now_ms: int)
         nbytes = HEADER_BYTES + len(payload)
     if nbytes > topic.max_message_bytes:
         raise make_error(
-            ErrorCode.MESSAGE_TOO_LARGE, too_large("A record", nbytes, topic.max_message_bytes, topic.name)
+            ErrorCode.MESSAGE_TOO_LARGE, format_too_large("A record", nbytes, topic.max_message_bytes, topic.name)
         )
     if topic.compacted and record.key is None:
         raise make_error(

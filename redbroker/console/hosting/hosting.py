@@ -17,7 +17,7 @@ HOST = "127.0.0.1"
 PORT = 9644
 
 
-def behind_http_port(settings: Settings, *, may_change: bool) -> tuple[ConsoleProcess, Proxy]:
+def host_behind_http_port(settings: Settings, *, may_change: bool) -> tuple[ConsoleProcess, Proxy]:
     """Return the console's process, and the application that the HTTP port passes its requests to."""
     from redbroker.console.hosting.proxy import Proxy  # a slow import, which `redbroker dev` does not need
 
@@ -28,7 +28,7 @@ def behind_http_port(settings: Settings, *, may_change: bool) -> tuple[ConsolePr
     return process, Proxy(port, secret)
 
 
-def on_own_port(settings: Settings, *, may_change: bool) -> tuple[ConsoleProcess, str]:
+def host_on_own_port(settings: Settings, *, may_change: bool) -> tuple[ConsoleProcess, str]:
     """Return the console's process, and its URL for browsers on this machine. They need no login."""
     try:
         listener = socket.create_server((HOST, PORT))

@@ -18,15 +18,15 @@ from typing import TYPE_CHECKING
 
 import orjson
 
-from redbroker.base.children import python_module
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.children import build_module_command
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.timeouts import timeout
 
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 RESTART_DELAY_S = 5.0
 """Minimum time between two starts."""
@@ -92,7 +92,7 @@ class ConsoleProcess:
         """Start the process with the listening socket, and write its settings to its standard input."""
         descriptor = self._listener.fileno()
         process = await asyncio.create_subprocess_exec(
-            *python_module("redbroker.console"),
+            *build_module_command("redbroker.console"),
             str(descriptor),
             stdin=PIPE,
             pass_fds=(descriptor,),

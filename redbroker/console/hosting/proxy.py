@@ -15,7 +15,7 @@ import h11
 from starlette.responses import PlainTextResponse
 
 from redbroker.base.timeouts import timeout
-from redbroker.broker.http.login import host_of
+from redbroker.broker.http.login import get_client_host
 from redbroker.broker.session import Session
 from redbroker.console.access import (
     HOST_HEADER,
@@ -24,7 +24,7 @@ from redbroker.console.access import (
     SECRET_HEADER,
     build_user_headers,
 )
-from redbroker.security.addresses import normal_address
+from redbroker.security.addresses import normalize_address
 
 if TYPE_CHECKING:
     from starlette.responses import Response
@@ -63,7 +63,7 @@ class Proxy:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one request: pass it on with the name of its user, and return the response."""
-        user = Session(host_of(scope), scope["state"]["principal"]).holder
+        user = Session(get_client_host(scope), scope["state"]["principal"]).user_or_machine
         if self._open_requests.total() >= REQUESTS_MAX or self._open_requests[user] >= USER_REQUESTS_MAX:
             response = build_unavailable_response(scope, "The console has too many users at this moment.")
             await response(scope, receive, send)
@@ -166,7 +166,7 @@ def build_request(scope: Scope, secret: str) -> h11.Request:
     headers = [(name, value) for name, value in scope["headers"] if name not in REMOVED_REQUEST_HEADERS]
     if all(name != b"host" for name, _ in headers):  # HTTP/1.0 does not need it
         headers.append((b"host", b""))
-    host = normal_address(host_of(scope))
+    host = normalize_address(get_client_host(scope))
     state = scope["state"]
     headers += [(b"connection", b"close"), *build_user_headers(secret, state["principal"], host, state["kafka_login"])]
     return h11.Request(method=scope["method"], target=target, headers=headers)

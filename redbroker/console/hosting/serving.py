@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING
 import anyio
 from starlette.responses import PlainTextResponse
 
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.broker.audit import Audit
 from redbroker.broker.http.server import Uvicorn
 from redbroker.client.connection import Connection
 from redbroker.console.access import Access
-from redbroker.console.app import application
+from redbroker.console.app import build_application
 from redbroker.console.checkup import Checkup
 from redbroker.console.context import Console
 from redbroker.console.history import History
-from redbroker.engine.interface import on_redis
+from redbroker.engine.interface import require_redis
 from redbroker.operations.records.schema_values import SchemaValues
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ OPEN_S = 10.0
 """How long a request waits until the storage is open."""
 RETRY_S = 2.0
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 STORAGE_NOT_OPEN = (
     "The console cannot use the storage yet. This page tries again. If this lasts, the log of the worker has the"
@@ -118,7 +118,7 @@ async def open_application(
     connection = Connection(settings)
     connection.api = "console"
     async with connection:
-        engine = on_redis(connection.engine)
+        engine = require_redis(connection.engine)
         engine.changes.author = ""  # the console names the user in its own audit log
         audit = Audit(engine.stored_audit)
         access = Access(engine, may_change=may_change, secret=secret, audit=audit, of_worker=of_worker)
@@ -132,5 +132,5 @@ async def open_application(
             tasks.start_soon(checkup.run)
             if secret:
                 tasks.start_soon(engine.security.run)
-            yield application(Console(connection, access, history, checkup, SchemaValues(settings)))
+            yield build_application(Console(connection, access, history, checkup, SchemaValues(settings)))
             tasks.cancel_scope.cancel()

@@ -10,6 +10,7 @@ from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
+from redbroker.base.units import format_count
 from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_console, get_user
 from redbroker.console.faults import format_error, get_http_status
@@ -27,7 +28,6 @@ from redbroker.operations.acls import (
     parse_resources,
 )
 from redbroker.operations.names import check_single_name, check_typable, parse_user_name
-from redbroker.operations.wording import counted
 from redbroker.security.acls import (
     ANY_NAME,
     CLUSTER_NAME,
@@ -39,7 +39,7 @@ from redbroker.security.acls import (
     ResourceType,
     unpack_acls,
 )
-from redbroker.security.users import RESERVED, fields_of
+from redbroker.security.users import RESERVED, list_user_fields
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -115,7 +115,7 @@ def parse_requested_acls(request: Request) -> tuple[list[AclBinding], list[str]]
     if not user_name:
         raise UsageError("name a user, or * for all")
     check_typable(user_name, format_field_label("user"), user=True)
-    if user_name not in RESERVED and not fields_of(get_console(request).engine.security.users, user_name):
+    if user_name not in RESERVED and not list_user_fields(get_console(request).engine.security.users, user_name):
         check_single_name(user_name, format_field_label("user"))
         if "=" not in user_name and get_user(request).sees_cluster:
             warnings.append(f"there is no password for {user_name} yet. Users with tokens need none")
@@ -166,7 +166,7 @@ async def show_add_form(request: Request) -> Response:
                 new_acls = [acl for acl in new_acls if acl not in existing_acls]
                 if not new_acls:
                     raise UsageError("these ACLs exist already, so there is nothing to add")
-                warnings.append(f"the list omits {counted(len(existing_acls), 'ACL')} that the user has already")
+                warnings.append(f"the list omits {format_count(len(existing_acls), 'ACL')} that the user has already")
         except UsageError as usage_error:
             error = usage_error
     return render_page(

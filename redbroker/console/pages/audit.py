@@ -13,7 +13,7 @@ from starlette.routing import Route
 
 from redbroker.admin.moments import parse_time_ms
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
-from redbroker.broker.audit import Event, line_of_command, line_of_note
+from redbroker.broker.audit import Event, parse_note, parse_security_change
 from redbroker.console.context import get_console, get_user
 from redbroker.console.listing import Listing
 from redbroker.console.pages.audit_events import (
@@ -83,10 +83,12 @@ async def load_audit_log(engine: Engine, parts: Iterable[Part]) -> AuditLog:
     """
     audit_log = AuditLog()
     parts = list(parts)
-    waiting_lines = [line_of_note(note).bounded() for note in await engine.changes.waiting()]
+    waiting_lines = [parse_note(note).truncate() for note in await engine.changes.list_waiting()]
     try:
         if Part.SECURITY in parts:
-            waiting_lines += [line_of_command(change).bounded() for change in await engine.security.waiting_changes()]
+            waiting_lines += [
+                parse_security_change(change).truncate() for change in await engine.security.waiting_changes()
+            ]
         for part in parts:
             lines, removed = await engine.stored_audit.read(part)
             audit_log.lines += lines

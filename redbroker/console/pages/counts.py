@@ -39,7 +39,7 @@ async def correct_message_counts(console: Console, rows: Sequence[dict[str, Any]
                 row_of_each_range.append(row)
     try:
         async with timeout(WAIT_S):
-            counts = await console.engine.status.count(ranges)
+            counts = await console.engine.status.count_records(ranges)
     except TimeoutError:  # a master hangs
         return
     for row, (_, _, start, end), count in zip(row_of_each_range, ranges, counts, strict=True):

@@ -11,17 +11,17 @@ import orjson
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
-from redbroker.admin.effects import effects
+from redbroker.admin.effects import describe_effects
 from redbroker.admin.groups import (
     Move,
     apply_plan,
     delete_groups,
     get_target_offsets,
+    load_snapshot,
     plan_seek,
     require_deletable,
     require_no_streams,
     select_partitions,
-    snapshot,
 )
 from redbroker.admin.lookups import get_topic
 from redbroker.admin.moments import parse_time_ms
@@ -60,7 +60,7 @@ async def show_seek(request: Request, refused: str = "") -> Response:
     form = {key: request.query_params.get(key, "").strip() for key in ("topic", "partitions", "to", "value")}
     name = request.query_params.get("name", "")
     user.require_change(Permission.READ_GROUP, name)
-    group = await snapshot(cluster, name)
+    group = await load_snapshot(cluster, name)
     topics = sorted({row["topic"] for row in group["partitions"] if user.sees_topic(row["topic"])})
     page_values: dict[str, Any] = {
         "group": group,
@@ -116,7 +116,7 @@ async def _build_preview(
     changes = [row["change"] or 0 for row in rows]
     offsets = get_target_offsets(rows)
     return {
-        "effects": await effects(
+        "effects": await describe_effects(
             cluster, "seek", group_name, offsets, emptied=offsets if position.kind == "end" else ()
         ),
         "rows": rows[:ROWS_MAX],
@@ -210,7 +210,7 @@ async def show_delete(request: Request) -> Response:
     user = get_user(request)
     name = request.query_params.get("name", "")
     user.require_change(Permission.DELETE_GROUP, name)
-    group = await snapshot(cluster, name)
+    group = await load_snapshot(cluster, name)
     blocking_reason = ""
     try:
         await require_deletable(cluster, name)
@@ -227,7 +227,7 @@ async def show_delete(request: Request) -> Response:
         lag=sum(row["lag"] for row in visible_rows),
         others=len(visible_rows) < len(committed_rows),
         blocked=blocking_reason,
-        effects=await effects(cluster, "delete group", name),
+        effects=await describe_effects(cluster, "delete group", name),
     )
 
 

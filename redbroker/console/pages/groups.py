@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from starlette.routing import Route
 
 from redbroker.admin.groups import build_not_found_error
-from redbroker.admin.reports import Question
+from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.groups import is_application, load_snapshot
 from redbroker.admin.reports.lag import LagRow, build_lag_rows
 from redbroker.base.errors import KafkaError
@@ -17,7 +17,7 @@ from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_console, get_user
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import render_page
-from redbroker.engine.log.log import values
+from redbroker.engine.log.log import gather_results
 from redbroker.operations.wording import format_ranges
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ async def show_groups(request: Request) -> Response:
     names = [name for name in states if user.sees_group(name)]
     lags = await _load_lag_rows(console, [name for name in names if listing.matches(name)])
     rows = listing.select_page(_build_group_row(name, states[name], lag_rows, user) for name, lag_rows in lags.items())
-    stored_groups = await values(console.engine.groups.get(row["group"]) for row in rows)
+    stored_groups = await gather_results(console.engine.groups.get(row["group"]) for row in rows)
     for row, group in zip(rows, stored_groups, strict=True):
         if isinstance(group, KafkaError):
             row["members"] = None
@@ -128,7 +128,7 @@ async def show_group(request: Request) -> Response:
     user = get_user(request)
     name = request.query_params.get("name", "")
     user.require(Permission.DESCRIBE_GROUP, name)
-    snapshot = await load_snapshot(console.engine, Question(name, sees_topic=user.sees_topic))
+    snapshot = await load_snapshot(console.engine, ReportRequest(name, sees_topic=user.sees_topic))
     if snapshot is None:
         raise await build_not_found_error(get_cluster(request), name)
     partitions = snapshot["partitions"]
@@ -149,7 +149,7 @@ async def show_group(request: Request) -> Response:
         charted=user.sees_whole_group(name, console.history.lag_rows),
         may_move=user.may_change(Permission.READ_GROUP, name),
         may_delete=user.may_change(Permission.DELETE_GROUP, name),
-        is_application=await is_application(console.engine, Question(name)),
+        is_application=await is_application(console.engine, ReportRequest(name)),
     )
 
 

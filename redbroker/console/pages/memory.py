@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from starlette.routing import Route
 
-from redbroker.admin.reports import Question
+from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.memory import KINDS, measure_memory
 from redbroker.console.context import get_console, get_user
 from redbroker.console.listing import Listing
@@ -23,8 +23,8 @@ async def show_memory(request: Request) -> Response:
     """Measure and show the memory of all that the user may see: `/memory?page=…`."""
     user = get_user(request)
     listing = Listing(request, ROWS_MAX)
-    report_request = Question(
-        sees_topic=user.sees_topic, sees_group=user.sees_group, shown=user.redact, allows=user.allows
+    report_request = ReportRequest(
+        sees_topic=user.sees_topic, sees_group=user.sees_group, redact_error=user.redact, allows=user.allows
     )
     report = await measure_memory(get_console(request).engine, report_request)
     return render_page(

@@ -8,7 +8,7 @@ from starlette.exceptions import HTTPException
 from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
-from redbroker.base.errors import UsageError, raised
+from redbroker.base.errors import UsageError, value_or_raise
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.console.access import Permission
 from redbroker.console.context import get_console, get_user, is_from_console, load_topic
@@ -18,7 +18,7 @@ from redbroker.console.search.scanning import Scan
 from redbroker.console.values import display_bytes
 from redbroker.engine.log.log import Read
 from redbroker.operations.records.payload import Payload
-from redbroker.wire.compression import NAMES
+from redbroker.wire.compression import CODEC_NAMES
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class Message(NamedTuple):
     @property
     def codec(self) -> str:
         """The compression of the batch."""
-        return NAMES[self.header.codec]
+        return CODEC_NAMES[self.header.codec]
 
 
 def get_partition_and_offset(request: Request) -> tuple[int, int]:
@@ -58,7 +58,7 @@ async def read_message(engine: Engine, topic: Topic, partition: int, offset: int
     if not 0 <= partition < topic.partitions:
         raise UsageError(topic.partition_error(partition))
     [bound_or_error] = await engine.log.bounds([(topic, partition)])
-    bound = raised(bound_or_error)
+    bound = value_or_raise(bound_or_error)
     if offset < bound.log_start_offset:
         return f"The message at offset {offset} is deleted. The oldest one has offset {bound.log_start_offset} or more."
     if offset >= bound.high_watermark:
@@ -67,7 +67,7 @@ async def read_message(engine: Engine, topic: Topic, partition: int, offset: int
         return f"The message at offset {offset} cannot be read until open transactions end."
     read = Read(topic, partition, offset, max_bytes=1, committed=True)  # the first batch is returned in any case
     [result_or_error] = await engine.log.read([read], max_bytes=1)
-    result = raised(result_or_error)
+    result = value_or_raise(result_or_error)
     for stored in hide_aborted(result.batches, result.aborted):
         header = read_header(stored.batch)
         if header.control:
@@ -117,7 +117,7 @@ async def _find_neighbour_offset(
 ) -> int | None:
     """Return the offset of the first message from `offset` on in this direction, or None if none is found in time."""
     [bound_or_error] = await engine.log.bounds([(topic, partition)])
-    bound = raised(bound_or_error)
+    bound = value_or_raise(bound_or_error)
     positions = {partition: offset + 1 if backwards else offset}
     scan = Scan(engine, topic, positions, {partition: bound}, EVERYTHING, backwards=backwards)
     first_page = await scan.read_page(count=1, seconds=FIND_S)

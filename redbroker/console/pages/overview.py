@@ -32,7 +32,7 @@ from redbroker.console.pages.problems import (
 )
 from redbroker.console.rendering import render_page
 from redbroker.engine.quorum.overview import Overview
-from redbroker.engine.quorum.overview import overview as voters_overview
+from redbroker.engine.quorum.overview import read_overview as voters_overview
 from redbroker.operations.dead_letters.letters import count_dead_letters, find_dead_letter_topics
 from redbroker.operations.doctor.exposure import find_expiring_certificates
 from redbroker.operations.doctor.findings import Finding, group_alike_findings
@@ -160,7 +160,7 @@ async def count_new_dead_letters(console: Console, user: ConsoleUser) -> dict[st
 async def read_masters(engine: Engine) -> list[Master]:
     """Read the state of each Redis master. Those that do not reply within `WAIT_S` have none."""
     slots = engine.storage.slots()
-    masters, rejections = await asyncio.gather(engine.status.masters(WAIT_S), engine.storage.rejections(WAIT_S))
+    masters, rejections = await asyncio.gather(engine.status.load_masters(WAIT_S), engine.storage.rejections(WAIT_S))
     return [
         build_master(engine, address, slots.get(address), status)._replace(rejects=rejections.get(address, ""))
         for address, status in masters.items()
@@ -214,9 +214,11 @@ async def refresh_workers(console: Console) -> dict[str, int] | None:
     with contextlib.suppress(KafkaError, TimeoutError):
         async with timeout(WAIT_S):
             await workers.refresh()
-            lacks_heartbeats = workers.silent and (console.access.through_worker or await workers.hindered())
+            lacks_heartbeats = workers.silent and (
+                console.access.through_worker or await workers.are_heartbeats_hindered()
+            )
             if not lacks_heartbeats:
-                return await workers.missing()
+                return await workers.find_missing()
     return None
 
 

@@ -10,10 +10,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, Literal, NamedTuple, get_args
 
-from redbroker.engine.health.rejections import IN_SETTINGS, REJECTIONS, REJECTS_ALL, SHORTER
+from redbroker.base.units import format_count
+from redbroker.engine.health.rejections import FREE_MEMORY_FIX, IN_SETTINGS, REJECTIONS, REJECTS_ALL
 from redbroker.operations.doctor.findings import STOPS_ALL, group_alike_findings
 from redbroker.operations.doctor.quorum_health import STOPPED, WELL
-from redbroker.operations.wording import counted, format_duration
+from redbroker.operations.wording import format_duration
 
 if TYPE_CHECKING:
     from redbroker.admin.reports.lag import LagRow
@@ -157,15 +158,15 @@ def _find_master_problems(master: Master) -> Iterator[Problem]:
         yield build_problem("bad", "does not reply", "Its partitions and groups wait.")
         return
     if master.evicted:
-        effect = f"It was full, and has deleted {counted(master.evicted, 'key')}."
+        effect = f"It was full, and has deleted {format_count(master.evicted, 'key')}."
         yield build_problem("bad", "has lost data", effect, fix=f"set maxmemory-policy noeviction {IN_SETTINGS}")
-    reason = f"because {master.share:.0%} of its memory is used. Raise maxmemory, or {SHORTER}."
+    reason = f"because {master.share:.0%} of its memory is used. Raise maxmemory, or {FREE_MEMORY_FIX}."
     if master.memory_level > 1:
         yield build_problem("bad", "is full", f"New messages are rejected, {reason}")
     elif master.memory_level:
         yield build_problem("warn", "fills up", f"Producers are slowed down, {reason}")
     if master.replicas < master.expected:
-        missing_replicas = counted(master.expected - master.replicas, "replica")
+        missing_replicas = format_count(master.expected - master.replicas, "replica")
         yield build_problem("warn", f"lacks {missing_replicas}", "If it fails now, messages may be lost.")
 
 
@@ -194,7 +195,9 @@ def find_checkup_problems(
             effect = f"{cause}: {finding.loses}."
             yield Problem("bad", "checks", finding.sentence, "The storage cannot be used", effect, finding.fix)
     if note_count:
-        yield Problem("note", "checks", "", f"The cluster runs, with {counted(note_count, 'note')} from its checks", "")
+        yield Problem(
+            "note", "checks", "", f"The cluster runs, with {format_count(note_count, 'note')} from its checks", ""
+        )
 
 
 def find_group_problems(rows: Sequence[LagRow], *, current: bool) -> Iterator[Problem]:
@@ -209,7 +212,7 @@ def find_group_problems(rows: Sequence[LagRow], *, current: bool) -> Iterator[Pr
         if row["error"]:
             yield Problem("warn", "groups", group, f"The lag of group {group} cannot be read", row["error"])
         elif lag_s >= (STOPPED_S if has_no_members else BEHIND_S):
-            backlog = counted(row["lag"] or 0, "message")
+            backlog = format_count(row["lag"] or 0, "message")
             effect = f"{backlog} of {row['topic']} wait, the oldest for {format_duration(lag_s)}."
             if has_no_members:
                 sentence = f"Group {group} has no consumers"
@@ -227,7 +230,7 @@ def find_dead_letter_problems(waiting_counts: Mapping[str, int] | None) -> Itera
     if waiting_counts is None:
         yield Problem("unknown", "dead_letters", "", "The dead letters could not be read", "There may be new ones.")
     for name, count in (waiting_counts or {}).items():
-        effect = f"Apps could not process {counted(count, 'message')}. See why, and send them again."
+        effect = f"Apps could not process {format_count(count, 'message')}. See why, and send them again."
         yield Problem("warn", "dead_letters", name, f"New dead letters in {name}", effect)
 
 

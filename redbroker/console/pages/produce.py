@@ -77,7 +77,7 @@ async def _send_and_redirect(request: Request, topic: Topic, record: Record, par
     """Store a record, write that to the audit log, and redirect to the page of the record."""
     async with (
         Producer(get_console(request).connection, {"delivery_timeout_ms": DELIVERY_TIMEOUT_MS}) as producer,
-        get_user(request).changing("send message", topic=topic.name) as audit_fields,
+        get_user(request).audit_block("send message", topic=topic.name) as audit_fields,
     ):
         sent = await producer.send(
             topic.name, record.value, key=record.key, headers=record.headers, partition=partition

@@ -9,8 +9,8 @@ from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
 from redbroker.admin import queues as admin
-from redbroker.admin.reports import Question
-from redbroker.admin.reports.queues import load_rows, load_snapshot, topic_names
+from redbroker.admin.reports import ReportRequest
+from redbroker.admin.reports.queues import list_queue_topics, load_rows, load_snapshot
 from redbroker.base.errors import UsageError
 from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_console, get_user
@@ -18,7 +18,7 @@ from redbroker.console.faults import format_error
 from redbroker.console.forms import read_form
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import render_page
-from redbroker.jobs.activity import running_of
+from redbroker.jobs.activity import load_running_jobs
 from redbroker.jobs.listing import STATES, list_jobs
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ async def show_queues(request: Request) -> Response:
     rows = await load_rows(
         cluster.engine, listing.select_page(filter(listing.matches, names)), _build_report_request(request)
     )
-    get_dead_letter_topic = cluster.engine.topics.configs.letters_of
+    get_dead_letter_topic = cluster.engine.topics.configs.get_dead_letter_topic
     return render_page(
         request,
         "queues/queues.html",
@@ -70,7 +70,7 @@ async def show_queue(request: Request, refused: str = "") -> Response:
     after = request.query_params.get("after", "")
     user.require(Permission.DESCRIBE_GROUP, name)
     await engine.topics.reload()
-    topics = topic_names(engine.topics.all(), name)
+    topics = list_queue_topics(engine.topics.all(), name)
     for topic in topics:
         user.require(Permission.READ_TOPIC if state else Permission.DESCRIBE_TOPIC, topic)
     snapshot = await load_snapshot(engine, _build_report_request(request, name))
@@ -78,7 +78,7 @@ async def show_queue(request: Request, refused: str = "") -> Response:
         raise await admin.build_not_found_error(get_cluster(request), name)
     is_allowed = {}
     for change_name in RESULT_MESSAGES:
-        needed_permissions = admin.permissions_for(change_name, name, topics)
+        needed_permissions = admin.list_required_permissions(change_name, name, topics)
         is_allowed[change_name] = all(
             user.may_change(permission, resource) for permission, resource in needed_permissions
         )
@@ -88,7 +88,7 @@ async def show_queue(request: Request, refused: str = "") -> Response:
         "states": STATES,
         "refused": refused,
         "done": RESULT_MESSAGES,
-        "dlq": engine.topics.configs.letters_of(name),
+        "dlq": engine.topics.configs.get_dead_letter_topic(name),
         "may_read_jobs": all(user.allows(Permission.READ_TOPIC, topic) for topic in topics),
         "may": is_allowed,
     }
@@ -97,7 +97,7 @@ async def show_queue(request: Request, refused: str = "") -> Response:
         return render_page(request, "queues/jobs.html", 409 if refused else 200, after=after, **job_page, **page_values)
     members = snapshot["members"][:ROWS_MAX]
     busy_member_ids = [member["member"] for member in members if member["running"]]
-    running = await running_of(engine, name, busy_member_ids)
+    running = await load_running_jobs(engine, name, busy_member_ids)
     return render_page(
         request,
         "queues/queue.html",
@@ -126,7 +126,7 @@ async def change_queue(request: Request) -> Response:
     elif change_name == "resume":
         await admin.resume_queue(cluster, name)
     else:
-        for permission, resource in admin.permissions_for(change_name, name, cluster.topics()):
+        for permission, resource in admin.list_required_permissions(change_name, name, cluster.get_topics()):
             cluster.caller.require_change(permission, resource)
         change_job = admin.cancel_job if change_name == "cancel" else admin.run_job
         try:
@@ -139,10 +139,10 @@ async def change_queue(request: Request) -> Response:
     return RedirectResponse(f"/queues/{name}?{urlencode(parameters)}", 303)
 
 
-def _build_report_request(request: Request, name: str = "") -> Question:
+def _build_report_request(request: Request, name: str = "") -> ReportRequest:
     """Return a request for a report about a queue, or about all, limited to what the user may see."""
     user = get_user(request)
-    return Question(name, sees_topic=user.sees_topic, shown=user.redact, allows=user.allows)
+    return ReportRequest(name, sees_topic=user.sees_topic, redact_error=user.redact, allows=user.allows)
 
 
 routes = [

@@ -21,8 +21,8 @@ from redbroker.operations.quotas import DEFAULT_ENTITY, QUOTA_NAMES, format_quot
 from redbroker.security.quotas import (
     CLIENT_KEYS,
     DEFAULT,
+    ENTITY_FIELDS,
     IP_KEYS,
-    KINDS,
     QuotaEntity,
     QuotaTable,
     check_quota,
@@ -86,7 +86,7 @@ def compute_user_limits(fields: Mapping[str, bytes], user: str) -> list[tuple[st
     table = QuotaTable(quotas_by_entity)
 
     def format_limits(client_id: str) -> dict[str, str]:
-        limits = {key: table.limit(key, user, client_id) for key in CLIENT_KEYS}
+        limits = {key: table.find_limit(key, user, client_id) for key in CLIENT_KEYS}
         return format_quotas({key: limit.rate for key, limit in limits.items() if limit})
 
     entities = [entity for entity in quotas_by_entity if entity.user in (user, DEFAULT, None)]
@@ -123,7 +123,7 @@ async def add_quotas(request: Request) -> Response:
         entity = parse_entity(form.get("user"), form.get("client-id"), form.get("ip"), format_field_label)
         check_typable(entity.user or "", format_field_label("user"), user=True)
         check_typable(entity.client_id or "", format_field_label("client-id"))
-        for kind in KINDS:
+        for kind in ENTITY_FIELDS:
             if form.get(kind, DEFAULT_ENTITY) != DEFAULT_ENTITY:
                 check_single_name(form[kind], format_field_label(kind), allow_commas=kind == "client-id")
         values = {key: parse_quota_field(entity, key, form[name]) for key, name in QUOTA_NAMES.items() if name in form}

@@ -104,7 +104,7 @@ async def resend_dead_letters(request: Request) -> Response:
 
     def explain_refusal(topic_name: str) -> str:
         allowed = user.allows(Permission.WRITE_TOPIC, topic_name)
-        return "" if allowed else Permission.WRITE_TOPIC.missing(user.session.principal, topic_name)
+        return "" if allowed else Permission.WRITE_TOPIC.format_missing(user.session.principal, topic_name)
 
     selection = Selection(frozenset(selected_offsets), cause=form.get("cause", ""), corrected=corrected)
     busy_reason = ""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
-from redbroker.admin.effects import effects
+from redbroker.admin.effects import describe_effects
 from redbroker.admin.reports.topics import count_records_in_ranges
 from redbroker.admin.topics import alter_configs, describe_configs_for_people
 from redbroker.base.errors import KafkaError
@@ -43,7 +43,7 @@ async def show_partitions(request: Request) -> Response:
     rates = console.history.get_partition_rates(topic.name)
     workers = console.engine.workers
     memory = dict(enumerate(console.history.memory.get(topic.name, ())))
-    logs = await console.engine.status.partitions([(topic, partition) for partition in listed_partitions])
+    logs = await console.engine.status.load_partitions([(topic, partition) for partition in listed_partitions])
     readable_logs = {partition: log for partition, log in zip(listed_partitions, logs, strict=True) if log}
     ranges = [(partition, log.log_start_offset, log.log_end_offset) for partition, log in readable_logs.items()]
     record_counts = await count_records_in_ranges(console.engine, topic, ranges, COUNT_CALLS_MAX)
@@ -88,7 +88,7 @@ async def show_configs(request: Request) -> Response:
     topic = await load_topic(request, Permission.DESCRIBE_CONFIGS_TOPIC)
     edited = request.query_params.get("edit", "")
     can_delete_messages = edited in ("retention.ms", "retention.bytes", "cleanup.policy")
-    warnings = await effects(get_cluster(request), "configure", topic.name) if can_delete_messages else []
+    warnings = await describe_effects(get_cluster(request), "configure", topic.name) if can_delete_messages else []
     return await render_configs(request, edited=edited, warnings=warnings)
 
 
@@ -111,7 +111,7 @@ async def change_config(request: Request) -> Response:
         new_configs = await alter_configs(cluster, topic.name, configs_to_set, configs_to_unset, dry_run=True)
         is_confirmed = form.get("seen", change) == change
         if not is_confirmed:
-            warnings = await effects(cluster, "configure", topic.name, after=new_configs)
+            warnings = await describe_effects(cluster, "configure", topic.name, after=new_configs)
             if warnings:
                 return await render_configs(request, edited=name, value=value, warnings=warnings, seen=change)
         await alter_configs(cluster, topic.name, configs_to_set, configs_to_unset)

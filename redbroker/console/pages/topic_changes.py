@@ -9,9 +9,9 @@ from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
 from redbroker.admin import topics
-from redbroker.admin.effects import effects
+from redbroker.admin.effects import describe_effects
 from redbroker.admin.positions import Position
-from redbroker.admin.topics import bounds_of, count_all_records, plan_trim
+from redbroker.admin.topics import count_all_records, load_all_bounds, plan_trim
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.types import TopicPartition
 from redbroker.console.access import Permission
@@ -58,7 +58,7 @@ async def show_change_forms(request: Request) -> Response:
         return await render_change_forms(request, failed="messages", error=error)
     offsets = {TopicPartition(topic.name, partition): offset for partition, offset in targets.items()}
     empties = position.kind == "end"
-    warnings = await effects(cluster, "trim", topic.name, offsets, emptied=offsets if empties else ())
+    warnings = await describe_effects(cluster, "trim", topic.name, offsets, emptied=offsets if empties else ())
     preview = [
         TrimRow(partition, offset, lost_counts[partition])
         for partition, offset in targets.items()
@@ -85,7 +85,7 @@ async def render_change_forms(
         get_http_status(error),
         topic=topic,
         records=await count_all_records(cluster, topic),
-        warnings=await effects(cluster, "delete topic", topic.name),
+        warnings=await describe_effects(cluster, "delete topic", topic.name),
         **page_values,
         may_grow=user.may_change(Permission.ALTER_TOPIC, topic.name),
         may_delete=user.may_change(Permission.DELETE_TOPIC, topic.name),
@@ -117,7 +117,7 @@ async def delete_messages(request: Request) -> Response:
     require_same_topic(topic, form)
     cluster = get_cluster(request)
     targets = parse_targets(topic, form.get("targets", ""))
-    old_bounds = await bounds_of(cluster, topic)
+    old_bounds = await load_all_bounds(cluster, topic)
     offsets = {TopicPartition(topic.name, partition): offset for partition, offset in targets.items()}
     new_starts = await topics.trim(cluster, offsets, emptied=offsets if "empties" in form else ())
     deleted_count = sum(

@@ -69,7 +69,7 @@ async def show_transactions(request: Request) -> Response:
     user = get_user(request)
     listing = Listing(request, ROWS_MAX, COLUMNS, sort="-open")
     only_open = request.query_params.get("open") == "1"
-    names = sorted(name for name in await engine.transactions.names() if listing.matches(name))
+    names = sorted(name for name in await engine.transactions.list_ids() if listing.matches(name))
     names = [name for name in names if user.sees_transaction(name)]
     await engine.topics.reload()
     stored_transactions = await engine.transactions.get_all(names[:READ_MAX])

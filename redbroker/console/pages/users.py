@@ -29,11 +29,11 @@ from redbroker.security.scram import Mechanism
 from redbroker.security.users import (
     ONLY_SUPER_USERS,
     Users,
-    fields_of,
-    find,
+    find_credential,
+    find_name_problem,
+    find_password_problem,
     is_protected,
-    name_problem,
-    password_problem,
+    list_user_fields,
 )
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ def get_mechanisms(stored_users: Users, name: str) -> dict[str, int]:
     """Return the iterations of each mechanism that a user can use."""
     iterations = {}
     for mechanism in Mechanism:
-        if credential := find(stored_users, mechanism, name):
+        if credential := find_credential(stored_users, mechanism, name):
             iterations[mechanism.sasl_name] = credential.iterations
     return iterations
 
@@ -110,7 +110,7 @@ async def show_user(request: Request, error: Exception | None = None) -> Respons
         get_http_status(error),
         name=name,
         mechanisms=get_mechanisms(security.users, name),
-        has_password=bool(fields_of(security.users, name)),
+        has_password=bool(list_user_fields(security.users, name)),
         rows=build_acl_rows(listing.select_page(acls)),
         listing=listing,
         limits=compute_user_limits(security.quotas, name) if requester.sees_quotas else None,
@@ -133,9 +133,9 @@ async def load_users_to_change(request: Request, name: str, *, exists: bool) -> 
     stored_users = security.users
     if is_protected_from_requester(request, name):
         get_user(request).deny(Permission.ALTER_CLUSTER, CLUSTER_NAME, "the user is a super user", ONLY_SUPER_USERS)
-    if exists and not fields_of(stored_users, name):
+    if exists and not list_user_fields(stored_users, name):
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f'There is no user "{name}" with a password.')
-    if not exists and fields_of(stored_users, name):
+    if not exists and list_user_fields(stored_users, name):
         raise UsageError(f"The user {name} exists; fix: change the password on its page.")
     return stored_users
 
@@ -151,7 +151,7 @@ async def set_password(request: Request, name: str, form: Mapping[str, str], *, 
     mechanisms = [mechanism for mechanism in Mechanism if form.get("mechanism", "") in ("", mechanism.sasl_name)]
     if not mechanisms:
         raise UsageError("the mechanism is not SCRAM-SHA-256 or SCRAM-SHA-512")
-    if problem := password_problem(password):
+    if problem := find_password_problem(password):
         raise UsageError(problem)
     check_password(password, len(password.encode()))
     if password != form.get("again"):
@@ -169,7 +169,7 @@ async def create_user(request: Request) -> Response:
     form = await read_form(request)
     name = parse_user_name(form.get("name", "").strip())
     try:
-        if problem := name_problem(name):
+        if problem := find_name_problem(name):
             raise UsageError(problem)
         check_unquoted(name, format_field_label("name"))
         check_typable(name, format_field_label("name"), user=True)

@@ -26,18 +26,18 @@ from typing import TYPE_CHECKING
 import anyio
 import orjson
 
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine.keys import MetaKeys, SecurityKeys
+from redbroker.engine.poll_interval import IntervalMultiplier, get_default_multiplier
 from redbroker.engine.scripts import script
-from redbroker.engine.stretch import Stretch, unstretched
 
 if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 UNLOGGED_MAX = 10_000
 """So many changes wait until a worker runs and writes them to its audit log. Older ones are dropped."""
@@ -53,7 +53,7 @@ Note = tuple[tuple[bytes, ...], tuple[int | bytes, ...]]
 """The last keys and arguments of a script that keeps a note with `keep_note.lua`. Both are empty if there is none."""
 
 
-class Unlogged:
+class UnloggedChanges:
     """A list in Redis of changes that no worker has written to its audit log yet."""
 
     def __init__(self, storage: Storage, keys: MetaKeys | SecurityKeys) -> None:
@@ -72,7 +72,7 @@ class Unlogged:
         self._calls += 1  # after an error, the next call returns what this one may have taken
         return taken
 
-    async def waiting(self) -> list[bytes]:
+    async def list_waiting(self) -> list[bytes]:
         """Return the changes that wait, or that a worker is writing, the oldest first. Some may be there twice."""
         unlogged_key, taken_key = self._keys
         changes: list[bytes] = []
@@ -101,12 +101,12 @@ class Changes:
         self._keys = keys
         self._settings = settings
         self._changed = anyio.Event()
-        self._unlogged = Unlogged(storage, keys)
+        self._unlogged = UnloggedChanges(storage, keys)
         self.author = ""
         self.api = "sdk"
-        self.stretch: Stretch = unstretched
+        self.stretch: IntervalMultiplier = get_default_multiplier
 
-    def note(self, change: str, **details: str | int) -> Note:
+    def build_note(self, change: str, **details: str | int) -> Note:
         """Return the keys and arguments with which the script that makes a change also stores its note.
 
         For example `note("delete topic", topic="orders")`. Never pass a record. Without an author, both are empty.
@@ -125,7 +125,7 @@ class Changes:
 
         If Redis does not respond, only a warning is logged. Without an author, nothing happens.
         """
-        keys, args = self.note(change, **details)
+        keys, args = self.build_note(change, **details)
         if not keys:
             return
         try:
@@ -140,9 +140,9 @@ class Changes:
         """Return some notes, as JSON. Write them to the audit log, and call this again: only then are they removed."""
         return await self._unlogged.take()
 
-    async def waiting(self) -> list[bytes]:
+    async def list_waiting(self) -> list[bytes]:
         """Return the notes that no worker has written yet."""
-        return await self._unlogged.waiting()
+        return await self._unlogged.list_waiting()
 
     def changed(self) -> None:
         """End `wait`, because there are new notes."""
@@ -158,15 +158,15 @@ class Changes:
         self._changed = anyio.Event()
 
 
-async def record_alone(storage: Storage, settings: Settings, change: str, **details: str | int) -> None:
+async def record_without_engine(storage: Storage, settings: Settings, change: str, **details: str | int) -> None:
     """Store the note of a change by a command that opens no engine."""
     changes = Changes(storage, MetaKeys(settings.key_prefix), settings)
-    changes.author = this_user()
+    changes.author = describe_current_user()
     changes.api = "command"
     await changes.record(change, **details)
 
 
-def assignments(configs: Mapping[str, object]) -> dict[str, str]:
+def format_assignments(configs: Mapping[str, object]) -> dict[str, str]:
     """Return changed configs as details of a change: `set` has `name=value`, `unset` the names without a value."""
     return {
         "set": " ".join(f"{name}={value}" for name, value in configs.items() if value is not None),
@@ -174,12 +174,12 @@ def assignments(configs: Mapping[str, object]) -> dict[str, str]:
     }
 
 
-def places(offsets: Mapping[TopicPartition, int]) -> str:
+def format_offsets(offsets: Mapping[TopicPartition, int]) -> str:
     """Return changed offsets as a detail of a change: `orders:0=500 orders:1=300`."""
     return " ".join(f"{partition}={offset}" for partition, offset in offsets.items())
 
 
-def this_user() -> str:
+def describe_current_user() -> str:
     """Return who runs this process: the user and the machine. What is not UTF-8 in a name is replaced."""
     try:
         user = getpass.getuser()

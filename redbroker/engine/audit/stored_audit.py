@@ -22,7 +22,7 @@ import anyio
 import orjson
 
 from redbroker.base.backoff import Backoff
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.engine.scripts import script
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Argument, Storage
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 
 class Part(enum.StrEnum):
@@ -86,7 +86,7 @@ class Line(NamedTuple):
     repeats: int
     fields: dict[str, str]
 
-    def bounded(self) -> Line:
+    def truncate(self) -> Line:
         """Return the line as it is stored: with limited numbers of fields and characters. An app can write any size."""
         kept_fields = islice(self.fields.items(), FIELDS_MAX)
         shortened = {name[:NAME_CHARACTERS_MAX]: value[:VALUE_CHARACTERS_MAX] for name, value in kept_fields}
@@ -94,7 +94,7 @@ class Line(NamedTuple):
 
     def pack(self) -> bytes:
         """Return the line as JSON for Redis."""
-        return bytes(memoryview(orjson.dumps(tuple(self.bounded()))))  # a copy: orjson reserves at least 1 KiB
+        return bytes(memoryview(orjson.dumps(tuple(self.truncate()))))  # a copy: orjson reserves at least 1 KiB
 
     @classmethod
     def unpack(cls, packed: bytes) -> Line:
@@ -172,7 +172,7 @@ class StoredAudit:
         """Why lines wait in this process, or an empty string."""
 
     @property
-    def waiting(self) -> int:
+    def waiting_count(self) -> int:
         """The number of lines that Redis has not confirmed."""
         return sum(map(len, self._queues.values()))
 
@@ -191,15 +191,17 @@ class StoredAudit:
                 backoff.failures = 0
             else:
                 self._added.set()
-            await backoff.pause()
+            await backoff.sleep()
 
     async def finish(self) -> None:
         """Store the last lines, also if the task is cancelled."""
         with anyio.move_on_after(FINISH_TIMEOUT_S, shield=True):
-            while self.waiting and await self.send():
+            while self.waiting_count and await self.send():
                 pass
-        if self.waiting:
-            log.warning("%d lines of the audit log are not in Redis, so the console will not show them.", self.waiting)
+        if self.waiting_count:
+            log.warning(
+                "%d lines of the audit log are not in Redis, so the console will not show them.", self.waiting_count
+            )
 
     async def send(self) -> bool:
         """Store the lines that wait now. Returns False if some must be sent again."""

@@ -30,6 +30,6 @@ def check_group_id(group_id: str) -> None:
         raise KafkaError(ErrorCode.INVALID_GROUP_ID, "A group id is 1 to 32,767 bytes of UTF-8 without NUL.")
 
 
-def coordinator_error(error: KafkaError) -> ErrorCode:
+def to_coordinator_error_code(error: KafkaError) -> ErrorCode:
     """Return the error's code, or COORDINATOR_NOT_AVAILABLE for a storage error: clients retry that one."""
     return ErrorCode.COORDINATOR_NOT_AVAILABLE if error.code in STORAGE_ERRORS else error.code

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from redbroker.engine.groups.group_types import PackedMembers, owners_of, step
+from redbroker.engine.groups.group_types import PackedMembers, find_partition_owners, step
 from redbroker.engine.keys import GroupKeys
 from redbroker.machines.group import Delayed, Expire, Group, Session
 
@@ -48,7 +48,7 @@ class MemberIndex:
     """What Redis stores beside a group's value, so that heartbeats and commits need not load it.
 
     `sessions` has the session of each member, by member id. `static_members` has the member id of each instance id.
-    `owners` has the member that owns each partition, as `owners_of` returns it.
+    `owners` has the member that owns each partition, as `find_partition_owners` returns it.
 
     `owners` is None if it is unknown what Redis has. While a classic group rebalances, Redis keeps the owners of the
     last stable generation, and members of that may have left.
@@ -57,7 +57,7 @@ class MemberIndex:
     __slots__ = ("owners", "sessions", "static_members")
 
     def __init__(self, group: Group | None, before: MemberIndex | None = None) -> None:
-        self.sessions: Mapping[str, Session] = {} if group is None else group.sessions()
+        self.sessions: Mapping[str, Session] = {} if group is None else group.build_sessions()
         self.static_members = {
             session.instance_id: member_id
             for member_id, session in self.sessions.items()
@@ -67,7 +67,7 @@ class MemberIndex:
         if group is None:
             self.owners = {}
         elif group.owners_known:
-            self.owners = owners_of(group)
+            self.owners = find_partition_owners(group)
         else:
             self.owners = before.owners if before else None
 
@@ -150,7 +150,7 @@ class EventBatch:
         self._renewed_members: set[str] = set()  # the members whose sessions the events renew
         self.wake = False
         if self._paused_ms and self.group is not None:
-            self.group = self.group.not_before(self.now_ms + self._paused_ms)
+            self.group = self.group.postpone_deadlines(self.now_ms + self._paused_ms)
         self._apply_all(settings, context)
         self._index_before = cached.index
         self.index = cached.index

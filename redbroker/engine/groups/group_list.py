@@ -32,7 +32,7 @@ class ListedGroup(NamedTuple):
     state: str
 
     @classmethod
-    def read(cls, name: str, stored_summary: bytes) -> ListedGroup:
+    def from_summary(cls, name: str, stored_summary: bytes) -> ListedGroup:
         """Decode a stored summary. Type and state are "unknown" if only a later version can read it."""
         try:
             fields = orjson.loads(stored_summary)
@@ -66,7 +66,7 @@ class GroupList:
 
     async def add(self, name: str, group: Group | None) -> None:
         """Add a group to the list, or replace its summary. Raise POLICY_VIOLATION if `groups_max` groups exist."""
-        new_summary = summary(group)
+        new_summary = encode_summary(group)
         if self.summaries.get(name) != new_summary:
             await self._creators.create(name, lambda limit: self._write(name, new_summary, only="", groups_max=limit))
             self.summaries[name] = new_summary
@@ -79,7 +79,7 @@ class GroupList:
         if ignore_cache:
             self.summaries.pop(name, None)
         if name not in self.summaries:
-            empty_summary = summary(None)
+            empty_summary = encode_summary(None)
             await self._creators.create(
                 name, lambda limit: self._write(name, empty_summary, only="unlisted", groups_max=limit)
             )
@@ -102,7 +102,7 @@ class GroupList:
         return self._storage.run(script("store_group_summary"), keys, (name, new_summary, only, groups_max))
 
 
-def summary(group: Group | None) -> bytes:
+def encode_summary(group: Group | None) -> bytes:
     """Encode a group's entry in the list. None is a group that only has offsets: an empty classic group."""
     group = group or ClassicGroup()
     return orjson.dumps({"type": group.type, "protocol_type": group.protocol_type, "phase": group.state})

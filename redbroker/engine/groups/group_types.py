@@ -125,7 +125,7 @@ def unpack(stored: bytes | None) -> Group | None:
     try:
         value = orjson.loads(stored)
         if value["type"] not in GROUP_TYPES:
-            return later_group.of_type(value["type"])
+            return later_group.build_unknown_type_group(value["type"])
         return GROUP_TYPES[value["type"]].from_json(value)
     except LaterValue as unknown:
         return LaterGroup(value["type"], str(unknown), other_type=False)
@@ -133,7 +133,7 @@ def unpack(stored: bytes | None) -> Group | None:
         return LaterGroup("unknown", "an unknown form", other_type=False)
 
 
-def owners_of(group: Group) -> Mapping[str, str]:
+def find_partition_owners(group: Group) -> Mapping[str, str]:
     """Return the owner of each assigned partition, as the `assignment` hash in Redis has it.
 
     Keys are `<topic>:<partition>`, and values are `<member id> <epoch> <client id> <host>`.
@@ -172,7 +172,7 @@ def is_classic_subscribed(group: ClassicGroup, topic: str) -> bool:
     """Return whether a member subscribes to a topic. An unreadable subscription counts: it may contain any topic."""
     if group.protocol_type != CONSUMER_PROTOCOL:
         return False
-    subscriptions = [decode_subscribed_topics(member.metadata(group.protocol)) for member in group.members.values()]
+    subscriptions = [decode_subscribed_topics(member.get_metadata(group.protocol)) for member in group.members.values()]
     return any(topics is None or topic in topics for topics in subscriptions)
 
 
@@ -257,8 +257,8 @@ GROUP_TYPES = {
         step=migration.step,
         from_json=consumer_group.from_json,
         member_to_json=member_to_json,
-        owners=ConsumerGroup.owners,
-        subscribed=ConsumerGroup.subscribed,
+        owners=ConsumerGroup.describe_owners,
+        subscribed=ConsumerGroup.is_subscribed,
         events=("ConsumerHeartbeat",),
         converts=("classic",),
     ),
@@ -267,15 +267,15 @@ GROUP_TYPES = {
         from_json=share_group.from_json,
         member_to_json=member_to_json,
         owners=lambda group: {},
-        subscribed=ShareGroup.subscribed,
+        subscribed=ShareGroup.is_subscribed,
         events=("ShareHeartbeat", "ChangeOffsets"),
     ),
     "streams": GroupType(
         step=step_streams_group,
         from_json=streams_from_json,
         member_to_json=lambda member: member.to_json(),
-        owners=lambda group: group.owners(),
-        subscribed=lambda group, topic: group.subscribed(topic),
+        owners=lambda group: group.describe_owners(),
+        subscribed=lambda group, topic: group.is_subscribed(topic),
         events=("StreamsHeartbeat",),
         converts=("classic",),
     ),

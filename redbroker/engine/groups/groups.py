@@ -24,15 +24,15 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import orjson
 
-from redbroker.base.background import Tasks
+from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.groups.errors import STORAGE_ERRORS, check_group_id
 from redbroker.engine.groups.event_batch import CachedGroup, EventBatch, PendingEvent
-from redbroker.engine.groups.group_list import GroupList, ListedGroup, summary
+from redbroker.engine.groups.group_list import GroupList, ListedGroup, encode_summary
 from redbroker.engine.groups.group_types import pack, unpack, wrong_type_error
 from redbroker.engine.groups.pauses import Pauses
 from redbroker.engine.keys import GroupKeys
-from redbroker.engine.log.log import values
+from redbroker.engine.log.log import gather_results
 from redbroker.engine.scripts import script
 from redbroker.engine.shares.activity import LIMITS
 from redbroker.machines.assigned_group import AssignedGroup, HeartbeatResponse
@@ -122,11 +122,11 @@ class Groups:
         self._shares = shares
         self._loop = asyncio.get_running_loop()
         self._cache: dict[str, CachedGroup] = {}
-        self._tasks = Tasks()
+        self._tasks = TaskSet()
         self._context = GroupContext(topics.all(), read_subscription, read_assignment, write_assignment)
         self._topics_seen: dict[str, int] = {}  # the version of the topics that each consumer group was last given
         self.settings_of = topics.configs.group_settings
-        self.listed = GroupList(storage, settings)
+        self.group_list = GroupList(storage, settings)
         self.rebalances: dict[str, int] = {}  # for metrics: generations and group epochs that this process began
         self.on_unavailable: Callable[[str], None] = lambda name: None
         self.on_change: Callable[[str, bool], None] = lambda name, created: None
@@ -220,7 +220,7 @@ class Groups:
             is_up_to_date = await self.heartbeat(
                 name, heartbeat.member_id, heartbeat.member_epoch, instance_id, protocol=protocol
             )
-            if is_up_to_date and heartbeat.plain:
+            if is_up_to_date and heartbeat.only_renews_session:
                 return HeartbeatResponse(heartbeat.member_id, heartbeat.member_epoch)
         if heartbeat.subscribes:
             await self._topics.reload()
@@ -238,7 +238,7 @@ class Groups:
     def version(self, name: str) -> int:
         """Return the latest version of a group that this process knows, for `wait_for_change`."""
         cached = self._get_cached(name)
-        return max(int(cached.version or 0), self._notifications.counter(cached.keys.wake))
+        return max(int(cached.version or 0), self._notifications.get_counter(cached.keys.wake))
 
     async def wait_for_change(self, name: str, version: int, timeout_s: float) -> bool:
         """Wait for a change after `version` that may concern other members. Return False at the timeout.
@@ -275,7 +275,7 @@ class Groups:
         Each result is a group, None if there is none, or an error, for example if its Redis master does not respond.
         """
         await self.catch_up(names)
-        return await values(map(self.get, names))
+        return await gather_results(map(self.get, names))
 
     async def delete(self, names: Sequence[str]) -> list[KafkaError | None]:
         """Delete empty groups and their offsets. Returns NON_EMPTY_GROUP, GROUP_ID_NOT_FOUND or None for each."""
@@ -288,7 +288,7 @@ class Groups:
             await self._delete(name)
 
         await self.catch_up(names)
-        return await values(map(delete_one, names))
+        return await gather_results(map(delete_one, names))
 
     async def delete_unused(self, name: str, version: bytes) -> None:
         """Delete a group that has neither members nor offsets, if its version is still this one."""
@@ -317,9 +317,9 @@ class Groups:
 
     async def list(self, types: Collection[str] = (), states: Collection[str] = ()) -> list[ListedGroup]:
         """Return every group, also those that only have offsets. An empty filter matches all, as in ListGroups."""
-        await self.catch_up(self.listed.summaries)
-        summaries = await self.listed.read()
-        groups = [ListedGroup.read(name, stored) for name, stored in summaries.items()]
+        await self.catch_up(self.group_list.summaries)
+        summaries = await self.group_list.read()
+        groups = [ListedGroup.from_summary(name, stored) for name, stored in summaries.items()]
         types = {group_type.lower() for group_type in types}
         states = {state.lower() for state in states}
         if types:
@@ -332,8 +332,8 @@ class Groups:
 
     async def refresh_list(self) -> None:
         """Read the list of groups, and add those that this process knows if they are missing but still exist."""
-        await self.listed.refresh()
-        listed = self.listed.summaries
+        await self.group_list.refresh()
+        listed = self.group_list.summaries
         self.rebalances = {name: count for name, count in self.rebalances.items() if name in listed}
         self._topics_seen = {name: version for name, version in self._topics_seen.items() if name in listed}
         missing = [cached for name, cached in self._cache.items() if cached.group is not None and name not in listed]
@@ -344,13 +344,15 @@ class Groups:
         with contextlib.suppress(KafkaError):  # Redis does not respond, or the list is full: tried again later
             await self._load(cached)
             if cached.group is not None:
-                self.listed.summaries.pop(cached.name, None)  # `update` may have set it, but only `add` lists a group
-                await self.listed.add(cached.name, cached.group)
+                self.group_list.summaries.pop(
+                    cached.name, None
+                )  # `update` may have set it, but only `add` lists a group
+                await self.group_list.add(cached.name, cached.group)
 
     async def remove_from_list(self, name: str) -> None:
         """Remove a deleted group from the list and from the metrics."""
         self.rebalances.pop(name, None)
-        await self.listed.remove(name)
+        await self.group_list.remove(name)
 
     def extend_deadlines(self, by_ms: int) -> None:
         """Record a pause of this process, so that members get that time again to join, sync and revoke partitions."""
@@ -443,7 +445,7 @@ class Groups:
         After a failure, `cached` and `events` are prepared for the next attempt.
         """
         if batch.before is None:
-            await self.listed.add(cached.name, batch.group)  # first: no group may exist without maintenance
+            await self.group_list.add(cached.name, batch.group)  # first: no group may exist without maintenance
         keys = cached.keys
         token = secrets.token_hex(6)
         until_ms = batch.now_ms + STALE_MS if check_time and cached.has_deadline else 0  # 0: no limit
@@ -463,7 +465,7 @@ class Groups:
         if outcome == SWAPPED:
             cached.update(bytes(version), batch.group, batch.index)
             if batch.wake:
-                self._notifications.announce(keys.wake, 0, int(version))
+                self._notifications.notify_locally(keys.wake, 0, int(version))
             self._record_change(cached, batch)
         elif outcome == OTHER_CHANGE_FIRST:
             cached.update(bytes(version), unpack(value))
@@ -484,10 +486,10 @@ class Groups:
             self.rebalances[cached.name] = self.rebalances.get(cached.name, 0) + 1
         created = before is None
         self.on_change(cached.name, created)
-        new_summary = summary(after)
-        if self.listed.summaries.get(cached.name) != new_summary:
+        new_summary = encode_summary(after)
+        if self.group_list.summaries.get(cached.name) != new_summary:
             # Nothing waits for this, and an error is discarded: `Maintenance` corrects the list.
-            update = self.listed.update(cached.name, new_summary)
+            update = self.group_list.update(cached.name, new_summary)
             update.add_done_callback(lambda done: done.cancelled() or done.exception())
 
     async def _load(self, cached: CachedGroup) -> bool:

@@ -20,17 +20,17 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition, split_into_chunks
-from redbroker.engine.groups.group_types import owners_of
-from redbroker.engine.groups.offsets import NO_COMMIT, Committed, partition_of
+from redbroker.engine.groups.group_types import find_partition_owners
+from redbroker.engine.groups.offsets import NO_COMMIT, Committed, parse_partition_field
 from redbroker.engine.health.status import AT_ONCE
-from redbroker.engine.log.log import Bounds, values
+from redbroker.engine.log.log import Bounds, gather_results
 from redbroker.machines.group import Group
 from redbroker.machines.share_group import ShareGroup
 
 if TYPE_CHECKING:
     from redbroker.engine.groups.groups import Groups
     from redbroker.engine.groups.offsets import Offsets
-    from redbroker.engine.health.status import ClusterStatus, Counted
+    from redbroker.engine.health.status import ClusterStatus, RecordCount
     from redbroker.engine.log.log import Log
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.metadata.topics import Topics
@@ -56,7 +56,7 @@ class Backlog(NamedTuple):
     finished: int
 
     @classmethod
-    def of(cls, share: ShareState, high_watermark: int) -> Backlog:
+    def from_share_state(cls, share: ShareState, high_watermark: int) -> Backlog:
         """Build the backlog from the state of a share partition, without the age of the records in the log.
 
         Records in flight can be deleted by retention, and are only forgotten when their lock ends.
@@ -106,7 +106,7 @@ class Lag(NamedTuple):
         """The first offset that no member has received, as far as the group has stored it."""
         return self.first_offset if self.backlog is None else self.backlog.next_offset
 
-    def without_hidden(self, from_first: Counted | None, from_next: Counted | None, now_ms: float) -> Lag:
+    def without_hidden(self, from_first: RecordCount | None, from_next: RecordCount | None, now_ms: float) -> Lag:
         """Return this lag without markers and aborted records, and with its age.
 
         `from_first` counts the visible records from `first_offset` on, and `from_next` those from `next_offset` on.
@@ -169,7 +169,7 @@ class Lags:
         results: list[GroupLag | KafkaError] = []
         readings: list[Reading] = []
         for chunk in split_into_chunks(names, AT_ONCE):
-            for loaded in await values(self._load_readings(name) for name in chunk):
+            for loaded in await gather_results(self._load_readings(name) for name in chunk):
                 if isinstance(loaded, KafkaError):
                     results.append(loaded)
                 else:
@@ -201,7 +201,7 @@ class Lags:
         shares = [reading.share for reading in readings if reading.share]
         states: dict[SharePartition, ShareState | KafkaError] = {}
         for share_chunk in split_into_chunks(shares, AT_ONCE):
-            chunk_states = await values(share.describe() for share in share_chunk)
+            chunk_states = await gather_results(share.describe() for share in share_chunk)
             states.update(zip(share_chunk, chunk_states, strict=True))
 
         lags = []
@@ -212,7 +212,7 @@ class Lags:
 
     async def _count_visible_records(
         self, readings: Sequence[Reading], lags: Sequence[Lag | KafkaError]
-    ) -> dict[OffsetRange, Counted | None]:
+    ) -> dict[OffsetRange, RecordCount | None]:
         """Count the records that consumers receive, from the first and the next offset of each lag to its end."""
         unread_ranges: dict[OffsetRange, None] = {}  # an ordered set: groups at the same offset share one count
         for reading, lag in zip(readings, lags, strict=True):
@@ -221,7 +221,7 @@ class Lags:
             for offset in {lag.first_offset, lag.next_offset}:
                 if offset < lag.high_watermark:
                     unread_ranges[reading.topic, reading.partition, offset, lag.high_watermark] = None
-        counts = await self._status.count(list(unread_ranges))
+        counts = await self._status.count_records(list(unread_ranges))
         return dict(zip(unread_ranges, counts, strict=True))
 
     async def _load_readings(self, name: str) -> tuple[GroupLag, list[Reading]]:
@@ -234,8 +234,8 @@ class Lags:
                 await self._topics.reload()  # another process has just created one
         else:
             committed = await self._offsets.fetch(name)
-            owners = owners_of(group) if group else {}
-            assigned = [partition_of(field.encode()) for field in owners]
+            owners = find_partition_owners(group) if group else {}
+            assigned = [parse_partition_field(field.encode()) for field in owners]
             topic_names = {partition.topic for partition in (*committed, *assigned)}
 
         group_lag = GroupLag(group, partitions={})
@@ -260,7 +260,7 @@ class Lags:
             return state
         end = bounds.high_watermark
         if reading.share is None or state is None:
-            lag = end - first_unread(reading.committed, bounds)
+            lag = end - find_first_unread_offset(reading.committed, bounds)
             return Lag(reading.committed, end, records=lag, offsets=lag)
         committed = Committed(state.first_offset, bounds.leader_epoch)
         if state.next_offset < 0:  # the group has not begun to read the partition
@@ -268,17 +268,17 @@ class Lags:
             first_offset = end if offset_reset == "latest" else bounds.log_start_offset
             committed = NO_COMMIT
             state = state._replace(first_offset=first_offset, next_offset=first_offset)
-        backlog = Backlog.of(state, end)
+        backlog = Backlog.from_share_state(state, end)
         lag = backlog.waiting + backlog.running + backlog.retrying
         return Lag(committed, end, records=lag, offsets=lag, backlog=backlog)
 
 
-def first_unread(committed: Committed, log: Bounds) -> int:
+def find_first_unread_offset(committed: Committed, log: Bounds) -> int:
     """Return the offset where the lag begins: the committed one, limited to the offsets that the log has."""
     return min(max(committed.offset, log.log_start_offset), log.high_watermark)
 
 
-def compute_age_s(counted: Counted | None, now_ms: float) -> float:
+def compute_age_s(counted: RecordCount | None, now_ms: float) -> float:
     """Return for how many seconds the first record has waited; 0 if there is none, or if it has no timestamp."""
     if counted is None or counted.first_ms is None or counted.first_ms < 0:
         return 0.0

@@ -23,12 +23,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
 
-from redbroker.base.background import Tasks
+from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import split_into_chunks
-from redbroker.engine.groups.group_list import summary
+from redbroker.engine.groups.group_list import encode_summary
 from redbroker.engine.groups.group_types import GROUP_TYPES, is_subscribed
-from redbroker.engine.groups.offsets import NO_COMMIT, partition_of
+from redbroker.engine.groups.offsets import NO_COMMIT, parse_partition_field
 from redbroker.engine.groups.pauses import LONG_S
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.metadata.workers import KEYS_AT_ONCE
@@ -121,7 +121,7 @@ async def require_empty(groups: Groups, settings: Settings, name: str) -> None:
     group = await groups.get(name)
     if group is not None and group.members:
         count = len(group.members)
-        session_ms = max(session.timeout_ms for session in group.sessions().values())
+        session_ms = max(session.timeout_ms for session in group.build_sessions().values())
         raise KafkaError(
             ErrorCode.NON_EMPTY_GROUP,
             f"Group {name} has {count} member{'' if count == 1 else 's'}. Fix: stop its processes first."
@@ -182,7 +182,7 @@ class Maintenance:
         self._loop = asyncio.get_running_loop()
         self._schedules: dict[str, Schedule] = {}
         self._refresh_s = 0.0
-        self._tasks = Tasks()
+        self._tasks = TaskSet()
         groups.on_unavailable = self._schedule_renewal
         groups.on_change = self._check_soon
         groups.catch_up = self.catch_up
@@ -216,7 +216,7 @@ class Maintenance:
             while True:
                 await self._until_next_round()
                 try:
-                    await self.round()
+                    await self.run_round()
                 except KafkaError as error:
                     log.debug("Groups could not be maintained: %s", error)
         finally:
@@ -251,17 +251,17 @@ class Maintenance:
             await self._check_all([name for _, name in checks if self._schedules[name].coordinated])
         await asyncio.sleep(end_s - self._loop.time())
 
-    async def round(self) -> None:
+    async def run_round(self) -> None:
         """Check every group that is due. Read the list of groups first, if it is time for that."""
         self._groups.pauses.check()
         now_s = self._loop.time()
         if now_s >= self._refresh_s:
             await self._groups.refresh_list()
-            self._refresh_s = now_s + REFRESH_S * self._workers.stretch() * random.uniform(0.8, 1.2)
-            listed = self._groups.listed.summaries
+            self._refresh_s = now_s + REFRESH_S * self._workers.interval_multiplier() * random.uniform(0.8, 1.2)
+            listed = self._groups.group_list.summaries
             self._schedules = {name: schedule for name, schedule in self._schedules.items() if name in listed}
         due_names: list[str] = []
-        for index, chunk in enumerate(split_into_chunks([*self._groups.listed.summaries], KEYS_AT_ONCE)):
+        for index, chunk in enumerate(split_into_chunks([*self._groups.group_list.summaries], KEYS_AT_ONCE)):
             if index > 0:
                 await asyncio.sleep(0)  # let other tasks run
             due_names += (name for name in chunk if self._is_due(name, now_s))
@@ -349,7 +349,7 @@ class Maintenance:
         # Set this before any await, because `_check_soon` may make it earlier.
         schedule.next_check_s = self._compute_next_check_s(status, schedule)
         if status.type and status.type not in GROUP_TYPES:
-            raise later_group.of_type(status.type).error
+            raise later_group.build_unknown_type_group(status.type).error
         if status.expired:
             log.info("Group %r: the sessions of %d members have expired.", name, len(status.expired))
             await self._expire(name, status.expired)
@@ -404,13 +404,13 @@ class Maintenance:
     async def _correct_list(self, name: str, status: GroupStatus) -> None:
         """Store the current summary if the list has an old one."""
         if status.version == b"0":
-            current_summary = summary(None)
+            current_summary = encode_summary(None)
         else:
             current_summary = orjson.dumps(
                 {"type": status.type, "protocol_type": status.protocol_type, "phase": status.state}
             )
-        if self._groups.listed.summaries.get(name) != current_summary and not status.expired:
-            await self._groups.listed.update(name, current_summary)
+        if self._groups.group_list.summaries.get(name) != current_summary and not status.expired:
+            await self._groups.group_list.update(name, current_summary)
 
     # --- offsets ---------------------------------------------------------------------------------------------------
 
@@ -424,7 +424,7 @@ class Maintenance:
         group, version = await self._groups.get_versioned(name)
         if version != status.version:
             return  # just changed, perhaps by this check: nothing in it is old
-        entries = await self._offsets.entries(name)
+        entries = await self._offsets.load_entries(name)
         is_empty = group is None or not group.members
         has_protocol = group is not None and bool(group.protocol_type)
         cutoff_ms = status.now_ms - self._settings.offsets_retention_minutes * 60_000
@@ -436,7 +436,7 @@ class Maintenance:
             last_used_ms = committed.commit_ms
             if is_empty and has_protocol:
                 last_used_ms = max(last_used_ms, status.since_ms)
-            is_unread = group is None or is_empty or not is_subscribed(group, partition_of(field).topic)
+            is_unread = group is None or is_empty or not is_subscribed(group, parse_partition_field(field).topic)
             is_topic_deleted = committed is NO_COMMIT
             if is_topic_deleted or (last_used_ms <= cutoff_ms and is_unread):
                 expired_entries += [field, entry]

@@ -13,7 +13,7 @@ from uuid import UUID
 
 import orjson
 
-from redbroker.base.errors import ErrorCode, KafkaError, known_later
+from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error
 from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.engine.groups.group_types import is_subscribed
@@ -109,7 +109,7 @@ class Offsets:
             script_keys = (*script_keys, keys.offset_transactions, keys.pending_offsets)
         if epoch < 0:
             await self._groups.catch_up([name])
-            await self._groups.listed.add_missing(name)
+            await self._groups.group_list.add_missing(name)
         instance_argument = "" if instance_id is None else f"={instance_id}"
         is_new_group = await self._groups.write(
             name,
@@ -118,7 +118,7 @@ class Offsets:
             (member_id, epoch, instance_argument, version, transaction, *encoded_commits),
         )
         if is_new_group:
-            await self._groups.listed.add_missing(name, ignore_cache=True)
+            await self._groups.group_list.add_missing(name, ignore_cache=True)
         return errors
 
     async def fetch(
@@ -145,7 +145,7 @@ class Offsets:
         if partitions is not None:
             return dict(zip(partitions, await self._decode(reply), strict=True))
         offsets = await self._decode(reply[1::2])
-        stored_partitions = map(partition_of, reply[::2])
+        stored_partitions = map(parse_partition_field, reply[::2])
         pairs = sorted(zip(stored_partitions, offsets, strict=True))
         return {partition: committed for partition, committed in pairs if committed is not NO_COMMIT}
 
@@ -168,11 +168,11 @@ class Offsets:
                 after_time = after_time.removesuffix(b"]") + MIRRORED
             args += (partition_field, expected_entry, before_time, after_time)
         keys = self._group_keys(name)
-        await self._groups.listed.add_missing(name)
+        await self._groups.group_list.add_missing(name)
         changed_field, is_new_group = await self._groups.write(name, "move_offsets", (keys.head, keys.offsets), args)
         if is_new_group:
-            await self._groups.listed.add_missing(name, ignore_cache=True)
-        return partition_of(changed_field) if changed_field else None
+            await self._groups.group_list.add_missing(name, ignore_cache=True)
+        return parse_partition_field(changed_field) if changed_field else None
 
     async def delete(self, name: str, partitions: Sequence[TopicPartition]) -> list[KafkaError | None]:
         """Delete offsets. Returns GROUP_SUBSCRIBED_TO_TOPIC or None for each; a missing offset is no error.
@@ -191,7 +191,7 @@ class Offsets:
             fields_and_entries: list[bytes] = []
             for partition in partitions:
                 if partition.topic not in subscribed:
-                    fields_and_entries += (field(partition), b"")  # an empty entry matches any
+                    fields_and_entries += (encode_partition_field(partition), b"")  # an empty entry matches any
             if not fields_and_entries or await self.delete_unchanged(name, version, fields_and_entries) >= 0:
                 return [
                     subscribed_error(partition.topic) if partition.topic in subscribed else None
@@ -203,7 +203,7 @@ class Offsets:
 
     # --- for maintenance -------------------------------------------------------------------------------------------
 
-    async def entries(self, name: str) -> list[StoredEntry]:
+    async def load_entries(self, name: str) -> list[StoredEntry]:
         """Load all stored offsets of a group. Those of a deleted topic are decoded as `NO_COMMIT`."""
         reply = await self._read(name, partitions=None)
         fields = reply[::2]
@@ -242,7 +242,7 @@ class Offsets:
 
         If `partitions` is None, the reply has all offsets of the group, and alternates fields and entries.
         """
-        fields = [] if partitions is None else [field(partition) for partition in partitions]
+        fields = [] if partitions is None else [encode_partition_field(partition) for partition in partitions]
         keys = self._group_keys(name)
         script_keys = (keys.head, keys.sessions, keys.offsets, keys.pending_offsets)
         args = (member_id, epoch, int(partitions is None), int(stable), *fields)
@@ -253,7 +253,7 @@ class Offsets:
         topic = self._topics.get(commit.topic)
         before_time = orjson.dumps([commit.offset, commit.leader_epoch, commit.metadata])[:-1] + b","
         after_time = b"]" if topic is None else b',"%s"]' % topic.hex
-        return field(TopicPartition(commit.topic, commit.partition)), before_time, after_time
+        return encode_partition_field(TopicPartition(commit.topic, commit.partition)), before_time, after_time
 
     async def _decode(self, entries: Sequence[bytes | None]) -> list[Committed]:
         """Decode entries. Missing ones and those of deleted topics are `NO_COMMIT`, empty ones `UNSTABLE`."""
@@ -283,7 +283,7 @@ def parse_entry(entry: bytes) -> Sequence[Any]:
         offset, epoch, metadata, commit_ms, *optional_values = orjson.loads(entry)
         return int(offset), int(epoch), metadata, int(commit_ms), *optional_values
     except (TypeError, ValueError):
-        raise known_later("A committed offset of the group has an unknown form") from None
+        raise make_later_version_error("A committed offset of the group has an unknown form") from None
 
 
 def subscribed_error(topic: str) -> KafkaError:
@@ -296,12 +296,12 @@ def java_length(string: str) -> int:
     return len(string) if string.isascii() else len(string.encode("utf-16-le")) // 2
 
 
-def field(partition: TopicPartition) -> bytes:
+def encode_partition_field(partition: TopicPartition) -> bytes:
     """Return the field of a partition in the offsets hash: `topic:partition`."""
     return f"{partition.topic}:{partition.partition}".encode()
 
 
-def partition_of(field: bytes) -> TopicPartition:
+def parse_partition_field(field: bytes) -> TopicPartition:
     """Parse a field of the offsets hash, `topic:partition`."""
     topic, _, partition = field.decode().rpartition(":")
     return TopicPartition(topic, int(partition))

@@ -46,7 +46,7 @@ class Pauses:
         if paused_s > LONG_S:
             self.on_long_pause(paused_s)
 
-    def reason(self, silent_s: float, fix: str) -> str:
+    def explain_silence(self, silent_s: float, fix: str) -> str:
         """Return a phrase that explains why the server has received nothing for `silent_s` seconds.
 
         If the event loop was blocked for at least half of that time, the phrase says so and ends with `fix`. Otherwise

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.groups.group_types import wrong_type_error
-from redbroker.engine.log.log import values
+from redbroker.engine.log.log import gather_results
 from redbroker.engine.shares.shares import AT_ONCE
 from redbroker.machines.share_group import ChangeOffsets, ShareGroup
 
@@ -56,7 +56,7 @@ class ShareOffsets:
         errors: list[KafkaError | None] = []
         for chunk in split_into_chunks(list(offsets.items()), AT_ONCE):
             moves = (self._shares.of(topic, partition, name).move(offset) for (topic, partition), offset in chunk)
-            results = await values(moves)
+            results = await gather_results(moves)
             errors += [result if isinstance(result, KafkaError) else None for result in results]
         return errors
 

@@ -1,7 +1,7 @@
 """Deletes hashes at their time, on masters that would evict them earlier if they had an expiry.
 
     a script, with `held` ─► the deadline is a field of the hash (lua/lib/expire.lua)
-    Expiry.holds ──────────► the name is in `deadlines` ····► end_held.lua deletes the hash, or names its time
+    Expiry.track_expiry ──────────► the name is in `deadlines` ····► end_held.lua deletes the hash, or names its time
 
 The two are in different slots. So each change schedules a check soon after it, and only the hash decides.
 """
@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine.keys import MetaKeys
+from redbroker.engine.poll_interval import compute_interval_multiplier
 from redbroker.engine.scripts import script
-from redbroker.engine.stretch import stretch_for
 
 if TYPE_CHECKING:
     from redbroker.engine.health.pressure import Pressure
@@ -39,7 +39,7 @@ class Expiry:
         # Hashes that could not be added to `deadlines`. The next round tries again.
         self._unscheduled: set[bytes] = set()
 
-    def holds(self, key: bytes, shortest_ms: int) -> int:
+    def track_expiry(self, key: bytes, shortest_ms: int) -> int:
         """Return the argument `held` for a script that is sent now, and keeps the hash `key` for at least
         `shortest_ms`.
 
@@ -66,7 +66,7 @@ class Expiry:
         """
         while True:
             if self._pressure.evictable:
-                await asyncio.sleep(ROUND_S * stretch_for(self._pressure.workers()))
+                await asyncio.sleep(ROUND_S * compute_interval_multiplier(self._pressure.count_workers()))
             else:
                 await asyncio.sleep(IDLE_S)
             with contextlib.suppress(KafkaError):
@@ -79,7 +79,7 @@ class Expiry:
         Expired hashes are deleted. The others are scheduled again, for the time that they have left.
         """
         for _ in range(min(AT_ONCE, len(self._unscheduled))):
-            self.holds(self._unscheduled.pop(), CHECK_DELAY_MS)
+            self.track_expiry(self._unscheduled.pop(), CHECK_DELAY_MS)
         claim, *due_keys = await self._change_deadlines(claim_max=AT_ONCE)
         calls = [self._storage.run(script("end_held"), (key,), (), fail_fast=True) for key in due_keys]
         replies = await asyncio.gather(*calls, return_exceptions=True)

@@ -39,14 +39,14 @@ class PartitionMemory(NamedTuple):
     delayed_estimated: bool
 
 
-async def usage(storage: Storage, keys: Sequence[bytes], samples: int = FEW_SAMPLES) -> list[int]:
+async def measure_keys(storage: Storage, keys: Sequence[bytes], samples: int = FEW_SAMPLES) -> list[int]:
     """Return the bytes that each key takes in Redis, by MEMORY USAGE; 0 for a missing one."""
     calls = [storage.call(key, "MEMORY", "USAGE", key, "SAMPLES", samples) for key in keys]
     sizes = await asyncio.gather(*calls)
     return [size or 0 for size in sizes]
 
 
-async def partition_memory(
+async def measure_partition(
     storage: Storage, prefix: str, topic: str, partition_index: int, samples: int = SAMPLES
 ) -> PartitionMemory:
     """Measure all keys of a partition.
@@ -75,7 +75,7 @@ async def partition_memory(
         measured_keys += rare_keys
         for group in share_groups:
             measured_keys += _list_keys(ShareKeys(prefix, partition, group.decode()))
-    sizes = dict(zip(measured_keys, await usage(storage, measured_keys, samples), strict=True))
+    sizes = dict(zip(measured_keys, await measure_keys(storage, measured_keys, samples), strict=True))
     batch_bytes = int(written or 0) - int(trimmed or 0)
     is_long = batch_bytes > samples * NODE_BYTES
     is_plausible = batch_bytes <= sizes[keys.log] <= batch_bytes * 5 // 4
@@ -111,7 +111,7 @@ class RecentMemory:
         """Whether partitions may be measured. False for `REFUSED_S` after Redis has refused a command."""
         return time.monotonic() >= self._refused_until_s
 
-    async def of(
+    async def estimate_bytes(
         self, partitions: Sequence[tuple[Topic, int]], states: Sequence[PartitionStatus | None]
     ) -> list[int | None]:
         """Return the bytes of each partition: those of its batches in `states`, and its last measured overhead.
@@ -131,7 +131,7 @@ class RecentMemory:
             topic_id, index = partition_id
             overheads.pop(partition_id, None)
             try:
-                memory = await partition_memory(self._storage, self._prefix, topic_names[topic_id], index, FEW_SAMPLES)
+                memory = await measure_partition(self._storage, self._prefix, topic_names[topic_id], index, FEW_SAMPLES)
                 overheads[partition_id] = max(0, memory.records + memory.delayed - batch_bytes[partition_id])
             except KafkaError as error:
                 self._refused_until_s = time.monotonic() + (0 if error.retriable else REFUSED_S)

@@ -25,16 +25,16 @@ import math
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.poll_interval import compute_interval_multiplier
 from redbroker.engine.storage import parse_info
-from redbroker.engine.stretch import stretch_for
 
 if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 NORMAL = 0
 THROTTLING = 1
@@ -66,7 +66,7 @@ class Pressure:
         """Set while a master is above the share from which records in the bucket leave Redis."""
         self._excess_bytes: dict[str, int] = {}  # the bytes above this share, by address
         self._free_bytes_min = 0.0  # the fewest bytes that a master has below this share
-        self.workers: Callable[[], int] = lambda: 0
+        self.count_workers: Callable[[], int] = lambda: 0
         """The number of live workers."""
         self.evictable: dict[str, int] = {}
         """The masters with a `volatile-…` policy, and the bytes that they can evict; 0 while much memory is free."""
@@ -74,13 +74,13 @@ class Pressure:
         """Estimates these bytes for a master, from those that it uses, with and without its overhead."""
 
     @property
-    def active(self) -> bool:
+    def is_memory_short(self) -> bool:
         """Whether a master is above `memory_throttle_share`."""
         return self.short.is_set()
 
-    def rejection(self, key: bytes) -> KafkaError | None:
+    def get_rejection(self, key: bytes) -> KafkaError | None:
         """Return the error for appends to the master of this key if it is too full; otherwise None."""
-        if not self.active:
+        if not self.is_memory_short:
             return None
         address = str(self._storage.master_of(key))
         if self.levels.get(address, NORMAL) < REJECTING:
@@ -92,17 +92,17 @@ class Pressure:
             " `redbroker memory` shows what fills it.",
         )
 
-    def share(self, key: bytes) -> float:
+    def get_used_share(self, key: bytes) -> float:
         """Return the share of its `maxmemory` that the master of this key has used; 0.0 without a limit."""
         return self.shares.get(str(self._storage.master_of(key)), 0.0)
 
-    def throttle_ms(self, key: bytes) -> int:
+    def get_throttle_ms(self, key: bytes) -> int:
         """Return how long a producer that writes to the master of this key must wait.
 
         The time grows with the used memory, from `memory_throttle_share` on, up to `throttle_ms_max` at
         `memory_refuse_share`.
         """
-        if not self.active:
+        if not self.is_memory_short:
             return 0
         settings = self._settings
         address = str(self._storage.master_of(key))
@@ -115,7 +115,7 @@ class Pressure:
             fraction = (self.shares[address] - throttle_share) / (refuse_share - throttle_share)
         return int(settings.throttle_ms_max * min(1.0, max(0.01, fraction)))
 
-    def excess(self, key: bytes) -> int:
+    def get_excess_bytes(self, key: bytes) -> int:
         """Return how many bytes of records that the bucket has should leave the master of this key now.
 
         This is 0, or at least `RELIEF_BYTES_MIN`.
@@ -126,26 +126,26 @@ class Pressure:
         excess_bytes = self._excess_bytes.get(address, 0)
         return max(excess_bytes, RELIEF_BYTES_MIN) if excess_bytes else 0
 
-    def freed(self, key: bytes, nbytes: int) -> None:
+    def note_freed(self, key: bytes, nbytes: int) -> None:
         """Subtract bytes that have left the master of this key from its excess, until the next check measures it."""
         address = str(self._storage.master_of(key))
         self._excess_bytes[address] = max(0, self._excess_bytes.get(address, 0) - nbytes)
 
     @property
-    def pause_s(self) -> float:
+    def check_interval_s(self) -> float:
         """The time until the next check: `memory_check_ms`, or more in a large cluster while no master can fill up."""
         usual_s = self._settings.memory_check_ms / 1000
-        worker_count = self.workers()
+        worker_count = self.count_workers()
         if worker_count <= WORKERS_FEW:
             return usual_s
-        shared_interval_s = worker_count / CHECKS_PER_S * stretch_for(worker_count)
+        shared_interval_s = worker_count / CHECKS_PER_S * compute_interval_multiplier(worker_count)
         time_to_fill_s = self._free_bytes_min / FILL_BYTES_PER_S
         return max(usual_s, min(shared_interval_s, time_to_fill_s))
 
     async def run(self) -> None:
         """Check the memory again and again. Never returns."""
         while True:
-            await asyncio.sleep(self.pause_s)
+            await asyncio.sleep(self.check_interval_s)
             await self.check()
 
     async def check(self) -> None:
@@ -161,7 +161,7 @@ class Pressure:
                 share = self.shares.get(address)
                 limits[address] = 0
             else:
-                share = memory_share(call.result(), self.evictable.get(address, 0))
+                share = parse_memory_share(call.result(), self.evictable.get(address, 0))
                 limits[address] = int(parse_info(call.result()).get("maxmemory", 0))
             if share is not None:
                 shares[address] = share
@@ -210,7 +210,7 @@ class Pressure:
         Only a master with a `volatile-…` policy is listed. What it can evict is measured only while it fills up.
         """
         info = parse_info(reply)
-        share = memory_share(reply) or 0
+        share = parse_memory_share(reply) or 0
         if not info.get("maxmemory_policy", "").startswith("volatile"):
             self.evictable.pop(address, None)
         elif self.measure is None or share <= max(0, self._settings.memory_throttle_share - RELIEF_SHARE):
@@ -241,7 +241,7 @@ class Pressure:
         return level
 
 
-def memory_share(reply: bytes, evictable: int = 0) -> float | None:
+def parse_memory_share(reply: bytes, evictable: int = 0) -> float | None:
     """Return the used share of maxmemory from an INFO reply, not counting `evictable` bytes. None without a limit."""
     info = parse_info(reply)
     limit = int(info.get("maxmemory", 0))

@@ -15,7 +15,7 @@ class Rejection(NamedTuple):
     fix: str
 
 
-SHORTER = (
+FREE_MEMORY_FIX = (
     "lower retention.ms or use redbroker topic trim, but not for topics of queues, retries or streams, which would lose"
     " unfinished work"
 )
@@ -32,7 +32,7 @@ REJECTIONS = {
     ),
     "memory": Rejection(
         "its memory is full (`redbroker memory` shows with what)",
-        f"raise maxmemory, or {SHORTER}",
+        f"raise maxmemory, or {FREE_MEMORY_FIX}",
     ),
     "replicas": Rejection(
         "fewer replicas than min-replicas-to-write are connected and reply in time",
@@ -49,7 +49,7 @@ REJECTIONS = {
 """The reasons by name. Metrics have the name."""
 
 
-def reason_of(reply: str) -> str | None:
+def parse_rejection_reason(reply: str) -> str | None:
     """Return the key in `REJECTIONS` for an error of Redis or a reply to CLUSTER INFO; None if it shows none."""
     error_code = reply.partition(" ")[0]
     if error_code == "MISCONF":

@@ -63,14 +63,14 @@ class PartitionStatus(NamedTuple):
     bucket_bytes: int = 0
 
 
-class Counted(NamedTuple):
+class RecordCount(NamedTuple):
     """Records between two offsets, and the time of the first one, or of its append; None or -1 if it is unknown."""
 
     records: int
     first_ms: int | None
 
 
-NOTHING_COUNTED = Counted(records=0, first_ms=None)
+NOTHING_COUNTED = RecordCount(records=0, first_ms=None)
 
 
 class CountedRange(NamedTuple):
@@ -96,7 +96,7 @@ class ClusterStatus:
         self._storage = storage
         self._prefix = settings.key_prefix
 
-    async def partitions(self, partitions: Sequence[tuple[Topic, int]]) -> list[PartitionStatus | None]:
+    async def load_partitions(self, partitions: Sequence[tuple[Topic, int]]) -> list[PartitionStatus | None]:
         """Return the status of each partition, or None if it cannot be read."""
 
         def request_state(partition: tuple[Topic, int]) -> asyncio.Future[Any]:
@@ -106,15 +106,15 @@ class ClusterStatus:
         replies = await _request_in_chunks(partitions, request_state)
         return [_parse_partition_status(topic, reply) for (topic, _), reply in zip(partitions, replies, strict=True)]
 
-    async def count(
+    async def count_records(
         self, ranges: Sequence[tuple[Topic, int, int, int]], calls_max: int = COUNT_CALLS_MAX
-    ) -> list[Counted | None]:
+    ) -> list[RecordCount | None]:
         """Count the records in each (topic, partition, start offset, end offset), without those that transactions hide.
 
         After `calls_max` calls for a partition, each of the other offsets counts as a record. The result is None for a
         partition that cannot be read.
         """
-        counts: list[Counted | None] = [NOTHING_COUNTED] * len(ranges)
+        counts: list[RecordCount | None] = [NOTHING_COUNTED] * len(ranges)
         uncounted: dict[int, CountedRange] = {}  # by the index in `ranges`
         for index, (topic, partition, start, end) in enumerate(ranges):
             if start < end:
@@ -132,7 +132,7 @@ class ClusterStatus:
                 records, next_offset, header = reply
                 so_far = counts[index] or NOTHING_COUNTED
                 first_ms = _parse_first_timestamp(header) if so_far.first_ms is None else so_far.first_ms
-                counts[index] = Counted(so_far.records + records, first_ms)
+                counts[index] = RecordCount(so_far.records + records, first_ms)
                 if next_offset < offsets.end:
                     uncounted[index] = offsets._replace(start=next_offset)
         for index, offsets in uncounted.items():
@@ -140,7 +140,7 @@ class ClusterStatus:
             counts[index] = so_far._replace(records=so_far.records + offsets.end - offsets.start)
         return counts
 
-    async def masters(self, timeout_s: float | None = None) -> dict[str, MasterStatus | None]:
+    async def load_masters(self, timeout_s: float | None = None) -> dict[str, MasterStatus | None]:
         """Return the status of each Redis master by address; None for one that fails or exceeds `timeout_s`."""
         began_s = time.perf_counter()
         response_times_s: dict[str, float] = {}

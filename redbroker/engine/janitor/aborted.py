@@ -33,7 +33,7 @@ class AbortedTransactions:
         compaction makes progress.
         """
         loaded_count = 0
-        while page := parse_aborted(await partitions.aborted(partition, first_offset, PAGE)):
+        while page := parse_aborted(await partitions.request_aborted(partition, first_offset, PAGE)):
             for transaction in page:
                 first_offsets, markers = self._by_producer.setdefault(transaction.producer_id, (array("q"), array("q")))
                 first_offsets.append(transaction.first_offset)

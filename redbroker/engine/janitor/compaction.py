@@ -42,7 +42,7 @@ from redbroker.engine.log.partitions import parse_entry, parse_last_offset
 from redbroker.engine.scripts import script
 from redbroker.wire.compression import NONE, decompress
 from redbroker.wire.records import HEADER_BYTES, RECORDS_BYTES_MAX, BatchHeader, read_header
-from redbroker.wire.slices import Slice, keep_slices, slices
+from redbroker.wire.slices import Slice, build_batch_from_slices, iter_slices
 
 if TYPE_CHECKING:
     from redbroker.engine.janitor.stats import JanitorStats
@@ -176,7 +176,7 @@ class Compaction:
         keys = self._keys
         topic = self._partition.topic
         await self._partitions.confirm(self._partition)  # without readers, records with acks=1 may be unconfirmed
-        args = (topic.hex, self._holder, self._lease_ms, *self._partitions.watermark(self._partition))
+        args = (topic.hex, self._holder, self._lease_ms, *self._partitions.get_watermark_arguments(self._partition))
         taken, *lease = await self._storage.run(script("take_lease"), (keys.state, *keys.compaction), args)
         if not taken:
             return False
@@ -250,8 +250,8 @@ class Compaction:
                 return end_offset, True
             for index, record in enumerate(await self._decode_records(header, batch)):
                 if record.key is not None:
-                    offset = base_offset + record.delta
-                    newest_by_key[digest_key(record.key)] = offset << 1 | record.tombstone
+                    offset = base_offset + record.offset_delta
+                    newest_by_key[digest_key(record.key)] = offset << 1 | record.is_tombstone
                 if index % SLICE_RECORDS == 0:
                     await self._pacer.pause()
             end_offset = last_offset + 1
@@ -267,7 +267,7 @@ class Compaction:
         try:
             self._payload = await decompress_records(header, batch)
             records = []
-            for record in slices(self._payload, header.count):
+            for record in iter_slices(self._payload, header.count):
                 records.append(record)
                 if len(records) % SLICE_RECORDS == 0:
                     await self._pacer.pause()
@@ -304,7 +304,7 @@ class Compaction:
         is_clean = newest_offsets is None
         kept_records = []
         for index, record in enumerate(records):
-            if record.key is not None and self._should_keep(base_offset + record.delta, record, is_clean):
+            if record.key is not None and self._should_keep(base_offset + record.offset_delta, record, is_clean):
                 kept_records.append(record)
             if index % SLICE_RECORDS == 0:
                 await self._pacer.pause()
@@ -313,7 +313,7 @@ class Compaction:
             return None
         if len(kept_records) == len(records):
             return batch
-        return keep_slices(header, self._payload, kept_records)
+        return build_batch_from_slices(header, self._payload, kept_records)
 
     def _should_keep(self, offset: int, record: Slice, is_clean: bool) -> bool:
         """Return whether a record stays: its key has no newer record, and it is not an expired tombstone.
@@ -325,7 +325,7 @@ class Compaction:
         newest_offset = self._newest_by_key.get(digest_key(record.key), 0) >> 1
         if newest_offset > offset:
             return False
-        if is_clean and record.tombstone:
+        if is_clean and record.is_tombstone:
             if offset < self._expired_tombstones_end:
                 return False
             self._clean_tombstones += 1

@@ -11,10 +11,10 @@ from __future__ import annotations
 from bisect import bisect_right
 from typing import TYPE_CHECKING
 
-from redbroker.base.errors import raised
+from redbroker.base.errors import value_or_raise
 from redbroker.engine.janitor.compaction import Compaction
 from redbroker.engine.log.log import ACKS_ALL, Append
-from redbroker.wire.markers import filler_batch
+from redbroker.wire.markers import build_filler_batch
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
@@ -50,16 +50,16 @@ class FinishedJobs:
         at least as many jobs as it must copy. Raises KafkaError.
         """
         share = self._shares.of(topic, partition_index, queue)
-        state = await self._log.partitions.confirmed_state(share.partition)
+        state = await self._log.partitions.load_confirmed_state(share.partition)
         [time_result] = await self._log.find_time([(topic, partition_index, now_ms - keep_ms + 1)])
-        first_young_job = raised(time_result)
+        first_young_job = value_or_raise(time_result)
         end_offset = state.last_stable_offset
         if first_young_job is not None:
             first_young_offset, _, _ = first_young_job
             end_offset = min(end_offset, first_young_offset)
-        trim_offset = min(end_offset, await share.first_unfinished())
+        trim_offset = min(end_offset, await share.find_first_unfinished())
         [trim_result] = await self._log.trim([(topic, partition_index, trim_offset)])
-        log_start_offset = raised(trim_result)
+        log_start_offset = value_or_raise(trim_result)
         all_in_redis = not topic.tiered and state.local_start_offset <= state.log_start_offset
         if log_start_offset >= end_offset or not all_in_redis:
             return
@@ -69,18 +69,18 @@ class FinishedJobs:
         first_offset = max(log_start_offset, state.first_dirty_offset) + 1
         if end_offset <= first_offset:
             return
-        end_offset, unfinished_ranges = await share.unfinished(end_offset)
+        end_offset, unfinished_ranges = await share.load_unfinished(end_offset)
         unfinished_count = _count_offsets(unfinished_ranges, first_offset, end_offset)
         deleted_count = end_offset - first_offset - unfinished_count
         copied_count = unfinished_count + state.log_end_offset - end_offset
-        is_full = self._pressure.rejection(share.partition.keys.log) is not None
+        is_full = self._pressure.get_rejection(share.partition.keys.log) is not None
         required_gain = GAIN_IF_FULL if is_full else 1
         if deleted_count < max(1, copied_count * required_gain):
             return
         if end_offset == state.log_end_offset and not is_full:  # a log must end with a batch
-            filler = Append.of(topic, partition_index, filler_batch(now_ms - keep_ms))
+            filler = Append.of(topic, partition_index, build_filler_batch(now_ms - keep_ms))
             [appended] = await self._log.append([filler], acks=ACKS_ALL, timeout_ms=self._settings.storage_timeout_ms)
-            raised(appended)
+            value_or_raise(appended)
         await FinishedCompaction(
             self._shares, self._log, share, self._settings, self._stats, end_offset=end_offset
         ).run()
@@ -112,7 +112,7 @@ class FinishedCompaction(Compaction):
         They are loaded again under the lease, because a failover can undo what was finished before.
         """
         end_offset = min(self._end_offset, end_offset_max, self._lease.last_stable_offset - 1)
-        self._end_offset, self._unfinished_ranges = await self._share.unfinished(end_offset)
+        self._end_offset, self._unfinished_ranges = await self._share.load_unfinished(end_offset)
         return self._end_offset, False
 
     async def _filter_batch(self, batch: bytes, last_offset: int, newest_offsets: array[int] | None) -> bytes | None:

@@ -126,7 +126,7 @@ class Janitor:
         """
         now = asyncio.get_running_loop().time
         jitter = random.uniform(0.8, 1.2)
-        if self._pressure.active:
+        if self._pressure.is_memory_short:
             interval_s = interval_ms() / 1000 * jitter
             await asyncio.sleep(min(interval_s / SPEEDUP, SHORT_INTERVAL_S))
             return
@@ -138,7 +138,7 @@ class Janitor:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(wake_up.wait(), min(left_s, self._settings.metadata_refresh_ms / 1000))
 
-    async def own_partitions(self, is_selected: Callable[[Topic], bool] = lambda _: True) -> list[Partition]:
+    async def list_led_partitions(self, is_selected: Callable[[Topic], bool] = lambda _: True) -> list[Partition]:
         """Return the partitions of the selected topics that this process leads, or all of them if no worker runs."""
         topics = [topic for topic in self._topics.all().values() if is_selected(topic)]
         partitions = []
@@ -146,7 +146,7 @@ class Janitor:
             for topic in topics:
                 partitions += [self._partitions.get(topic, index) for index in range(topic.partitions)]
             return partitions
-        for topic, index in await self._workers.led(topics):
+        for topic, index in await self._workers.find_led_partitions(topics):
             current_topic = self._topics.by_id(topic.id)  # it may have changed meanwhile
             if current_topic and is_selected(current_topic):
                 partitions.append(self._partitions.get(current_topic, index))
@@ -154,9 +154,9 @@ class Janitor:
 
     async def trim(self) -> None:
         """Run retention once, by age and by size, and delete finished jobs."""
-        await self.retention.run(await self.own_partitions())
-        keep_of = self._topics.configs.keep_of
-        for partition in await self.own_partitions(lambda topic: keep_of(topic.name) is not None):
+        await self.retention.run(await self.list_led_partitions())
+        keep_of = self._topics.configs.find_queue_retention
+        for partition in await self.list_led_partitions(lambda topic: keep_of(topic.name) is not None):
             try:
                 keep_rule = keep_of(partition.topic.name)  # it may have changed meanwhile
                 if keep_rule is not None:
@@ -168,12 +168,12 @@ class Janitor:
 
     async def trim_by_size(self) -> None:
         """Run retention once for the partitions with a `retention.bytes`."""
-        await self.retention.run(await self.own_partitions(lambda topic: topic.retention_bytes >= 0), by_age=False)
+        await self.retention.run(await self.list_led_partitions(lambda topic: topic.retention_bytes >= 0), by_age=False)
 
     async def compact(self) -> None:
         """Compact the partitions that need it, the dirtiest first."""
         ratios: dict[Partition, float] = {}
-        for partition in await self.own_partitions(lambda topic: topic.compacted):
+        for partition in await self.list_led_partitions(lambda topic: topic.compacted):
             try:
                 ratio = await self.check_dirty_ratio(partition)
             except KafkaError as error:
@@ -215,7 +215,7 @@ class Janitor:
 
         A compaction stores the kept records a second time. So it does not start while Redis rejects records.
         """
-        if self._pressure.rejection(partition.keys.log) is not None:
+        if self._pressure.get_rejection(partition.keys.log) is not None:
             log.warning("%s is not compacted now: Redis has no memory for the second copy.", partition.name)
             return False
         settings = self._settings

@@ -84,7 +84,7 @@ class Retention:
             if needs_more:
                 queue.append(partition)
             if removed_count:
-                speedup = SPEEDUP if self._pressure.active else 1
+                speedup = SPEEDUP if self._pressure.is_memory_short else 1
                 await asyncio.sleep(removed_count / (self._settings.trim_entries_per_s * speedup))
 
     async def step(self, partition: Partition, *, by_age: bool = True) -> tuple[int, bool]:
@@ -99,7 +99,7 @@ class Retention:
         retention_ms = topic.retention_ms if topic.deleting and by_age else FOREVER
         retention_bytes = topic.retention_bytes if topic.deleting else FOREVER
         script_keys = (keys.log, keys.state, keys.epochs, keys.times, keys.aborted, *keys.compaction, keys.objects)
-        watermark = self._partitions.watermark(partition)
+        watermark = self._partitions.get_watermark_arguments(partition)
         args = (topic.hex, retention_ms, retention_bytes, SCAN_BATCHES, STEP_ENTRIES, STEP_BYTES, *watermark)
         reply = await self._storage.run(self._script, script_keys, args)
         _, removed_count, removed_bytes, needs_more, kept_unconfirmed, copied_end_offset = reply
@@ -136,7 +136,7 @@ class Retention:
         The records there are deleted only if the topic's configs say so in Redis. What this process knows may be
         outdated. And if Redis was restored from an old backup, the topic may be from before it was tiered.
         """
-        current_topic = await self._topics.current(partition.topic)
+        current_topic = await self._topics.load_current(partition.topic)
         if current_topic is None or current_topic.tiered:
             return 0, False
         if current_topic.configs.get("remote.log.delete.on.disable") != "true":
@@ -161,7 +161,7 @@ class Retention:
         retention_bytes = topic.retention_bytes if topic.deleting else FOREVER
         local_retention_ms = topic.local_retention_ms if topic.tiered and by_age else FOREVER
         local_retention_bytes = topic.local_retention_bytes if topic.tiered else FOREVER
-        bytes_to_free = min(STEP_BYTES, self._pressure.excess(keys.log))
+        bytes_to_free = min(STEP_BYTES, self._pressure.get_excess_bytes(keys.log))
         args = (
             topic.hex,
             retention_ms,
@@ -172,9 +172,9 @@ class Retention:
             SCAN_BATCHES,
             STEP_ENTRIES,
             STEP_BYTES,
-            *self._partitions.watermark(partition),
+            *self._partitions.get_watermark_arguments(partition),
         )
         reply = await self._storage.run(script("tier_retain"), script_keys, args)
         _, removed_count, removed_bytes, needs_more, kept_unconfirmed, _ = reply
-        self._pressure.freed(keys.log, removed_bytes)
+        self._pressure.note_freed(keys.log, removed_bytes)
         return await self._finish_step(partition, removed_count, removed_bytes, needs_more, kept_unconfirmed)

@@ -22,7 +22,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.keys import TransactionKeys
 from redbroker.engine.log.partition import NO_WATERMARK, Partition
@@ -280,7 +280,7 @@ class Appends:
         """
         partition.last_failure = (partition.append_calls, self._clock())
 
-    def worker_gone(self) -> None:
+    def note_worker_gone(self) -> None:
         """Note that a worker has stopped or hangs, perhaps before this one started.
 
         It may still have sent earlier batches to Redis. So for `WORKER_GONE_S`, sequence errors become retriable
@@ -290,7 +290,7 @@ class Appends:
 
     async def close(self) -> None:
         """End all appends that were not sent. The storage ends the others."""
-        await stop(*(opening.task for opening in self._opening.values()))
+        await cancel_and_wait(*(opening.task for opening in self._opening.values()))
         for calls in self._out_of_order.values():
             for call in calls.values():
                 call.fail(build_closed_error())
@@ -316,7 +316,7 @@ class Appends:
         A high watermark that Redis does not have yet is among them, and counts as stored afterwards. With
         `any_sequence`, a producer that the partition does not know may begin with any sequence number.
         """
-        replicas = self._watermark.replicas(partition)
+        replicas = self._watermark.count_required_replicas(partition)
         watermark = partition.take_unstored_watermark() if replicas else NO_WATERMARK
         non_replicas = self._storage.non_replicas(partition.slot) if copies > 1 else b""
         producer_expiration_s = self._settings.producer_id_expiration_ms // 1000

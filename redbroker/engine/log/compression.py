@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from redbroker.wire.compression import NAMES
-from redbroker.wire.records import batch_of_payload
+from redbroker.wire.compression import CODEC_NAMES
+from redbroker.wire.records import build_batch_from_payload
 
 if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
@@ -57,7 +57,7 @@ class AutoCompression:
         return shrank_enough
 
 
-def compressed_batch(
+def build_compressed_batch(
     payload: bytes | bytearray,
     count: int,
     first_ms: int,
@@ -73,21 +73,21 @@ def compressed_batch(
     `last_delta` is the offset of the last record in the batch, if the offsets have gaps.
 
     A batch that compression makes too large for the topic (random bytes grow) stays uncompressed. With `auto`, so does
-    a batch that does not shrink enough. `fields` are for `batch_of_payload`.
+    a batch that does not shrink enough. `fields` are for `build_batch_from_payload`.
     """
     level = topic.codec_level
     if topic.codec is not None:
-        codec = NAMES[topic.codec]
+        codec = CODEC_NAMES[topic.codec]
     if last_delta is None:
         last_delta = count - 1
     is_auto = codec == "auto"
     if is_auto:
         codec = CODEC if compression.should_try(len(payload)) else "none"
         level = LEVEL
-    batch = batch_of_payload(payload, count, last_delta, first_ms, max_ms, codec, level=level, **fields)
+    batch = build_batch_from_payload(payload, count, last_delta, first_ms, max_ms, codec, level=level, **fields)
     if codec == "none":
         return batch
     too_large = len(batch) > topic.max_message_bytes
     if too_large or (is_auto and not compression.judge_result(len(payload), len(batch))):
-        return batch_of_payload(payload, count, last_delta, first_ms, max_ms, **fields)
+        return build_batch_from_payload(payload, count, last_delta, first_ms, max_ms, **fields)
     return batch

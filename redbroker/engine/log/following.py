@@ -54,7 +54,7 @@ class Follower(Waiter):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-            bytes_min = self.missing if result else 0
+            bytes_min = self.required_growth if result else 0
             self._loop.call_soon(self._deliver_results, bytes_min, REPLY_ITERATIONS)
 
     def cancel(self) -> None:

@@ -19,9 +19,9 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, S
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.folded_log import FoldedLog
+from redbroker.base.folded_log import RateLimitedLog
 from redbroker.base.types import split_into_chunks
-from redbroker.engine.health.memory import AT_ONCE, PartitionMemory, partition_memory
+from redbroker.engine.health.memory import AT_ONCE, PartitionMemory, measure_partition
 from redbroker.engine.health.pressure import Pressure
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.loads import LOADS
@@ -137,7 +137,7 @@ class Log:
         """
         self._pressure = pressure or Pressure(storage, settings)
         self._storage = storage
-        self._folded_log = FoldedLog(logging.getLogger(__name__))
+        self._folded_log = RateLimitedLog(logging.getLogger(__name__))
         self._notifications = notifications
         self._count_copies = copies
         self._clock = asyncio.get_running_loop().time
@@ -155,9 +155,9 @@ class Log:
         self._appends.recent = records if bytes_max else None
         return records
 
-    def worker_gone(self) -> None:
+    def note_worker_gone(self) -> None:
         """Note that another worker has stopped: new batches may follow batches that were sent to it."""
-        self._appends.worker_gone()
+        self._appends.note_worker_gone()
 
     async def close(self) -> None:
         """Stop all background tasks."""
@@ -202,7 +202,7 @@ class Log:
             self._folded_log.add(entry.topic.name, logging.WARNING, "%s", error.message)
             result.set_result(error)
             return result
-        rejection = self._pressure.rejection(partition.keys.log)
+        rejection = self._pressure.get_rejection(partition.keys.log)
         if rejection is not None and not entry.header.control:
             self._appends.note_failure(partition)
             result.set_result(rejection)
@@ -219,7 +219,7 @@ class Log:
         )
         return result
 
-    def submit_again(
+    def submit_repeated(
         self, topic: Topic, partition_index: int, group: PendingBatches, *, acks: int, timeout_ms: int
     ) -> None:
         """Begin to store the batches of Produce requests that repeat an earlier request with new records.
@@ -238,9 +238,9 @@ class Log:
         partition = self.partitions.get(topic, partition_index)
         return await self._appends.append_due(partition, self._count_copies(topic, partition.slot), self._timeout_ms)
 
-    def throttle_ms(self, topic: Topic, partition: int) -> int:
+    def get_throttle_ms(self, topic: Topic, partition: int) -> int:
         """Return how long a producer must wait before its next append to this partition, because Redis fills up."""
-        return self._pressure.throttle_ms(self.partitions.get(topic, partition).keys.log)
+        return self._pressure.get_throttle_ms(self.partitions.get(topic, partition).keys.log)
 
     # --- read ------------------------------------------------------------------------------------------------
 
@@ -287,7 +287,7 @@ class Log:
             for result in await self._read(readings, allow_cached, after_wait):
                 if isinstance(result, ReadResult):
                     if bytes_left < max_bytes:  # not the first one with records
-                        result = result.within(bytes_left)
+                        result = result.limit_to(bytes_left)
                     bytes_left = max(0, bytes_left - result.nbytes)
                 results.append(result)
         if not allow_arriving:
@@ -346,7 +346,7 @@ class Log:
 
     # --- wait ------------------------------------------------------------------------------------------------
 
-    def fetches(self) -> LogFetches:
+    def create_fetches(self) -> LogFetches:
         """Return the object through which one consumer of the SDK reads and waits."""
         return LogFetches(self)
 
@@ -412,7 +412,9 @@ class Log:
         if arrived:
             return arrived
         moved = [
-            index for index, channel in enumerate(counters) if self._notifications.moved(channel, counters[channel])
+            index
+            for index, channel in enumerate(counters)
+            if self._notifications.has_advanced(channel, counters[channel])
         ]
         return moved or range(len(counters))  # no notification: some may have been missed
 
@@ -428,7 +430,7 @@ class Log:
 
         async def load_one(topic: Topic, partition_index: int) -> Bounds:
             partition = self.partitions.get(topic, partition_index)
-            state = await self.partitions.confirmed_state(partition, fail_fast)
+            state = await self.partitions.load_confirmed_state(partition, fail_fast)
             return Bounds(
                 log_start_offset=state.log_start_offset,
                 high_watermark=state.high_watermark,
@@ -439,20 +441,20 @@ class Log:
                 last_stable_offset=state.last_stable_offset,
             )
 
-        return await values(load_one(topic, index) for topic, index in partitions)
+        return await gather_results(load_one(topic, index) for topic, index in partitions)
 
-    def by_master(self, partitions: Iterable[tuple[Topic, int]]) -> list[list[tuple[Topic, int]]]:
+    def group_by_master(self, partitions: Iterable[tuple[Topic, int]]) -> list[list[tuple[Topic, int]]]:
         """Group partitions by their Redis master. Requests per group do not wait for other masters."""
         groups: dict[Any, list[tuple[Topic, int]]] = {}
         for topic, partition_index in partitions:
-            groups.setdefault(self.master_of(topic, partition_index), []).append((topic, partition_index))
+            groups.setdefault(self.get_master(topic, partition_index), []).append((topic, partition_index))
         return list(groups.values())
 
-    def master_of(self, topic: Topic, partition_index: int) -> Address:
+    def get_master(self, topic: Topic, partition_index: int) -> Address:
         """Return the address of the Redis master that has a partition now."""
         return self._storage.master_of(PartitionKeys.states(self._prefix, topic.name) % partition_index)
 
-    async def leader_epochs(self, partitions: Sequence[tuple[Topic, int]]) -> list[int | KafkaError]:
+    async def load_leader_epochs(self, partitions: Sequence[tuple[Topic, int]]) -> list[int | KafkaError]:
         """Return the leader epochs of partitions, which must all be on one master (see `by_master`).
 
         Most are read in bulk. Only the others, for example after a failover, need a script call of their own.
@@ -496,11 +498,11 @@ class Log:
                     epochs[index] = int(epoch)
         return epochs
 
-    async def memory(self, topic: Topic) -> list[int]:
+    async def measure_memory(self, topic: Topic) -> list[int]:
         """Return how many bytes of Redis memory each partition of a topic takes, with all its keys."""
         sizes: list[PartitionMemory] = []
         for indexes in split_into_chunks(range(topic.partitions), AT_ONCE):
-            measurements = [partition_memory(self._storage, self._prefix, topic.name, index) for index in indexes]
+            measurements = [measure_partition(self._storage, self._prefix, topic.name, index) for index in indexes]
             sizes += await asyncio.gather(*measurements)
         return [size.records + size.delayed for size in sizes]
 
@@ -512,7 +514,7 @@ class Log:
         Return its (offset, timestamp, leader epoch), or None without one. With `fail_fast`, do not wait for a master
         that hangs.
         """
-        return await values(
+        return await gather_results(
             self._time_search.find_first(topic, index, timestamp, fail_fast=fail_fast)
             for topic, index, timestamp in searches
         )
@@ -524,7 +526,7 @@ class Log:
 
         The result is None for a partition without records.
         """
-        return await values(self._time_search.find_latest(topic, index) for topic, index in partitions)
+        return await gather_results(self._time_search.find_latest(topic, index) for topic, index in partitions)
 
     async def epoch_end(
         self, epochs: Sequence[tuple[Topic, int, int]], *, fail_fast: bool = False
@@ -537,15 +539,15 @@ class Log:
 
         async def find_one(topic: Topic, partition_index: int, epoch: int) -> EpochEnd:
             partition = self.partitions.get(topic, partition_index)
-            await self.partitions.state(partition, fail_fast)  # opens the log if it is new
+            await self.partitions.load_state(partition, fail_fast)  # opens the log if it is new
             keys = (partition.keys.log, partition.keys.state, partition.keys.epochs)
-            args = (partition.topic.hex, epoch, self._watermark.replicas(partition))
+            args = (partition.topic.hex, epoch, self._watermark.count_required_replicas(partition))
             reply = await self._storage.run(script("epoch_end"), keys, args, fail_fast=fail_fast)
             return EpochEnd._make(reply)
 
-        return await values(find_one(topic, index, epoch) for topic, index, epoch in epochs)
+        return await gather_results(find_one(topic, index, epoch) for topic, index, epoch in epochs)
 
-    async def producers(
+    async def load_producers(
         self, partitions: Sequence[tuple[Topic, int]], limit: int
     ) -> list[list[IdempotentProducer] | KafkaError]:
         """Return the idempotent producers of each partition: at most `limit` of them, in any order."""
@@ -563,9 +565,9 @@ class Log:
                     producers.append(_parse_producer(hex_id, entry, first_open_offsets.get(hex_id, -1)))
             return producers
 
-        return await values(load_one(topic, index) for topic, index in partitions)
+        return await gather_results(load_one(topic, index) for topic, index in partitions)
 
-    async def last_sequences(self, topic: Topic, partition_index: int, producer_id: int) -> tuple[int, int] | None:
+    async def load_last_sequences(self, topic: Topic, partition_index: int, producer_id: int) -> tuple[int, int] | None:
         """Return the first and last sequence of a producer's newest batch in a partition; None if it is unknown."""
         key = self.partitions.get(topic, partition_index).keys.producers
         entry = await self._storage.call(key, "HGET", key, b"%016x" % producer_id)
@@ -591,7 +593,7 @@ class Log:
         Returns the log end offset and the new producer epoch. INVALID_PRODUCER_EPOCH: another mirror has claimed it.
         """
         partition = self.partitions.get(topic, partition_index)
-        await self.partitions.state(partition, fail_fast=True)  # opens it if it is new
+        await self.partitions.load_state(partition, fail_fast=True)  # opens it if it is new
         keys = (partition.keys.state, partition.keys.producers)
         log_end, epoch = await self._storage.run(
             script("claim_log"), keys, (topic.hex, epoch, int(last)), fail_fast=True
@@ -608,7 +610,7 @@ class Log:
 
         async def trim_one(topic: Topic, partition_index: int, offset: int) -> int:
             partition = self.partitions.get(topic, partition_index)
-            state = await self.partitions.confirmed_state(partition)
+            state = await self.partitions.load_confirmed_state(partition)
             if offset == TRIM_ALL:
                 offset = state.high_watermark
             if offset > state.high_watermark:
@@ -623,7 +625,7 @@ class Log:
                 if not removed_count:
                     return int(log_start_offset)
 
-        return await values(trim_one(topic, index, offset) for topic, index, offset in targets)
+        return await gather_results(trim_one(topic, index, offset) for topic, index, offset in targets)
 
     async def open_partitions(self, topic: Topic, first: int = 0) -> None:
         """Create the logs of a new topic, or of its partitions from `first` on. Existing logs are kept."""
@@ -661,7 +663,7 @@ def _parse_producer(hex_id: bytes, entry: bytes, first_open_offset: int) -> Idem
     )
 
 
-async def values(coroutines: Iterable[Coroutine[Any, Any, Any]]) -> list[Any]:
+async def gather_results(coroutines: Iterable[Coroutine[Any, Any, Any]]) -> list[Any]:
     """Run coroutines concurrently, and return their results in order.
 
     A KafkaError is returned as the result of its coroutine. Any other exception is raised when all have ended. The

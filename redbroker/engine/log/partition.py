@@ -31,7 +31,7 @@ NO_WATERMARK = (-1, b"")
 
 
 class LogState(NamedTuple):
-    """The reply of read_state.lua, and the high watermark that `Watermark.limit` derives from it."""
+    """The reply of read_state.lua, and the high watermark that `Watermark.limit_state` derives from it."""
 
     log_start_offset: int
     log_end_offset: int
@@ -136,7 +136,7 @@ class Partition:
         self.first_open_offset = -1  # where the oldest open transaction begins; -1 without one
         self.newest_aborted = -1  # the offset of the newest marker that aborts a transaction; -1 without one
         self.first_dirty_offset = 0  # the first offset that no compaction has rewritten
-        self.subscription = 0  # `Notifications.subscription` at the last read; 0: none
+        self.subscription = 0  # `Notifications.get_subscription` at the last read; 0: none
         self.loss_logged = False
         self.recent: Recent | None = None  # only in workers
         self._epochs: list[int] = []

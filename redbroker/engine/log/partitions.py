@@ -20,7 +20,7 @@ from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.log.partition import PARTITIONS_CACHED_MAX, LogState, Partition
 from redbroker.engine.scripts import script
 from redbroker.settings.config import Settings
-from redbroker.wire.records import new_tuple, read_headers
+from redbroker.wire.records import iter_batch_headers, new_tuple
 
 if TYPE_CHECKING:
     from redbroker.engine.log.recent import Slice
@@ -118,11 +118,11 @@ def parse_last_offset(entry_id: bytes) -> int:
     return int(entry_id.partition(b"-")[2])
 
 
-def split(slice_: Slice) -> list[StoredBatch]:
+def split_batches(slice_: Slice) -> list[StoredBatch]:
     """Split neighbouring batches in one buffer into a list of copies, one for each batch."""
     batches = []
     start = 0
-    for header in read_headers(slice_.batches):
+    for header in iter_batch_headers(slice_.batches):
         end = start + header.nbytes
         next_offset = header.base_offset + header.last_offset_delta + 1
         batch = bytes(slice_.batches[start:end])
@@ -137,7 +137,7 @@ def _list_keys_to_clear(keys: PartitionKeys) -> tuple[bytes, ...]:
     return *log_keys, *keys.compaction, *keys.transactional, *keys.tier, *keys.queue
 
 
-async def run_declaring(storage: Storage, name: str, keys: Sequence[bytes], args: Sequence[Any]) -> Any:
+async def run_with_share_keys(storage: Storage, name: str, keys: Sequence[bytes], args: Sequence[Any]) -> Any:
     """Run a script that uses the keys of all share groups of a partition (lib/share_keys.lua), and return its reply.
 
     A call must name all keys that its script uses, but only Redis knows the groups. So the script replies with the keys
@@ -169,7 +169,7 @@ class Partitions:
         self._topic_exists = exists
         self._watermark = watermark
         self.now = now
-        self.holds: Callable[[bytes, int], int] = lambda key, ms: 0  # see `Expiry`
+        self.track_expiry: Callable[[bytes, int], int] = lambda key, ms: 0  # see `Expiry`
         self._cached: dict[tuple[bytes, int], Partition] = {}
         self._read_state_script = script("read_state")
         self.tier: Tier
@@ -197,7 +197,7 @@ class Partitions:
         With `fail_fast`, do not wait for a master that hangs.
         """
         keys = partition.keys
-        args = (partition.topic.hex, self._watermark.replicas(partition))
+        args = (partition.topic.hex, self._watermark.count_required_replicas(partition))
         return self._storage.run(self._read_state_script, (keys.state, keys.epochs), args, fail_fast=fail_fast)
 
     def update(self, partition: Partition, reply: Sequence[Any]) -> LogState:
@@ -207,11 +207,11 @@ class Partitions:
                 ErrorCode.CORRUPT_MESSAGE, f"{partition.name}: the state of this log is damaged. fix: restore a backup"
             )
         log_end_offset = reply[1]  # the high watermark if there are no replicas
-        state = self._watermark.limit(partition, LogState._make((*reply, log_end_offset)))
+        state = self._watermark.limit_state(partition, LogState._make((*reply, log_end_offset)))
         partition.update(state, self.now())
         return state
 
-    async def state(self, partition: Partition, fail_fast: bool = False) -> LogState:
+    async def load_state(self, partition: Partition, fail_fast: bool = False) -> LogState:
         """Read the current state of the log from Redis. If the log was never opened, open it first."""
         try:
             reply = await self.request_state(partition, fail_fast)
@@ -222,25 +222,25 @@ class Partitions:
             reply = await self.request_state(partition, fail_fast)
         return self.update(partition, reply)
 
-    async def confirmed_state(self, partition: Partition, fail_fast: bool = False) -> LogState:
+    async def load_confirmed_state(self, partition: Partition, fail_fast: bool = False) -> LogState:
         """Read the state of the log from Redis, with a high watermark that is as new as possible.
 
         If the high watermark is behind the log end, ask the replicas once to confirm the end, and read again.
         """
-        state = await self.state(partition, fail_fast)
+        state = await self.load_state(partition, fail_fast)
         if state.high_watermark < state.log_end_offset and await self._watermark.confirm(partition):
-            state = await self.state(partition, fail_fast)
+            state = await self.load_state(partition, fail_fast)
         return state
 
     async def load_epochs(self, partition: Partition, offset: int, fail_fast: bool = False) -> None:
         """Load the state of the log and, if needed, its table of leader epochs, so that reads can begin at `offset`."""
-        state = await self.state(partition, fail_fast)
+        state = await self.load_state(partition, fail_fast)
         if not partition.knows_epoch(offset):
             keys = (partition.keys.log, partition.keys.state, partition.keys.epochs)
             rows = await self._storage.run(script("read_epochs"), keys, (partition.topic.hex,), fail_fast=fail_fast)
             partition.set_epochs(state, rows)
 
-    def entries(
+    def request_entries(
         self, partition: Partition, offset: int, nbytes: int, count: int | None = None, fail_fast: bool = False
     ) -> asyncio.Future[Any]:
         """Request stream entries from the batch with this offset on: `count` of them, or else about `nbytes`.
@@ -253,7 +253,7 @@ class Partitions:
         start_id = partition.format_start_id(offset)
         return self._storage.call(key, "XRANGE", key, start_id, "+", "COUNT", count, fail_fast=fail_fast)
 
-    def aborted(self, partition: Partition, offset: int, count: int) -> asyncio.Future[Any]:
+    def request_aborted(self, partition: Partition, offset: int, count: int) -> asyncio.Future[Any]:
         """Read up to `count` aborted transactions whose marker is at or after this offset."""
         key = partition.keys.aborted
         options = ("BYSCORE", "LIMIT", 0, count, "WITHSCORES")
@@ -263,15 +263,15 @@ class Partitions:
 
     async def confirm(self, partition: Partition) -> bool:
         """Let replicas confirm that they have the whole log; False if they did not do so in time."""
-        return not self._watermark.replicas(partition) or await self._watermark.confirm(partition)
+        return not self._watermark.count_required_replicas(partition) or await self._watermark.confirm(partition)
 
-    def watermark(self, partition: Partition) -> tuple[int, int, int]:
+    def get_watermark_arguments(self, partition: Partition) -> tuple[int, int, int]:
         """Return the arguments of a script that touches only confirmed records.
 
         They are the number of replicas that must confirm a record, the leader epoch of the high watermark, and its
         offset.
         """
-        return self._watermark.replicas(partition), partition.watermark_epoch, partition.high_watermark
+        return self._watermark.count_required_replicas(partition), partition.watermark_epoch, partition.high_watermark
 
     # --- opening and deleting ------------------------------------------------------------------------------------
 
@@ -282,7 +282,7 @@ class Partitions:
         """
         keys = _list_keys_to_clear(self.get(topic, partition_index).keys)
         args = (topic.hex, topic.created_ms, int(again))
-        return bool(await run_declaring(self._storage, "open_partition", keys, args))
+        return bool(await run_with_share_keys(self._storage, "open_partition", keys, args))
 
     async def open_all(self, topic: Topic, indexes: Sequence[int]) -> None:
         """Create the missing logs of up to `STEP_LOGS` partitions.
@@ -323,10 +323,10 @@ class Partitions:
         """Delete the log, unless it belongs to a newer topic with the same name."""
         keys = self.get(topic, partition_index).keys
         log_keys = (keys.log, keys.state, keys.epochs, keys.producers, keys.times, keys.tail)
-        await run_declaring(
+        await run_with_share_keys(
             self._storage,
             "delete_partition",
             (*log_keys, *keys.compaction, *keys.transactional, *keys.tier, *keys.queue, keys.resending),
-            (topic.hex, topic.created_ms, DROPPED_MARKER_MS, self.holds(keys.state, DROPPED_MARKER_MS)),
+            (topic.hex, topic.created_ms, DROPPED_MARKER_MS, self.track_expiry(keys.state, DROPPED_MARKER_MS)),
         )
         self._cached.pop((topic.hex, partition_index), None)

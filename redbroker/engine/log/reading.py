@@ -33,7 +33,7 @@ from redbroker.engine.log.partitions import (
     StoredBatch,
     parse_entry,
     parse_last_offset,
-    split,
+    split_batches,
     unpack_int32,
 )
 from redbroker.engine.log.recent import PROVEN_S
@@ -126,7 +126,7 @@ class ReadResult(NamedTuple):
     slices: Sequence[Slice] = ()
     arriving: asyncio.Future[None] | None = None
 
-    def within(self, nbytes: int) -> ReadResult:
+    def limit_to(self, nbytes: int) -> ReadResult:
         """Return this result with only as many batches, or slices, as fit into `nbytes`. That can be none."""
         if self.nbytes <= nbytes:
             return self
@@ -216,7 +216,7 @@ class PartitionRead:
         """Return whether the reader has all records that this worker knows of."""
         return (
             self._offset == self.partition.high_watermark
-            and notifications.end(self.partition.keys.tail) <= self._offset
+            and notifications.get_end_offset(self.partition.keys.tail) <= self._offset
         )
 
     def read_recent(self, now_s: float) -> ReadResult | None:
@@ -266,7 +266,7 @@ class PartitionRead:
         return (
             self._offset == partition.high_watermark
             and self.read.leader_epoch in (-1, partition.leader_epoch)
-            and notifications.unchanged(partition.keys.tail, self._offset, partition.subscription)
+            and notifications.is_unchanged(partition.keys.tail, self._offset, partition.subscription)
         )
 
     def read_cached(self, notifications: Notifications) -> ReadResult | None:
@@ -290,7 +290,7 @@ class PartitionRead:
     def estimate_bytes(self, notifications: Notifications) -> int:
         """Estimate how many bytes of records Redis returns in the next round."""
         partition = self.partition
-        records_behind = max(partition.high_watermark, notifications.end(partition.keys.tail)) - self._offset
+        records_behind = max(partition.high_watermark, notifications.get_end_offset(partition.keys.tail)) - self._offset
         if records_behind <= 0 or self._max_bytes <= 0 or self.in_bucket or self._can_read_recent():
             return 0
         return min(records_behind * partition.record_bytes, self._max_bytes - self._nbytes + partition.batch_bytes)
@@ -308,7 +308,7 @@ class PartitionRead:
         self._round_epoch = epoch
         is_held_up = self.read.committed and 0 <= partition.first_open_offset <= self._offset
         at_end = self._is_at_end(notifications) or is_held_up
-        self._subscription = notifications.subscription(partition.keys.tail)
+        self._subscription = notifications.get_subscription(partition.keys.tail)
         self._state_reply = self._partitions.request_state(partition, fail_fast=True)
         self._entries_reply: asyncio.Future[Any] | None = None
         self._aborted_reply = None
@@ -319,12 +319,12 @@ class PartitionRead:
             return
         if self.read.committed and partition.newest_aborted >= self._aborted_from:
             count = ABORTED_MAX * ABORTED_GROWTH_FACTOR if self._needs_more_aborted else ABORTED_MAX
-            self._aborted_reply = self._partitions.aborted(partition, self._aborted_from, count)
+            self._aborted_reply = self._partitions.request_aborted(partition, self._aborted_from, count)
         if not self._needs_more_aborted:
             nbytes = self._max_bytes - self._nbytes
             if partition.batch_bytes >= LARGE_BYTES and not self._batches:
                 nbytes = max(1, nbytes - partition.batch_bytes)  # do not read a large batch that will not fit
-            self._entries_reply = self._partitions.entries(partition, self._offset, nbytes, fail_fast=True)
+            self._entries_reply = self._partitions.request_entries(partition, self._offset, nbytes, fail_fast=True)
 
     async def receive(self) -> ReadResult | KafkaError | None:
         """Wait for the replies to `send`. Return the result or error, or None if another round is needed."""
@@ -412,7 +412,7 @@ class PartitionRead:
     async def _open_log(self) -> KafkaError | None:
         """Create the missing log. Return None so that another round follows, or the error that ends this read."""
         try:
-            await self._partitions.state(self.partition, fail_fast=True)
+            await self._partitions.load_state(self.partition, fail_fast=True)
         except KafkaError as error:
             return error
         return None
@@ -465,12 +465,12 @@ class PartitionRead:
         if self.read.committed:
             aborted = []
             for transaction in sorted(records.aborted, key=attrgetter("first_offset")):
-                if transaction.marker < first_offset or transaction.first_offset >= records.slice.next_offset:
+                if transaction.marker_offset < first_offset or transaction.first_offset >= records.slice.next_offset:
                     continue  # it has no records in this slice
                 aborted.append(AbortedTransaction(*transaction, last_stable_offset=-1))
             result = result._replace(aborted=aborted)
         if not self.read.recent:  # this caller does not accept slices
-            result = result._replace(batches=split(records.slice), slices=())
+            result = result._replace(batches=split_batches(records.slice), slices=())
         return result
 
     def _add_entries(self, entries: list[Any], end_offset: int) -> bool:
@@ -515,7 +515,7 @@ class PartitionRead:
             if reader_gets_marker:
                 if transaction.first_offset < self._offset:
                     transactions.append(transaction)
-            elif any(belongs(batch, transaction) for batch in self._batches):
+            elif any(belongs_to_transaction(batch, transaction) for batch in self._batches):
                 return None
         return sorted(transactions, key=attrgetter("first_offset"))
 
@@ -550,7 +550,7 @@ class PartitionRead:
         )
 
 
-def belongs(stored_batch: StoredBatch, transaction: AbortedTransaction) -> bool:
+def belongs_to_transaction(stored_batch: StoredBatch, transaction: AbortedTransaction) -> bool:
     """Return whether a batch has records of this aborted transaction."""
     if not transaction.first_offset <= stored_batch.base_offset < transaction.marker:
         return False

@@ -31,7 +31,7 @@ class TimeSearch:
     ) -> TimedOffset | None:
         """Return the first readable record with this timestamp (ms) or a later one, or None."""
         partition = self._partitions.get(topic, partition_index)
-        state = await self._partitions.confirmed_state(partition, fail_fast)
+        state = await self._partitions.load_confirmed_state(partition, fail_fast)
         first_offset = state.log_start_offset
         while True:
             if first_offset < state.local_start_offset:
@@ -42,7 +42,7 @@ class TimeSearch:
             record = await self._find_first_in_redis(partition, timestamp, first_offset, state, fail_fast)
             if not topic.tiered:
                 return record
-            state = await self._partitions.confirmed_state(partition, fail_fast)
+            state = await self._partitions.load_confirmed_state(partition, fail_fast)
             if state.local_start_offset <= first_offset:
                 return record
             # Meanwhile, some of these records have left Redis. Search them in the bucket.
@@ -72,13 +72,13 @@ class TimeSearch:
     async def find_latest(self, topic: Topic, partition_index: int) -> TimedOffset | None:
         """Return the readable record with the largest timestamp, or None if there is no record."""
         partition = self._partitions.get(topic, partition_index)
-        state = await self._partitions.confirmed_state(partition)
+        state = await self._partitions.load_confirmed_state(partition)
         while True:
             record = await self._find_latest_in_state(partition, state)
             if not topic.tiered:
                 return record
             searched_state = state
-            state = await self._partitions.confirmed_state(partition)
+            state = await self._partitions.load_confirmed_state(partition)
             if state.local_start_offset == searched_state.local_start_offset:
                 return record
             # Meanwhile, records have left Redis, perhaps before this process has looked there.
@@ -97,7 +97,7 @@ class TimeSearch:
             # Redis knows which batch has the largest timestamp.
             if not partition.knows_epoch(state.max_timestamp_offset):
                 await self._partitions.load_epochs(partition, state.max_timestamp_offset)
-            entries = await self._partitions.entries(partition, state.max_timestamp_offset, nbytes=1, count=1)
+            entries = await self._partitions.request_entries(partition, state.max_timestamp_offset, nbytes=1, count=1)
             batches = [parse_entry(*entry) for entry in entries]
             if all(batch.base_offset >= state.log_start_offset for batch in batches):
                 return find_latest_record(batches, state.log_start_offset)
@@ -112,7 +112,7 @@ class TimeSearch:
         while offset < state.high_watermark:
             if not partition.knows_epoch(offset):
                 await self._partitions.load_epochs(partition, offset)
-            entries = await self._partitions.entries(partition, offset, self._read_bytes)
+            entries = await self._partitions.request_entries(partition, offset, self._read_bytes)
             if not entries:
                 break
             last_offsets = [parse_last_offset(entry_id) for entry_id, _ in entries]

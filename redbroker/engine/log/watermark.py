@@ -25,7 +25,7 @@ import contextlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import split_into_chunks
@@ -107,12 +107,12 @@ class Watermark:
     async def close(self) -> None:
         """Stop all rounds, and store the last high watermarks. This takes at most `STORE_S` if a master hangs."""
         self._closed = True
-        await stop(*self._round_tasks.values(), self._store_task)
+        await cancel_and_wait(*self._round_tasks.values(), self._store_task)
         with contextlib.suppress(TimeoutError):
             async with timeout(STORE_S):
                 await self._store(self._unstored | self._moved)
 
-    def replicas(self, partition: Partition) -> int:
+    def count_required_replicas(self, partition: Partition) -> int:
         """Return how many replicas must have a record before consumers can read it.
 
         With voters (`keeps_in_sync`), this is at least 1, even if acks=all needs no replica: the in-sync copies must
@@ -125,13 +125,13 @@ class Watermark:
 
     # --- where it is -------------------------------------------------------------------------------------------
 
-    def limit(self, partition: Partition, state: LogState) -> LogState:
+    def limit_state(self, partition: Partition, state: LogState) -> LogState:
         """Return the state of a log as consumers see it: `high_watermark` and `written` end at the high watermark.
 
         This also updates the high watermark of the partition, from the one in Redis. If it is behind the log end, a
         confirmation is scheduled.
         """
-        if not self.replicas(partition):
+        if not self.count_required_replicas(partition):
             partition.set_high_watermark(epoch=0, offset=state.log_end_offset, written=state.written)
             return state
         if len(self._by_channel) >= PARTITIONS_CACHED_MAX:
@@ -177,9 +177,9 @@ class Watermark:
         Otherwise remember the new log end as unconfirmed, and schedule a confirmation if readers wait.
         """
         log_start_offset, epoch, end_offset, written, replication_id = reply[:5]
-        replicas = self.replicas(partition)
+        replicas = self.count_required_replicas(partition)
         if not replicas:
-            self._notifications.announce(partition.keys.tail, end_offset, written)
+            self._notifications.notify_locally(partition.keys.tail, end_offset, written)
             partition.log_start_offset = log_start_offset
             partition.set_high_watermark(epoch=0, offset=end_offset, written=written)
         elif acked >= replicas:
@@ -189,7 +189,7 @@ class Watermark:
             if previous is None or (epoch, end_offset) > (previous.leader_epoch, previous.log_end_offset):
                 partition.unconfirmed = LogEnd(replication_id, log_start_offset, epoch, end_offset, written)
             self._unconfirmed_appends += 1
-            if not partition.confirmation_scheduled and self._notifications.awaited(partition.keys.tail):
+            if not partition.confirmation_scheduled and self._notifications.is_awaited(partition.keys.tail):
                 self.confirm_soon(partition)
 
     def _accept_confirmed_end(
@@ -217,7 +217,7 @@ class Watermark:
         Its readers are then woken when the high watermark moves, and a confirmation is scheduled if that is needed.
         """
         partition = self._by_channel.get(channel)
-        if partition is None or not self.replicas(partition):
+        if partition is None or not self.count_required_replicas(partition):
             return False
         truncated = end_offset < partition.notified_end_offset
         partition.notified_end_offset = end_offset
@@ -252,7 +252,7 @@ class Watermark:
             calls = []
             for partition in chunk:
                 keys = (partition.keys.state, partition.keys.epochs)
-                args = (partition.topic.hex, self.replicas(partition), *partition.pack_watermark())
+                args = (partition.topic.hex, self.count_required_replicas(partition), *partition.pack_watermark())
                 calls.append(self._storage.run(store_watermark, keys, args, fail_fast=True))
             results = await asyncio.gather(*calls, return_exceptions=True)
             for partition, result in zip(chunk, results, strict=True):
@@ -263,7 +263,7 @@ class Watermark:
 
     async def confirm(self, partition: Partition) -> bool:
         """Let replicas confirm the current log end; False if they did not do so in time."""
-        return await self._confirm(partition, self.replicas(partition)) is not None
+        return await self._confirm(partition, self.count_required_replicas(partition)) is not None
 
     async def _confirm(self, partition: Partition, replicas: int) -> bytes | None:
         """Let `replicas` confirm the log end of a partition, and move its high watermark there.
@@ -314,7 +314,7 @@ class Watermark:
         by_replicas: dict[int, list[tuple[Partition, LogEnd | None]]] = {}
         for partition in partitions:
             end = partition.unconfirmed
-            replicas = self.replicas(partition)
+            replicas = self.count_required_replicas(partition)
             if end is None or end.log_end_offset < partition.log_end_offset:
                 confirmations.append(SharedConfirmation(replicas, [(partition, None)]))
             else:
@@ -346,7 +346,7 @@ class Watermark:
 
     def confirm_pending(self, partition: Partition) -> None:
         """Confirm the log end soon, if the high watermark is behind it."""
-        if partition.log_end_offset > partition.high_watermark and self.replicas(partition):
+        if partition.log_end_offset > partition.high_watermark and self.count_required_replicas(partition):
             self.confirm_soon(partition)
 
     def confirm_soon(self, partition: Partition) -> None:
@@ -378,7 +378,7 @@ class Watermark:
             for postponed in partitions[CONFIRMED_AT_ONCE:]:
                 self.confirm_soon(postponed)
             failed = await self._confirm_all(partitions[:CONFIRMED_AT_ONCE])
-            retried = [partition for partition in failed if self._notifications.awaited(partition.keys.tail)]
+            retried = [partition for partition in failed if self._notifications.is_awaited(partition.keys.tail)]
             for partition in retried:
                 self.confirm_soon(partition)
             if retried:

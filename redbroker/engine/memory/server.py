@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 import orjson
 
-from redbroker.base.errors import install_fix
+from redbroker.base.errors import format_install_advice
 from redbroker.engine.memory.unmocked import real_redis_py
 from redbroker.engine.scripts import Script
 from redbroker.engine.storage import Argument
@@ -36,7 +36,7 @@ try:
     with real_redis_py():
         import fakeredis
 except ImportError as error:
-    raise ImportError(f"app.test() needs further packages ({error}). Fix: {install_fix('test')}") from error
+    raise ImportError(f"app.test() needs further packages ({error}). Fix: {format_install_advice('test')}") from error
 
 INFO = b"role:master\r\nconnected_slaves:0\r\nmaster_replid:%b\r\n" % (b"0" * 40)
 INTEGER_FORMATS = {b"h": "h", b"H": "H", b"i4": "i", b"I4": "I", b"i8": "q"}
@@ -87,9 +87,9 @@ class MemoryServer:
         self._now_ms = now_ms
         self.publish: Callable[[bytes, bytes], object] = lambda channel, message: None
         """Receives the channel and the payload of each message."""
-        self.appended = 0
+        self.appended_count = 0
         """How many entries all streams have received."""
-        self.added: Callable[[bytes], object] = lambda key: None
+        self.on_entry_added: Callable[[bytes], object] = lambda key: None
         """Receives the key of each stream or sorted set that gets an entry, and each key that is restored."""
         server = fakeredis.FakeServer()
         self._cached_replies: dict[bytes, CachedReplies] = {}
@@ -144,8 +144,8 @@ class MemoryServer:
                 return self.command("HGETALL", key)[: 2 * int(count)]
             case [b"XADD" | b"ZADD" | b"RESTORE" as name, key, *_]:
                 if name == b"XADD":
-                    self.appended += 1
-                self.added(key)
+                    self.appended_count += 1
+                self.on_entry_added(key)
         return self._execute(*words)
 
     def _read_cached(self, words: tuple[bytes, ...]) -> Any:

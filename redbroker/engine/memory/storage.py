@@ -2,7 +2,7 @@
 
 Everything above the storage is the same code as in production, and so are the scripts, which `server.py` runs. Replies
 arrive in the next iteration of the event loop. The caller provides the clock; after moving it, it calls
-`MemoryNotifications.moved_clock`.
+`MemoryNotifications.wake_after_clock_change`.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ class MemoryDurability(Durability):
 
     __slots__ = ()
 
-    def copies(self, topic: Topic | None, slot: int) -> int:
+    def required_copies(self, topic: Topic | None, slot: int) -> int:
         """Return 1: a write never needs more than the one copy in memory."""
         return 1
 
@@ -157,7 +157,7 @@ class MemoryNotifications(Notifications):
             message = b"0 %d" % self._free_counter
         self._loop.call_soon(self.received, channel, message)
 
-    def moved_clock(self) -> None:
+    def wake_after_clock_change(self) -> None:
         """Wake every waiter, so that it reads again. Call it after moving the clock."""
         for channel in list(self._channels.values()):
             channel.wake_all()

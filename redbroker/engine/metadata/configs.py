@@ -16,8 +16,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.settings.config import DEFAULTS, Settings
-from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, OWN_DYNAMIC, RULES
-from redbroker.settings.kafka_configs.values import group_settings, parse_broker_config, parse_group_config, readable
+from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, CLUSTER_RULE_CONFIGS, GROUP_CONFIGS, RULES
+from redbroker.settings.kafka_configs.values import (
+    keep_readable_configs,
+    parse_broker_config,
+    parse_group_config,
+    to_group_settings,
+)
 
 if TYPE_CHECKING:
     from redbroker.engine.keys import MetaKeys
@@ -59,7 +64,7 @@ class Store(Protocol):
     async def __call__(self, key: bytes, values: Mapping[str, str | None], *, noted: bool) -> None: ...
 
 
-def dlq_of(name: str) -> str:
+def default_dlq_name(name: str) -> str:
     """Return the default dead-letter topic of a job queue. Its share group can use it without the prefix or configs."""
     return f"{name}.dlq"
 
@@ -100,7 +105,7 @@ class Configs:
         """Return the names of the groups that have configs, sorted."""
         return sorted(self._group_configs)
 
-    def of_group(self, group: str) -> Mapping[str, str]:
+    def get_group_configs(self, group: str) -> Mapping[str, str]:
         """Return the configs that are set on a group."""
         return self._group_configs.get(group, NO_CONFIGS)
 
@@ -110,24 +115,24 @@ class Configs:
 
     def is_queue(self, group: str) -> bool:
         """Return whether the SDK has stored the configs of a job queue for this group."""
-        configs = self.of_group(group)
+        configs = self.get_group_configs(group)
         return KEEP in configs or configs.items() >= QUEUE_CONFIGS.items()  # versions up to 0.7 stored no `KEEP`
 
-    def is_level(self, topic: str, queue: str) -> bool:
+    def is_priority_topic(self, topic: str, queue: str) -> bool:
         """Return whether a topic that is named like a priority of `queue` really belongs to that queue.
 
         `mails.low` does not belong to `mails` if it is a queue itself.
         """
         return topic == queue or not self.is_queue(topic)
 
-    def letters_of(self, queue: str) -> str:
+    def get_dead_letter_topic(self, queue: str) -> str:
         """Return the name of the dead-letter topic of a job queue."""
-        return self.of_group(queue).get(DLQ) or dlq_of(queue)
+        return self.get_group_configs(queue).get(DLQ) or default_dlq_name(queue)
 
-    def keep_of(self, topic: str) -> tuple[str, int] | None:
+    def find_queue_retention(self, topic: str) -> tuple[str, int] | None:
         """Return the job queue of a topic, and for how many ms it keeps finished jobs. None if that is not stored."""
         for queue in (topic, queue_of(topic)):
-            keep_ms = int(self.of_group(queue).get(KEEP, -1))
+            keep_ms = int(self.get_group_configs(queue).get(KEEP, -1))
             if keep_ms >= 0:
                 return queue, keep_ms
         return None
@@ -135,7 +140,9 @@ class Configs:
     def group_settings(self, group: str) -> Settings:
         """Return the settings for a group: those of the engine, replaced by the group's configs."""
         if group in self._group_configs and group not in self._group_settings:
-            self._group_settings[group] = self._settings.model_copy(update=group_settings(self._group_configs[group]))
+            self._group_settings[group] = self._settings.model_copy(
+                update=to_group_settings(self._group_configs[group])
+            )
         return self._group_settings.get(group, self._settings)
 
     def read(self, broker: Mapping[str, bytes], groups: Mapping[str, bytes]) -> bool:
@@ -146,7 +153,9 @@ class Configs:
         for field, value in groups.items():
             name, _, group = field.partition(":")
             stored_by_group.setdefault(group, {})[name] = value.decode()
-        configs_by_group = {group: readable(GROUP_CONFIGS, stored) for group, stored in stored_by_group.items()}
+        configs_by_group = {
+            group: keep_readable_configs(GROUP_CONFIGS, stored) for group, stored in stored_by_group.items()
+        }
         if configs_by_group == self._group_configs and settings_before == self._settings:
             return False
         self._group_configs = configs_by_group
@@ -158,7 +167,7 @@ class Configs:
         configs = {name: value.decode() for name, value in stored.items()}
         # Configs that RedBroker does not know are for plugins of clients.
         plugin_configs = {name: value for name, value in configs.items() if name not in BROKER_CONFIGS}
-        readable_configs = readable(BROKER_CONFIGS, configs)
+        readable_configs = keep_readable_configs(BROKER_CONFIGS, configs)
         valid_configs = {
             name: value for name, value in readable_configs.items() if not _find_value_problem(name, value)
         }
@@ -210,9 +219,9 @@ class Configs:
         parsed = {name: parse_group_config(name, value) for name, value in set.items()}
         changed: dict[str, str | None] = dict.fromkeys(unset) | parsed
         configs_after = {
-            name: value for name, value in {**self.of_group(group), **changed}.items() if value is not None
+            name: value for name, value in {**self.get_group_configs(group), **changed}.items() if value is not None
         }
-        settings_after = self._settings.model_copy(update=group_settings(configs_after))
+        settings_after = self._settings.model_copy(update=to_group_settings(configs_after))
         problem = _find_group_problem(group, settings_after) if parsed else None
         if problem:
             raise KafkaError(ErrorCode.INVALID_CONFIG, problem)
@@ -227,8 +236,8 @@ class Configs:
     def _settings_with_rules(self, broker: Mapping[str, str]) -> Settings:
         """Return a copy of this process's own settings, overridden by the cluster rules in these broker configs."""
         rules = {}
-        for config in broker.keys() & OWN_DYNAMIC.keys():
-            setting = str(OWN_DYNAMIC[config].setting)
+        for config in broker.keys() & CLUSTER_RULE_CONFIGS.keys():
+            setting = str(CLUSTER_RULE_CONFIGS[config].setting)
             rules[setting] = Settings.model_fields[setting].parse(broker[config])
         return self.own_settings.model_copy(update=rules)
 
@@ -259,7 +268,7 @@ class Configs:
         if topic and not topic.startswith(prefix):
             yield f"group.share.dlq.topic ({topic}) must begin with {DLQ_PREFIX} ({prefix})."
         for group, configs in self._group_configs.items():
-            settings_for_group = settings.model_copy(update=group_settings(configs))
+            settings_for_group = settings.model_copy(update=to_group_settings(configs))
             if problem := _find_group_problem(group, settings_for_group):
                 yield f"This does not fit the configs of the group {group}: {problem}"
 
@@ -285,8 +294,8 @@ def _resolve_contradictions(settings: Settings, broker: Mapping[str, str]) -> di
 def _find_value_problem(name: str, value: str) -> str | None:
     """Return why a rule of the cluster cannot have this value, or None if it can."""
     try:
-        if name in OWN_DYNAMIC:
-            Settings.model_fields[str(OWN_DYNAMIC[name].setting)].parse(value)
+        if name in CLUSTER_RULE_CONFIGS:
+            Settings.model_fields[str(CLUSTER_RULE_CONFIGS[name].setting)].parse(value)
     except ValueError as reason:
         return str(reason)
     if name == RULES["offset_metadata_characters_max"] and int(value) < METADATA_MIN:
@@ -303,6 +312,6 @@ def _find_group_problem(group: str, settings: Settings) -> str | None:
             return f"{session} must be greater than {heartbeat}.".replace("_", ".")
     topic = settings.group_share_dlq_topic
     prefix = settings.group_share_dlq_prefix
-    if topic and topic != dlq_of(group) and not topic.startswith(prefix):
+    if topic and topic != default_dlq_name(group) and not topic.startswith(prefix):
         return f"errors.deadletterqueue.topic.name = {topic} is wrong: it must begin with {prefix} ({DLQ_PREFIX})."
     return None

@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from operator import itemgetter
 from typing import TYPE_CHECKING, TypeVar
 
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.storage import parse_hash
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 T = TypeVar("T")
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 COUNT_S = 10.0
 """How often the creators are counted while a list is full."""
@@ -33,7 +33,7 @@ DELETED_AT_ONCE = 1_000
 
 
 CREATOR: ContextVar[tuple[str, bool]] = ContextVar("redbroker_creator", default=("", False))
-"""The `Session.holder` of the client whose request a worker handles, and whether it is a super user."""
+"""The `Session.user_or_machine` of the client whose request a worker handles, and whether it is a super user."""
 
 
 def limit_for(limit: int, user_count: int, *, super_user: bool = False) -> int:

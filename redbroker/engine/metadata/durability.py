@@ -14,7 +14,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.scripts import script
 from redbroker.engine.slots import SLOTS, key_slot
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import ReplicaSource, Storage
     from redbroker.settings.config import Settings
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 MIN_INSYNC = "min.insync.replicas"
 
@@ -90,7 +90,7 @@ class Durability:
         """Return the number of replicas of the master that serves a slot."""
         return self._replicas_by_slot[slot]
 
-    def copies(self, topic: Topic | None, slot: int) -> int:
+    def required_copies(self, topic: Topic | None, slot: int) -> int:
         """Return how many copies, including the master, acks=all waits for. `topic` is None for metadata.
 
         With voters, acks=all waits for all copies in sync, and this is their smallest number.
@@ -102,7 +102,7 @@ class Durability:
             return max(min(configured or 0, 1 + self._replicas_by_slot[slot]), self._in_sync_min)
         return configured or 1 + self._replicas_by_slot[slot]
 
-    def choice(self, topic: Topic | None = None, slot: int | None = None) -> str:
+    def format_copies_advice(self, topic: Topic | None = None, slot: int | None = None) -> str:
         """Return advice for a message: whether writes stop while a copy is missing, and how to choose the opposite.
 
         It begins with `;`, to continue a sentence. It is empty if there is no choice: with voters, or without replicas.
@@ -144,7 +144,7 @@ class Durability:
         is set, it is called instead of both, unless the copies are `required`.
         """
         slot = key_slot(keys[0])
-        replicas = self.copies(topic=None, slot=slot) - 1
+        replicas = self.required_copies(topic=None, slot=slot) - 1
         reply, acked = await storage.run_acked(
             script(operation), keys, args, replicas=replicas, timeout_ms=self._timeout_ms
         )
@@ -154,7 +154,7 @@ class Durability:
             if self.on_unconfirmed is not None and not required:
                 self.on_unconfirmed(sentence)
             elif repeatable:
-                advice = self.choice(slot=slot) or "."
+                advice = self.format_copies_advice(slot=slot) or "."
                 raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, sentence.removesuffix(".") + advice)
             else:
                 log.warning("%s: %s A failover may lose it. fix: start the missing replicas.", operation, sentence)
@@ -169,7 +169,7 @@ class Durability:
             return
         new_value = configs.get(MIN_INSYNC)
         if new_value is not None and new_value != before.get(MIN_INSYNC) and int(new_value) > self.replication_factor:
-            copies = counted(self.replication_factor, self.replication_factor, "copy", "copies")
+            copies = format_count_range(self.replication_factor, self.replication_factor, "copy", "copies")
             raise KafkaError(
                 ErrorCode.INVALID_CONFIG,
                 f"{MIN_INSYNC} = {new_value} is too high: Redis has only {copies} of each partition, and acks=all would"
@@ -198,7 +198,7 @@ class Durability:
             return f"broker config {MIN_INSYNC}"
         if self._static_min_insync is not None:
             return "min_insync_replicas"
-        return f"{counted(self.replicas_min, self.replicas_max, 'replica', 'replicas')} {KNOWN_FROM[self.source]}"
+        return f"{format_count_range(self.replicas_min, self.replicas_max, 'replica', 'replicas')} {KNOWN_FROM[self.source]}"
 
     @property
     def replication_factor(self) -> int:
@@ -212,12 +212,12 @@ class Durability:
 
     def __str__(self) -> str:
         if self._in_sync_min:
-            return f"{counted(self.copies_default, 1 + self.replicas_max, 'copy', 'copies')} (all in sync)"
+            return f"{format_count_range(self.copies_default, 1 + self.replicas_max, 'copy', 'copies')} (all in sync)"
         copies_max = self._min_insync or 1 + self.replicas_max
-        return f"{counted(self.copies_default, copies_max, 'copy', 'copies')} ({self.known_from})"
+        return f"{format_count_range(self.copies_default, copies_max, 'copy', 'copies')} ({self.known_from})"
 
 
-def counted(fewest: int, most: int, singular: str, plural: str) -> str:
+def format_count_range(fewest: int, most: int, singular: str, plural: str) -> str:
     """Format a number or range: `1 copy`, `2 copies`, `1 to 2 copies`."""
     if fewest != most:
         return f"{fewest} to {most} {plural}"

@@ -21,7 +21,7 @@ FOLLOWS_RULES = "redbroker.rules"
 """Not a feature of Kafka: the worker uses the rules of the cluster. Older ones use only their settings."""
 STORES_AUDIT = "redbroker.audit"
 """Not a feature of Kafka: the worker stores its audit log for the console. Older ones only write it."""
-ANNOUNCED: Levels = tuple(sorted((*FEATURES, (FOLLOWS_RULES, 1), (STORES_AUDIT, 1), (FEATURE, LEVEL))))
+PUBLISHED_LEVELS: Levels = tuple(sorted((*FEATURES, (FOLLOWS_RULES, 1), (STORES_AUDIT, 1), (FEATURE, LEVEL))))
 """The levels that each worker publishes. `FEATURE` is the level of the stored data that it can open (level.py)."""
 LEVELS_OF_OLD_WORKERS: Levels = (("group.version", 1),)
 """The levels of workers that publish none, because their version is older."""

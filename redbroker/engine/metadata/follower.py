@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 import anyio
 
 from redbroker.base.errors import KafkaError
+from redbroker.engine.poll_interval import IntervalMultiplier, get_default_multiplier
 from redbroker.engine.scripts import script
-from redbroker.engine.stretch import Stretch, unstretched
 
 if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
@@ -86,8 +86,8 @@ class NotifiedFollower(Follower, ABC):
         super().__init__(storage, reader, keys)
         self._settings = settings
         self._changed = anyio.Event()
-        self.stretch: Stretch = unstretched
-        self._stretched = 1.0  # the multiplier of the current interval between polls
+        self.interval_multiplier: IntervalMultiplier = get_default_multiplier
+        self._current_multiplier = 1.0  # the multiplier of the current interval between polls
 
     def changed(self) -> None:
         """Read soon, because another process has changed something."""
@@ -95,7 +95,7 @@ class NotifiedFollower(Follower, ABC):
 
     def maybe_lost(self) -> None:
         """Read soon if polls are rarer than normal, because Redis may have been emptied. That has no notification."""
-        if self._stretched > 1:
+        if self._current_multiplier > 1:
             self.changed()
 
     async def run(self) -> None:
@@ -103,13 +103,13 @@ class NotifiedFollower(Follower, ABC):
 
         A large cluster multiplies the interval, but only while the reads succeed.
         """
-        self._stretched = self.stretch()
+        self._current_multiplier = self.interval_multiplier()
         while True:
-            with anyio.move_on_after(self._settings.metadata_refresh_ms / 1000 * self._stretched):
+            with anyio.move_on_after(self._settings.metadata_refresh_ms / 1000 * self._current_multiplier):
                 await self._changed.wait()
             self._changed = anyio.Event()
             succeeded = await self._poll()
-            self._stretched = self.stretch() if succeeded else 1.0
+            self._current_multiplier = self.interval_multiplier() if succeeded else 1.0
             await anyio.sleep(self.gap_s)
 
     @abstractmethod

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.metadata.follower import Follower, apply_changes, parse_changes
+from redbroker.engine.poll_interval import compute_interval_multiplier
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_hash
-from redbroker.engine.stretch import stretch_for
 
 if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
@@ -34,7 +34,7 @@ WORDS_AT_ONCE = 4_000
 
 def whole_list_s(size: int, readers: int) -> float:
     """Return the longest time between two full reads of a list with `size` entries that `readers` workers follow."""
-    return size * max(1, readers) / ENTRIES_PER_S * stretch_for(readers)
+    return size * max(1, readers) / ENTRIES_PER_S * compute_interval_multiplier(readers)
 
 
 class ListCopy(Follower):

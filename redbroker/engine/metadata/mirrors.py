@@ -62,7 +62,7 @@ class MirrorSigns:
         if own_topics := [name for name, sign in signs.items() if sign and sign.endswith(self._process_id)]:
             await self._storage.call(self._key, "HDEL", self._key, *own_topics)
 
-    async def alive(self, topics: Sequence[str]) -> set[str]:
+    async def find_alive(self, topics: Sequence[str]) -> set[str]:
         """Return the topics whose mirror has written a sign within `ALIVE_S`. This relies on the clocks."""
         oldest_ns = time.time_ns() - ALIVE_S * 1_000_000_000
         signs = await self.read(topics)

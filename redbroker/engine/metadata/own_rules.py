@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING
 import anyio
 import orjson
 
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.engine.scripts import script
 from redbroker.settings.config import DEFAULTS
 from redbroker.settings.kafka_configs.tables import RULES
-from redbroker.settings.kafka_configs.values import as_text
+from redbroker.settings.kafka_configs.values import format_config_value
 
 if TYPE_CHECKING:
     from redbroker.engine.keys import MetaKeys
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.configs import Configs
     from redbroker.engine.storage import Storage
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 RENEW_S = 20.0
 EXPIRATION_MS = 60_000
@@ -41,7 +41,7 @@ Values = dict[str, dict[str, list[str]]]
 """The names of processes, by the broker config and by their value for it."""
 
 
-def set_command(config: str, value: str) -> str:
+def format_set_command(config: str, value: str) -> str:
     """Return the command line that makes this value a rule of the cluster."""
     return f"redbroker cluster config --set {shlex.quote(f'{config}={value}')}"
 
@@ -55,13 +55,13 @@ class OwnRules:
         self._configs = configs
         self._lifetime = lifetime
 
-    def announce(self, process: str, instance: str = "", but: Collection[str] = ()) -> None:
+    def publish(self, process: str, instance: str = "", but: Collection[str] = ()) -> None:
         """Publish the rules whose settings differ from their defaults, except those in `but`, until the engine closes.
 
         An entry replaces an earlier one with the same `process` and `instance`.
         """
         values = {name: getattr(self._configs.own_settings, name) for name in RULES if name not in but}
-        own_rules = {name: as_text(value) for name, value in values.items() if value != DEFAULTS[name]}
+        own_rules = {name: format_config_value(value) for name, value in values.items() if value != DEFAULTS[name]}
         if own_rules:
             self._lifetime.at_end(lambda: self._leave(process + instance))
             self._lifetime.run(self._renew(process + instance, process, own_rules))
@@ -107,7 +107,9 @@ def _log_once(setting: str, own_value: str, cluster_value: str | None) -> None:
     """Log where a setting belongs. Clients can be opened again and again, so each line appears once in a process."""
     config = RULES[setting]
     if cluster_value is None:
-        log.info("%s=%s applies only to this process. For all: %s", setting, own_value, set_command(config, own_value))
+        log.info(
+            "%s=%s applies only to this process. For all: %s", setting, own_value, format_set_command(config, own_value)
+        )
     else:
         level = logging.INFO if own_value == cluster_value else logging.WARNING
         sentence = "%s=%s has no effect, because the cluster has %s=%s. Remove the setting."

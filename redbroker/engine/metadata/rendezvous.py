@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import NamedTuple
 
-from redbroker.engine.metadata.features import ANNOUNCED, Levels
-from redbroker.wire.weights import heaviest, is_heaviest
+from redbroker.engine.metadata.features import PUBLISHED_LEVELS, Levels
+from redbroker.wire.weights import find_heaviest, is_heaviest
 
 SEEDS_MAX = 20_000
 
@@ -30,7 +30,7 @@ class Worker(NamedTuple):
     rack: str | None = None
     listeners: tuple[tuple[str, str, int], ...] = ()
     settings: tuple[tuple[str, str], ...] = ()
-    features: Levels = ANNOUNCED
+    features: Levels = PUBLISHED_LEVELS
 
     def __str__(self) -> str:
         """The address that clients connect to; with several listeners, each with its name."""
@@ -38,7 +38,7 @@ class Worker(NamedTuple):
             return f"{self.host}:{self.port}"
         return " ".join(f"{name}={host}:{port}" for name, host, port in self.listeners)
 
-    def at(self, listener: str) -> Worker | None:
+    def for_listener(self, listener: str) -> Worker | None:
         """Return the worker with its address for clients of this listener, or None if it does not have the listener."""
         if not self.listeners:
             return self
@@ -62,7 +62,7 @@ class Rendezvous:
         """Return the worker that owns a key. There must be at least one worker."""
         if len(self.workers) == 1:
             return self.workers[0]
-        return self.workers[heaviest(_hash(key), self._seeds)]
+        return self.workers[find_heaviest(_hash(key), self._seeds)]
 
     def owns(self, node_id: int, key: str) -> bool:
         """Return whether this node owns a key. With many workers, this is faster than `owner`."""

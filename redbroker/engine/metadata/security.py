@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any
 
 import orjson
 
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
-from redbroker.engine.audit.changes import UNLOGGED_MAX, Unlogged
+from redbroker.engine.audit.changes import UNLOGGED_MAX, UnloggedChanges
 from redbroker.engine.metadata.follower import NotifiedFollower, apply_changes, parse_changes
 from redbroker.engine.storage import parse_hash
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 ENTRIES_MAX = 100_000
 """Maximum number of users, of ACLs and of quotas."""
@@ -59,7 +59,7 @@ class Security(NotifiedFollower):
         self._meta_keys = meta_keys
         self._durability = durability
         self._changes = changes
-        self._unlogged = Unlogged(storage, keys)
+        self._unlogged = UnloggedChanges(storage, keys)
         self.users: Mapping[str, bytes] = {}
         self.acls: dict[str, bytes] = {}
         """Reloads change it in place, whereas they replace `users` and `quotas`."""
@@ -109,7 +109,7 @@ class Security(NotifiedFollower):
 
     async def waiting_changes(self) -> list[list[Any]]:
         """Return all changes by commands that are not in an audit log yet, and leave them for a worker."""
-        return [orjson.loads(entry) for entry in await self._unlogged.waiting()]
+        return [orjson.loads(entry) for entry in await self._unlogged.list_waiting()]
 
     async def _read(self) -> None:
         """Apply what has changed since the last read, or replace everything. After a change, call `on_change`."""

@@ -13,13 +13,13 @@ import orjson
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
 from redbroker.settings.kafka_configs.tiering import is_tiered
-from redbroker.settings.kafka_configs.values import readable, topic_defaults
+from redbroker.settings.kafka_configs.values import keep_readable_configs, resolve_topic_defaults
 from redbroker.wire.compression import CODECS
 
 NAME_LENGTH_MAX = 249
 FINISHED = "finished "
 """The beginning of the config `mirror.source` of a topic that was a mirror."""
-HIDDEN_CONFIGS: Mapping[str, str] = topic_defaults({}, {}) | {
+HIDDEN_CONFIGS: Mapping[str, str] = resolve_topic_defaults({}, {}) | {
     "retention.ms": "-1",
     "max.message.bytes": str(32 << 20),
     "message.timestamp.after.max.ms": str(2**63 - 1),
@@ -65,7 +65,7 @@ class Topic:
 
     def __post_init__(self) -> None:
         """Compute the typed fields from the configs and their defaults."""
-        defaults = topic_defaults({}, {}) if self.defaults is None else self.defaults
+        defaults = resolve_topic_defaults({}, {}) if self.defaults is None else self.defaults
         values = {**defaults, **self.configs}
         copies = values.get("min.insync.replicas")
         tiered = is_tiered(values)
@@ -191,7 +191,7 @@ def unpack_topic(name: str, stored: bytes, defaults: Mapping[str, str] | None) -
     """Decode a stored topic. Raise UNSUPPORTED_VERSION if it has an unknown form."""
     try:
         value = orjson.loads(stored)
-        configs = readable(TOPIC_CONFIGS, value["configs"])
+        configs = keep_readable_configs(TOPIC_CONFIGS, value["configs"])
         return Topic(
             name=name,
             id=UUID(value["id"]),

@@ -9,7 +9,7 @@ from uuid import UUID
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine.metadata.topic import Topic, unpack_topic
-from redbroker.settings.kafka_configs.values import static_configs, topic_defaults
+from redbroker.settings.kafka_configs.values import build_static_configs, resolve_topic_defaults
 
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
@@ -19,9 +19,9 @@ class TopicCache:
     """All topics, by name and id. A topic's object stays the same until the topic changes."""
 
     def __init__(self, settings: Settings) -> None:
-        self._static_configs = static_configs(settings)
+        self._static_configs = build_static_configs(settings)
         self._broker_configs: Mapping[str, str] = {}
-        self._defaults: Mapping[str, str] = topic_defaults({}, self._static_configs)
+        self._defaults: Mapping[str, str] = resolve_topic_defaults({}, self._static_configs)
         self._topics: dict[str, Topic] = {}
         self._by_id: dict[UUID, Topic] = {}
         self._stored: dict[str, bytes] = {}  # by name: the JSON of each topic
@@ -61,7 +61,7 @@ class TopicCache:
         If one cannot be read, it raises the error after it has replaced the others.
         """
         if broker_configs != self._broker_configs:
-            defaults = topic_defaults(broker_configs, self._static_configs)
+            defaults = resolve_topic_defaults(broker_configs, self._static_configs)
             self._broker_configs = broker_configs
             if defaults != self._defaults:  # they are part of each topic, so all must be unpacked again
                 self._defaults = defaults

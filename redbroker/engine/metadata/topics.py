@@ -20,10 +20,10 @@ from uuid import UUID
 
 import orjson
 
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.engine.audit.changes import assignments
+from redbroker.engine.audit.changes import format_assignments
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.metadata.configs import Configs
 from redbroker.engine.metadata.creators import Creators
@@ -34,7 +34,7 @@ from redbroker.engine.metadata.topic import NAME_LENGTH_MAX, Topic, check_name, 
 from redbroker.engine.metadata.topic_cache import TopicCache
 from redbroker.engine.storage import parse_hash
 from redbroker.settings.kafka_configs.tiering import check_tiering, check_tiering_defaults, is_tiered
-from redbroker.settings.kafka_configs.values import ConfigValue, parse_configs, topic_defaults
+from redbroker.settings.kafka_configs.values import ConfigValue, parse_topic_configs, resolve_topic_defaults
 
 if TYPE_CHECKING:
     from redbroker.engine.audit.changes import Changes, Note
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Address, Storage
     from redbroker.settings.config import Settings
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 LOST_REFRESHES = 3
 """If Redis was emptied, new processes cannot begin until the old ones have not confirmed it for so many reloads."""
@@ -142,9 +142,9 @@ class Topics(TopicCache, NotifiedFollower):
 
     async def exists(self, topic: Topic) -> bool:
         """Return whether this topic still exists, and was not replaced by another one with its name."""
-        return await self.current(topic) is not None
+        return await self.load_current(topic) is not None
 
-    async def current(self, topic: Topic) -> Topic | None:
+    async def load_current(self, topic: Topic) -> Topic | None:
         """Return this topic as Redis has it now. None if it was deleted, also if another one has its name."""
         stored = await self._storage.call(self._keys.topics, "HGET", self._keys.topics, topic.name)
         current = None if stored is None else self._unpack(topic.name, stored)
@@ -197,7 +197,7 @@ class Topics(TopicCache, NotifiedFollower):
         count = self._settings.num_partitions if partitions in (None, -1) else partitions
         assert count is not None
         self._check_partition_count(count)
-        overrides = parse_configs(configs or {})
+        overrides = parse_topic_configs(configs or {})
         self._check_configs(overrides, before=None)
         topic_id = new_topic_id()
         if validate_only:
@@ -212,7 +212,7 @@ class Topics(TopicCache, NotifiedFollower):
         keys = self._keys
         script_keys = keys.topics, keys.versions, keys.changes, keys.journal
         args = (name, topic_id.hex, count, orjson.dumps(overrides))
-        note = self._changes.note("create topic", topic=name, partitions=count)
+        note = self._changes.build_note("create topic", topic=name, partitions=count)
         version, created_ms = await self._creators.create(
             name, lambda limit: self._write("create_topic", script_keys, (*args, limit), note)
         )
@@ -299,7 +299,7 @@ class Topics(TopicCache, NotifiedFollower):
             "delete_topic",
             (keys.topics, keys.deleted, keys.versions, keys.changes, keys.journal, keys.tier, keys.waste),
             (name, topic.hex),
-            self._changes.note("delete topic", topic=name),
+            self._changes.build_note("delete topic", topic=name),
         )
         self._local_changes[name] = int(version)
         self._remove(topic)
@@ -322,7 +322,7 @@ class Topics(TopicCache, NotifiedFollower):
             self._check_partition_count(count)
             return count, {}
 
-        note = self._changes.note("add partitions", topic=name, partitions=count)
+        note = self._changes.build_note("add partitions", topic=name, partitions=count)
         before, after = await self._swap(name, add_partitions, note, validate_only=validate_only)
         if not validate_only:
             await self._open_logs(after, before.partitions)
@@ -341,11 +341,13 @@ class Topics(TopicCache, NotifiedFollower):
 
         def change_configs(topic: Topic) -> tuple[int, Mapping[str, str | None]]:
             kept = {key: value for key, value in topic.configs.items() if key not in removed}
-            overrides = parse_configs({**kept, **set})
+            overrides = parse_topic_configs({**kept, **set})
             self._check_configs(overrides, topic)
             return topic.partitions, dict.fromkeys(removed) | {key: overrides[key] for key in set}
 
-        note = self._changes.note("change configs", topic=name, **assignments(dict.fromkeys(removed) | dict(set)))
+        note = self._changes.build_note(
+            "change configs", topic=name, **format_assignments(dict.fromkeys(removed) | dict(set))
+        )
         _, after = await self._swap(name, change_configs, note, validate_only=validate_only)
         return after
 
@@ -469,7 +471,7 @@ class Topics(TopicCache, NotifiedFollower):
         if not values:
             return
         keys = self._keys
-        note = self._changes.note("change configs", **assignments(values)) if noted else ((), ())
+        note = self._changes.build_note("change configs", **format_assignments(values)) if noted else ((), ())
         script_keys = key, keys.versions, keys.changes, keys.journal
         await self._write("set_configs", script_keys, (orjson.dumps(values),), note)
         await self.reload()
@@ -485,7 +487,7 @@ class Topics(TopicCache, NotifiedFollower):
 
     def _check_defaults(self, broker_configs: Mapping[str, str]) -> None:
         """Raise INVALID_REQUEST if these broker configs contradict each other, or would compact a tiered topic."""
-        defaults = topic_defaults(broker_configs, self._static_configs)
+        defaults = resolve_topic_defaults(broker_configs, self._static_configs)
         check_tiering_defaults(defaults)
         if "compact" not in defaults["cleanup.policy"]:
             return

@@ -24,13 +24,13 @@ import anyio
 import anyio.lowlevel
 import orjson
 
-from redbroker.base.earlier_names import logger_name
-from redbroker.base.errors import ErrorCode, KafkaError, known_later
+from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error
 from redbroker.engine.metadata.features import (
-    ANNOUNCED,
     CERTIFICATE,
     LEVELS_OF_OLD_WORKERS,
     LOSSES,
+    PUBLISHED_LEVELS,
     RANK,
     TIER,
     Levels,
@@ -38,9 +38,9 @@ from redbroker.engine.metadata.features import (
 )
 from redbroker.engine.metadata.level import FEATURE, LEVEL, VERSIONS
 from redbroker.engine.metadata.rendezvous import Rendezvous, Worker
+from redbroker.engine.poll_interval import compute_interval_multiplier
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_hash
-from redbroker.engine.stretch import stretch_for
 
 if TYPE_CHECKING:
     from redbroker.engine.keys import MetaKeys
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 CLUSTER_ID = "cluster id"
 """Workers register it like a setting that must be the same in all of them."""
@@ -116,18 +116,18 @@ class Workers:
         """Return the live workers, sorted by node id."""
         return self._live_for(listener).workers
 
-    def stretch(self) -> float:
+    def interval_multiplier(self) -> float:
         """Return the multiplier for the intervals between polls: above 1 with hundreds of workers."""
-        return stretch_for(len(self._live.workers))
+        return compute_interval_multiplier(len(self._live.workers))
 
-    def reported(self, listener: str) -> Sequence[Worker]:
+    def list_for_clients(self, listener: str) -> Sequence[Worker]:
         """Return the workers to report to clients: the live ones, and those that left less than `GONE_S` ago."""
         live = self._live_for(listener).workers
         if not self._gone_since_s:
             return live
         self._forget_gone()
         live_ids = {worker.node_id for worker in live}
-        gone = (worker.at(listener) for worker in self._gone_since_s if worker.node_id not in live_ids)
+        gone = (worker.for_listener(listener) for worker in self._gone_since_s if worker.node_id not in live_ids)
         return sorted((*live, *filter(None, gone)))
 
     def leader(self, topic: str, partition: int, listener: str | None = None) -> Worker:
@@ -137,7 +137,7 @@ class Workers:
             raise KafkaError(ErrorCode.LEADER_NOT_AVAILABLE, "There is no live worker.")
         return live.owner(f"{topic}:{partition}")
 
-    async def led(self, topics: Iterable[Topic]) -> list[tuple[Topic, int]]:
+    async def find_led_partitions(self, topics: Iterable[Topic]) -> list[tuple[Topic, int]]:
         """Return the partitions of these topics that this process leads. They are cached until the workers change."""
         own_worker = self._own_worker
         live = self._live
@@ -223,7 +223,7 @@ class Workers:
             return self._live
         cached_for, live = self._live_by_listener.get(listener, (None, None))
         if live is None or cached_for is not self._live.workers:
-            at_listener = [worker.at(listener) for worker in self._live.workers]
+            at_listener = [worker.for_listener(listener) for worker in self._live.workers]
             live = Rendezvous(worker for worker in at_listener if worker is not None)
             self._live_by_listener[listener] = self._live.workers, live
         return live
@@ -246,13 +246,13 @@ class Workers:
         """Whether workers are registered, but none has a recent heartbeat."""
         return self._version == b"silent"
 
-    async def hindered(self) -> bool:
+    async def are_heartbeats_hindered(self) -> bool:
         """Return whether Redis cannot store heartbeats, or could not within `worker_timeout_ms`, as seen from here."""
         if await self._storage.rejections():
             self._note_hindrance()
         return anyio.current_time() < self._hindered_until_s
 
-    async def missing(self) -> dict[str, int]:
+    async def find_missing(self) -> dict[str, int]:
         """Return the workers that were killed or cannot reach Redis: the time of their last heartbeat, by address.
 
         A worker that is stopped is not missing. Neither is one that was replaced or forgotten.
@@ -261,7 +261,7 @@ class Workers:
         live_addresses = {f"{worker.host}:{worker.port}" for worker in self.live()}
         stored = parse_hash(await self._storage.call(keys.missing, "HGETALL", keys.missing))
         last_seen_ms = {address: int(seen_ms) for address, seen_ms in stored.items()}
-        if not live_addresses and not await self.hindered():  # no worker has removed the last ones
+        if not live_addresses and not await self.are_heartbeats_hindered():  # no worker has removed the last ones
             registered = await self._storage.call(keys.workers, "HGETALL", keys.workers)
             for worker in _unpack_readable(registered[1::2]):
                 if seen_ms := await self._storage.call(keys.beats, "ZSCORE", keys.beats, worker.node_id):
@@ -424,7 +424,7 @@ class Workers:
             RANK: self._rank,
         }
         state_levels = [(name, level) for name, level in state.items() if level]
-        return tuple(sorted((*ANNOUNCED, *state_levels)))
+        return tuple(sorted((*PUBLISHED_LEVELS, *state_levels)))
 
     def _redirect_clients_if_cut_off(self) -> None:
         """Send clients to the other workers if no Redis master has replied for `worker_timeout_ms`."""
@@ -536,7 +536,7 @@ def _unpack_readable(workers: Iterable[bytes]) -> Iterator[Worker]:
         try:
             yield _unpack(stored)
         except (AttributeError, KeyError, TypeError, ValueError):
-            log.error(known_later("A worker has registered in an unknown form").message)
+            log.error(make_later_version_error("A worker has registered in an unknown form").message)
 
 
 def _unpack(stored: bytes) -> Worker:

@@ -1,7 +1,7 @@
 """The process of `redbroker voter`: a voter and its keeper.
 
 The command replaces itself by this module, which imports neither the settings nor the command line: it needs half the
-memory then. The settings are in the environment variable `OPTIONS` as JSON, because other users can read arguments.
+memory then. The settings are in the environment variable `OPTIONS_VARIABLE` as JSON, because other users can read arguments.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
-from redbroker.base.background import first_of
+from redbroker.base.background import run_until_first_ends
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.quorum.keeper import Keeper
 from redbroker.engine.quorum.log_lines import configure
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("redbroker")
 
-OPTIONS = "VOTER_OPTIONS"
+OPTIONS_VARIABLE = "VOTER_OPTIONS"
 
 
 async def serve(options: SimpleNamespace) -> None:
@@ -64,7 +64,9 @@ async def serve(options: SimpleNamespace) -> None:
     if access.tls:
         address += " (tls)"
     print(format_ready_line(options, address, server), flush=True)
-    await first_of(voter_port.accept(), keeper.run(), stopped.wait())  # an unexpected error ends the process
+    await run_until_first_ends(
+        voter_port.accept(), keeper.run(), stopped.wait()
+    )  # an unexpected error ends the process
     log.info("stopped")
 
 
@@ -91,7 +93,7 @@ def format_ready_line(options: SimpleNamespace, address: str, server: VoterServe
 
 def main() -> None:
     """Read the options from the environment, and run the voter. Exit with status 1 after an error."""
-    raw_options = json.loads(os.environ.pop(OPTIONS))
+    raw_options = json.loads(os.environ.pop(OPTIONS_VARIABLE))
     options = SimpleNamespace(**raw_options)
     for name, value in raw_options.items():
         if value and name.endswith("_file"):

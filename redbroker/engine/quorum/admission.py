@@ -16,10 +16,10 @@ from typing import NamedTuple
 from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.changes import command_error
 from redbroker.engine.redis.checks import Finding, check_version
-from redbroker.engine.redis.queries import ask, read_pairs, reason
+from redbroker.engine.redis.queries import ask, describe_connection_error, read_pairs
 from redbroker.engine.redis.quorum_checks import check_new_copy
 from redbroker.engine.redis.target import Access
-from redbroker.engine.storage import StorageError, parse_info, read_address
+from redbroker.engine.storage import StorageError, parse_address, parse_info
 from redbroker.machines.quorum.state import Shard
 
 KEY_COUNT = re.compile(r"^db\d+:keys=(\d+)", re.M)
@@ -82,10 +82,10 @@ async def _examine_server(name: str, access: Access) -> Server:
     """Read the INFO, copy list and configuration of a server. Raises `StorageError` if it is unreachable or too old."""
     commands = (("INFO",), ("HMGET", copies_key(), "epoch", "term", "step"), ("CONFIG", "GET", "*"))
     try:
-        reply, copy_list, config_reply = await ask(read_address(name), access, *commands, optional=3)
+        reply, copy_list, config_reply = await ask(parse_address(name), access, *commands, optional=3)
     except OSError as error:
         raise command_error(
-            f"Redis at {name} does not reply ({reason(error)}). fix: start it, or correct the address"
+            f"Redis at {name} does not reply ({describe_connection_error(error)}). fix: start it, or correct the address"
         ) from None
     if reply is None:
         raise command_error(f"{name} rejects INFO. fix: name a Redis server, not a voter, and a user who may run INFO")
@@ -113,7 +113,7 @@ async def read_list_epoch(copy: str, shard: Shard, access: Access) -> int:
     keys = (copies_key(), copies_key(shard.slots[0][0]))  # the second one in a Redis Cluster
     commands = (("READONLY",), *(("HGET", key, "epoch") for key in keys))
     with suppress(OSError, StorageError):
-        _, *epochs = await ask(read_address(copy), access, *commands, optional=3)
+        _, *epochs = await ask(parse_address(copy), access, *commands, optional=3)
         return max(int(epoch or 0) for epoch in epochs)
     return 0
 
@@ -141,7 +141,7 @@ async def check_users(master: str, copies: Iterable[str], access: Access) -> Non
     Redis does not replicate users. After a failover to such a copy, workers, apps or replicas could not log in.
     """
     replicas = list(copies)
-    calls = (ask(read_address(name), access, ("ACL", "USERS"), optional=1) for name in (master, *replicas))
+    calls = (ask(parse_address(name), access, ("ACL", "USERS"), optional=1) for name in (master, *replicas))
     (master_users,), *replica_replies = await asyncio.gather(*calls)
     for copy, (users,) in zip(replicas, replica_replies, strict=True):
         if users is None:  # it rejects the command

@@ -19,7 +19,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.changes import (
     change_state,
@@ -34,13 +34,13 @@ from redbroker.engine.quorum.creation import find_existing_state, join_all, read
 from redbroker.engine.quorum.observer import Observer
 from redbroker.engine.quorum.redis_elections import RedisElections, ask_all, select_elections
 from redbroker.engine.redis.discovery import discover
-from redbroker.engine.redis.queries import replies_of
-from redbroker.engine.redis.replicas import replication_clients
+from redbroker.engine.redis.queries import ask_allowing_errors
+from redbroker.engine.redis.replicas import parse_replication_clients
 from redbroker.engine.redis.target import Access, Target, parse_target
 from redbroker.engine.redis.topology import Master
-from redbroker.engine.redis.url_options import wrong
-from redbroker.engine.storage import StorageError, parse_info, read_address
-from redbroker.engine.storage_url import is_embedded, storage_name
+from redbroker.engine.redis.url_options import build_url_error
+from redbroker.engine.storage import StorageError, parse_address, parse_info
+from redbroker.engine.storage_url import format_storage_name, is_embedded
 from redbroker.machines.quorum.state import ALL_SLOTS, QuorumState, Shard
 
 if TYPE_CHECKING:
@@ -167,7 +167,7 @@ class ObservedCluster:
         try:
             yield cluster
         finally:
-            await stop(*tasks)
+            await cancel_and_wait(*tasks)
 
     async def wait_in_sync(self, consequence: str) -> QuorumState:
         """Wait until a voter leads, and every copy has what its master had when it wrote its copy list.
@@ -214,16 +214,16 @@ class ObservedCluster:
 
 def _parse_old_target(old_settings: Settings) -> Target:
     """Return the servers of the URL that workers have had so far. Raises `StorageError` if voters cannot adopt them."""
-    name = storage_name(old_settings.storage_url)
+    name = format_storage_name(old_settings.storage_url)
     if is_embedded(old_settings.storage_url):
-        raise wrong(f"{name} belongs to one machine. fix: redbroker dev --copies 3")
+        raise build_url_error(f"{name} belongs to one machine. fix: redbroker dev --copies 3")
     target = parse_target(old_settings)
     if target.voters:
-        raise wrong(f"{name} has voters already. fix: pass the URL that workers had before")
+        raise build_url_error(f"{name} has voters already. fix: pass the URL that workers had before")
     if not target.seeds[0].port:
-        raise wrong(f"{name} is a unix socket, which other machines cannot reach. fix: redis://HOST:PORT")
+        raise build_url_error(f"{name} is a unix socket, which other machines cannot reach. fix: redis://HOST:PORT")
     if target.access.database:
-        raise wrong(f"{name} uses database {target.access.database}. Voters support only database 0.")
+        raise build_url_error(f"{name} uses database {target.access.database}. Voters support only database 0.")
     return target
 
 
@@ -277,8 +277,8 @@ async def _inspect_server(server: str, access: Access, *, redis_cluster: bool, m
     role_probe = ("CLUSTER", "FAILOVER", "none") if redis_cluster else ("REPLICAOF", "127.0.0.1", "none")
     probes = (role_probe, ("CONFIG", "SET", "redbroker-none", "1"))  # wrong arguments: only the permission is tested
     try:
-        address = read_address(server)
-        server_info, replication_info, *probe_replies = await replies_of(
+        address = parse_address(server)
+        server_info, replication_info, *probe_replies = await ask_allowing_errors(
             address, access, ("INFO", "server"), ("INFO", "replication"), *probes
         )
     except OSError as error:
@@ -295,5 +295,7 @@ async def _inspect_server(server: str, access: Access, *, redis_cluster: bool, m
                 f"Redis at {server} forbids what voters need: {reply}. A managed Redis selects its masters itself:"
                 " keep its URL. On a server of your own, change the ACL of the user"
             )
-    replicas = " ".join(f"{host.decode()}:{port.decode()}" for host, port in replication_clients(replication_info))
+    replicas = " ".join(
+        f"{host.decode()}:{port.decode()}" for host, port in parse_replication_clients(replication_info)
+    )
     return {**parse_info(server_info), **parse_info(replication_info), "replicas": replicas}

@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.quorum.won_term import VoterConnections, WonTerm, claim_term
 from redbroker.engine.redis.discovery import read_status
-from redbroker.engine.redis.queries import ask, reason
+from redbroker.engine.redis.queries import ask, describe_connection_error
 from redbroker.engine.redis.target import Access, Target, parse_target
-from redbroker.engine.storage import Address, StorageError, read_address
-from redbroker.engine.storage_url import is_embedded, storage_name
+from redbroker.engine.storage import Address, StorageError, parse_address
+from redbroker.engine.storage_url import format_storage_name, is_embedded
 from redbroker.machines.quorum.report import VoterStatus
 from redbroker.machines.quorum.state import QuorumState
 
@@ -44,7 +44,7 @@ def parse_voters_target(settings: Settings) -> Target:
     target = None if is_embedded(url) else parse_target(settings)
     if target is None or not target.voters:
         raise command_error(
-            f"{storage_name(url)} has no voters. fix: --storage redis+voters://HOST:PORT,HOST:PORT,HOST:PORT",
+            f"{format_storage_name(url)} has no voters. fix: --storage redis+voters://HOST:PORT,HOST:PORT,HOST:PORT",
             ErrorCode.INVALID_CONFIG,
         )
     return target
@@ -96,14 +96,14 @@ async def newest_status(settings: Settings) -> VoterStatus:
         if isinstance(error, StorageError):
             raise error
     if errors:
-        reasons = "; ".join(f"{voter}: {reason(error)}" for voter, error in errors.items())
+        reasons = "; ".join(f"{voter}: {describe_connection_error(error)}" for voter, error in errors.items())
         raise command_error(f"No voter with a cluster replies ({reasons})", ErrorCode.BROKER_NOT_AVAILABLE)
     raise command_error("These voters belong to no cluster yet. fix: redbroker cluster init")
 
 
 async def join_cluster(voter: str, status: VoterStatus, cluster_id: str, voter_id: int, access: Access) -> None:
     """Make a voter that has no state a member of a cluster. It first leaves one that an interrupted command joined."""
-    address = read_address(voter)
+    address = parse_address(voter)
     if status.cluster_id:
         await ask(address, access, ("LEAVE", status.cluster_id, status.voter))
     await ask(address, access, ("JOIN", cluster_id, voter_id, ""))

@@ -10,7 +10,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from redbroker.engine.keys import copies_key
-from redbroker.engine.storage import read_address
+from redbroker.engine.storage import parse_address
 from redbroker.machines.quorum.state import QuorumState, Shard
 
 Ranges = tuple[tuple[int, int], ...]
@@ -103,7 +103,7 @@ def copy_list_key(state: QuorumState, shard: Shard) -> bytes:
 
 def build_required_config(copy: str, *, redis_cluster: bool) -> dict[str, str]:
     """Return the Redis settings that each replica needs: its name in the copy list, and no elections by Redis."""
-    host, port = read_address(copy)
+    host, port = parse_address(copy)
     config = {"replica-announce-ip": host, "replica-announce-port": str(port)}
     if redis_cluster:
         config |= {

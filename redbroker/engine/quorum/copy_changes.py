@@ -28,7 +28,7 @@ from redbroker.engine.quorum.won_term import WonTerm
 from redbroker.engine.redis.connection import CommandRejected
 from redbroker.engine.redis.queries import ask, read_info
 from redbroker.engine.redis.target import Access
-from redbroker.engine.storage import StorageError, parse_info, read_address
+from redbroker.engine.storage import StorageError, parse_address, parse_info
 from redbroker.machines.quorum.shard import Follow, Lead
 from redbroker.machines.quorum.state import QuorumState, Shard
 
@@ -146,7 +146,7 @@ async def _check_can_lead(shard: Shard, copy: str, access: Access) -> None:
         if run_id != shard.in_sync.get(server):
             problem = "was restarted" if run_id else "does not reply"
             raise command_error(f"{server} {problem}. fix: wait a moment")
-    replication = await read_info(read_address(copy), access, "replication")
+    replication = await read_info(parse_address(copy), access, "replication")
     if replication.get("master_link_status") != "up":
         raise command_error(f"{copy} is not connected to the master. fix: read the log of this server")
     await check_users(shard.master, [copy], access)
@@ -158,14 +158,14 @@ async def _hand_over(won_term: WonTerm, index: int, shard: Shard, copy: str, acc
     Raises `StorageError` if the copy does not catch up, or the voters do not confirm. From the moment the change may be
     stored, the old master is unpaused only if it has become a replica. Otherwise its pause ends after `PAUSE_MS`.
     """
-    old_master = read_address(shard.master)
+    old_master = parse_address(shard.master)
     new_shard = replace(shard, master=copy, epoch=shard.epoch + 1)
     pause = ("CLIENT", "PAUSE", PAUSE_MS, "WRITE")
     key = copy_list_key(won_term.state, shard)
     orders = Orders(access, won_term.term, redis_cluster=won_term.state.redis_cluster)
 
     async def copy_has_caught_up() -> bool:
-        replication = await read_info(read_address(copy), access, "replication")
+        replication = await read_info(parse_address(copy), access, "replication")
         return int(replication.get("slave_repl_offset", 0)) >= end_offset
 
     async def old_master_is_replica() -> bool:
@@ -214,7 +214,7 @@ async def wait_until(condition: Callable[[], Awaitable[bool]], within_s: float) 
 
 async def elect(settings: Settings, index: int, copy: str) -> QuorumState:
     """Make a copy the master that is not in sync: it may lack acknowledged writes. Returns when it is the master."""
-    shard, run_id = await check_lost(settings, index, copy)
+    shard, run_id = await check_forced_election(settings, index, copy)
     access = parse_voters_target(settings).access
     list_epochs = await asyncio.gather(*(read_list_epoch(server, shard, access) for server in shard.copies))
 
@@ -230,7 +230,7 @@ async def elect(settings: Settings, index: int, copy: str) -> QuorumState:
     return state
 
 
-async def check_lost(settings: Settings, index: int, copy: str) -> tuple[Shard, str]:
+async def check_forced_election(settings: Settings, index: int, copy: str) -> tuple[Shard, str]:
     """Check that `copy` may be elected by force. Returns the shard, and the run id of `copy`.
 
     Raises `StorageError` if a copy with all acknowledged writes is running, so that nothing needs to be lost; if `copy`
@@ -257,9 +257,9 @@ async def check_lost(settings: Settings, index: int, copy: str) -> tuple[Shard, 
     run_id = run_ids[copy]
     if run_id is None:
         raise command_error(f"{copy} does not reply. fix: start it")
-    if not await read_info(read_address(copy), access, "keyspace"):
+    if not await read_info(parse_address(copy), access, "keyspace"):
         for other in shard.copies:
-            if run_ids[other] and await read_info(read_address(other), access, "keyspace"):
+            if run_ids[other] and await read_info(parse_address(other), access, "keyspace"):
                 raise command_error(
                     f"{copy} is empty, and {other} has data. fix: redbroker cluster elect {index} {other}"
                 )
@@ -284,7 +284,7 @@ async def set_copies_min(settings: Settings, copies_min: int) -> QuorumState:
 async def find_run_id(copy: str, access: Access) -> str | None:
     """Ask a server for its run id, which changes with each start. Returns None if it does not reply."""
     with suppress(OSError, StorageError):
-        return (await read_info(read_address(copy), access, "server"))["run_id"]
+        return (await read_info(parse_address(copy), access, "server"))["run_id"]
     return None
 
 
@@ -315,7 +315,7 @@ async def wait_for_master(settings: Settings, index: int, timeout_reason: str, w
             state = await newest_state(settings)
             shard = state.shards[index]
             commands = (("INFO", "replication"), ("HMGET", copy_list_key(state, shard), "epoch", "required"))
-            info, (epoch, required) = await ask(read_address(shard.master), access, *commands)
+            info, (epoch, required) = await ask(parse_address(shard.master), access, *commands)
             has_current_list = parse_info(info)["role"] == "master" and epoch == b"%d" % shard.epoch
             return has_current_list and without not in required.decode().split()
         return False

@@ -28,9 +28,9 @@ from redbroker.engine.quorum.changes import (
 )
 from redbroker.engine.quorum.copy_changes import wait_for_master
 from redbroker.engine.redis.discovery import discover
-from redbroker.engine.redis.queries import ask, reason
+from redbroker.engine.redis.queries import ask, describe_connection_error
 from redbroker.engine.redis.target import Access, Target
-from redbroker.engine.storage import StorageError, read_address
+from redbroker.engine.storage import StorageError, parse_address
 from redbroker.machines.quorum.report import VoterStatus
 from redbroker.machines.quorum.state import ALL_SLOTS, QuorumState, Shard
 
@@ -86,7 +86,7 @@ async def read_all_voters(target: Target) -> dict[str, VoterStatus]:
             with_or_without = "with" if target.seed_access.tls else "without"
             other_scheme = "redis" if target.seed_access.tls else "rediss"
             raise command_error(
-                f"The voter {voter} does not reply {with_or_without} TLS ({reason(status)})."
+                f"The voter {voter} does not reply {with_or_without} TLS ({describe_connection_error(status)})."
                 " fix: start it: redbroker voter; if it runs,"
                 f" try --voters {other_scheme}+voters://{','.join(map(str, target.seeds))}"
             )
@@ -202,7 +202,7 @@ async def _read_first_epoch(shard: Shard, access: Access, new_voters: bool) -> i
     Raises `StorageError` if there is such a list, unless `new_voters` says that its voters are gone.
     """
     key = copies_key(shard.slots[0][0])
-    (epoch,) = await ask(read_address(shard.master), access, ("HGET", key, "epoch"))
+    (epoch,) = await ask(parse_address(shard.master), access, ("HGET", key, "epoch"))
     if epoch is not None:
         _require_new_voters(shard.master, new_voters)
     return int(epoch or 0) + 1
@@ -222,12 +222,12 @@ async def join_all(target: Target, state: QuorumState, voters: dict[str, VoterSt
     for voter_id, voter in state.voters.items():
         await join_cluster(voter, voters[voter], state.cluster_id, voter_id, target.seed_access)
     join_with_state = ("JOIN", state.cluster_id, 1, state.to_json())
-    await ask(read_address(state.voters[1]), target.seed_access, join_with_state)
+    await ask(parse_address(state.voters[1]), target.seed_access, join_with_state)
 
 
 async def discover_shards(server: str, access: Access) -> list[Shard]:
     """Ask any server of a Redis Cluster for its shards. No copy of them is in sync yet."""
-    topology = await discover(Target((read_address(server),), access))
+    topology = await discover(Target((parse_address(server),), access))
     shards = []
     for master in topology.masters:
         address = str(master.address)

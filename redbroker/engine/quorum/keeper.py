@@ -15,7 +15,7 @@ import random
 import time
 from collections.abc import Mapping
 
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 from redbroker.engine.quorum.shard_keeper import ShardKeeper
 from redbroker.engine.quorum.voter_server import VoterServer
 from redbroker.engine.quorum.won_term import VoterConnections, WonTerm, claim_term
@@ -126,6 +126,6 @@ class Keeper:
                     return
         finally:
             self._highest_term = won_term.highest_promised_term
-            await stop(*tasks)
+            await cancel_and_wait(*tasks)
             await won_term.resign()
             log.info("The term %d has ended", won_term.term)

@@ -26,14 +26,14 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, cast
 
-from redbroker.base.background import stop
-from redbroker.base.children import python_module
+from redbroker.base.background import cancel_and_wait
+from redbroker.base.children import build_module_command
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.quorum.changes import ask_voters, newest_state, parse_voters_target
 from redbroker.engine.quorum.copy_changes import find_run_id, wait_until
 from redbroker.engine.quorum.creation import create
-from redbroker.engine.redis.embedded import lock_file, open_lock, server_binary
-from redbroker.engine.redis.local_password import ensure_password, publish, withdraw
+from redbroker.engine.redis.embedded import find_server_binary, lock_file, open_lock
+from redbroker.engine.redis.local_password import ensure_password, link_password, unlink_password
 from redbroker.engine.storage import StorageError
 
 if TYPE_CHECKING:
@@ -160,7 +160,7 @@ class LocalCluster:
         ports = _load_or_choose_ports(directory, copies)
         self.password_file = directory / PASSWORD_FILE_NAME
         self._voter_ports = ports["voters"]
-        binary = str(server_binary())
+        binary = str(find_server_binary())
         self.copies = [
             self._prepare_copy(binary, f"copy-{number}", port) for number, port in enumerate(ports["copies"], 1)
         ]
@@ -174,7 +174,7 @@ class LocalCluster:
     def _publish_password(self) -> None:
         """Let other programs of this user find the password."""
         try:
-            publish(self.password_file, self._voter_ports)
+            link_password(self.password_file, self._voter_ports)
         except OSError as error:
             names = " and ".join(f"REDBROKER_{name.upper()}" for name in PASSWORD_SETTINGS)
             log.warning(
@@ -199,7 +199,7 @@ class LocalCluster:
     def _prepare_voter(self, name: str, port: int) -> Process:
         """Return the process of a voter, which is not started yet."""
         data_dir = str(self._directory / name)
-        command = [*python_module("redbroker"), "voter", "--port", str(port), "--data-dir", data_dir]
+        command = [*build_module_command("redbroker"), "voter", "--port", str(port), "--data-dir", data_dir]
         return Process(name, port, self._directory, command)
 
     @contextlib.asynccontextmanager
@@ -226,13 +226,13 @@ class LocalCluster:
             try:
                 yield
             finally:
-                await stop(restarting)
+                await cancel_and_wait(restarting)
         finally:
             for process in [*self.voters, *self.copies]:  # without voters, no master is replaced meanwhile
                 process.terminate()
             for process in processes:
                 process.wait()
-            withdraw(self._voter_ports)
+            unlink_password(self._voter_ports)
             os.close(lock)
 
     async def _wait_ready(self, settings: Settings) -> None:
@@ -272,7 +272,7 @@ class LocalCluster:
         while True:
             await asyncio.sleep(POLL_S)
             with contextlib.suppress(OSError):  # a program that cleans the temporary folder can remove the links
-                publish(self.password_file, self._voter_ports)
+                link_password(self.password_file, self._voter_ports)
             now = time.monotonic()
             for process in (*self.copies, *self.voters):
                 if process.is_running:

@@ -6,7 +6,7 @@ import json
 import logging
 from datetime import UTC, datetime
 
-from redbroker.base.logs import printable, printable_lines
+from redbroker.base.logs import escape_controls, escape_controls_in_lines
 
 
 class LogLines(logging.Formatter):
@@ -28,10 +28,10 @@ class LogLines(logging.Formatter):
             if trace:
                 fields["exception"] = trace
             return json.dumps(fields)
-        event = printable(event)  # a name that another process chose must not start a new line
+        event = escape_controls(event)  # a name that another process chose must not start a new line
         local_time = time.astimezone().replace(tzinfo=None)
         line = f"{local_time.isoformat()} [{level:<9}] {event:<30} [{record.name}]"
-        return f"{line}\n{printable_lines(trace)}" if trace else line
+        return f"{line}\n{escape_controls_in_lines(trace)}" if trace else line
 
 
 def configure(log_format: str, level: str) -> None:

@@ -27,11 +27,11 @@ from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.cluster_node import ClusterNode, build_required_config, read_myself
 from redbroker.engine.redis.command import ControlCommand
 from redbroker.engine.redis.connection import CommandRejected, Connection, Owner, open_connection
-from redbroker.engine.redis.permissions import CHECK, voter_questions
+from redbroker.engine.redis.permissions import PERMISSION_CHECK_SCRIPT, build_voter_check_requests
 from redbroker.engine.redis.queries import read_pairs
 from redbroker.engine.redis.resp import encode
 from redbroker.engine.redis.target import Access
-from redbroker.engine.storage import Argument, StorageError, parse_info, read_address
+from redbroker.engine.storage import Argument, StorageError, parse_address, parse_info
 from redbroker.machines.quorum.shard import Observation
 
 log = logging.getLogger(__name__)
@@ -156,7 +156,7 @@ class Observer(Owner):
 
     async def run(self) -> None:
         """Connect and poll, and connect again after any error. Never returns."""
-        address = read_address(self._copy)
+        address = parse_address(self._copy)
         while True:
             try:
                 connection = await open_connection(address, self._access, self, timeout_s=self._copy_timeout_s)
@@ -232,7 +232,7 @@ class Observer(Owner):
 
     async def _check_permissions(self, connection: Connection) -> None:
         """Log an error if the voter's Redis user lacks a permission. Otherwise only the next failover would show it."""
-        check: tuple[Argument, ...] = ("EVAL", CHECK, 0, *voter_questions())
+        check: tuple[Argument, ...] = ("EVAL", PERMISSION_CHECK_SCRIPT, 0, *build_voter_check_requests())
         (reply,) = await connection.request(check, timeout_s=self._copy_timeout_s)
         if forbidden_commands := reply[0] + reply[1]:
             key_argument = f" {copies_key().decode()}"

@@ -21,11 +21,11 @@ from typing import Any
 
 from redbroker.engine.quorum.cluster_node import NO_MASTER, build_required_config, read_myself, serves_slots
 from redbroker.engine.redis.connection import CommandRejected, Connection, connected
-from redbroker.engine.redis.queries import ask, replies_of
+from redbroker.engine.redis.queries import ask, ask_allowing_errors
 from redbroker.engine.redis.target import Access
 from redbroker.engine.redis.topology import read_redirect
 from redbroker.engine.scripts import script
-from redbroker.engine.storage import parse_info, read_address
+from redbroker.engine.storage import parse_address, parse_info
 from redbroker.machines.quorum.shard import Follow, Lead
 from redbroker.machines.quorum.state import Shard
 
@@ -88,7 +88,7 @@ class Orders:
             if self._redis_cluster:
                 await self._follow_in_cluster(connection, order.master)
             else:
-                follow = ("REPLICAOF", *read_address(order.master))
+                follow = ("REPLICAOF", *parse_address(order.master))
                 await self._run_transaction(connection, key, epoch, follow, KILL_CLIENTS)
 
     def _build_config_command(self, copy: str) -> list[str]:
@@ -104,11 +104,11 @@ class Orders:
         The key may be at either of them, so this follows redirections.
         """
         delete = ("DEL", key)
-        address = read_address(master)
+        address = parse_address(master)
         asking = False
         for _ in range(REDIRECTS_MAX):
             commands = [("ASKING",), delete] if asking else [delete]
-            *_, reply = await replies_of(address, self._access, *commands, timeout_s=ORDER_S)
+            *_, reply = await ask_allowing_errors(address, self._access, *commands, timeout_s=ORDER_S)
             if not isinstance(reply, Exception):
                 return
             if not str(reply).startswith(("MOVED", "ASK ")):
@@ -127,7 +127,7 @@ class Orders:
         one serves no slots any more, so nothing is attached to a node without slots.
         """
         (nodes,) = await self._ask(connection, ("CLUSTER", "NODES"))
-        (master_id,) = await ask(read_address(master), self._access, ("CLUSTER", "MYID"), timeout_s=ORDER_S)
+        (master_id,) = await ask(parse_address(master), self._access, ("CLUSTER", "MYID"), timeout_s=ORDER_S)
         follows_another = read_myself(nodes).master not in (NO_MASTER, master_id.decode())
         if follows_another and serves_slots(nodes, master_id):
             await self._ask(connection, ("CLUSTER", "REPLICATE", master_id))
@@ -136,7 +136,7 @@ class Orders:
     @asynccontextmanager
     async def _connect_to_run(self, copy: str, run_id: str) -> AsyncIterator[Connection]:
         """Connect to a copy for the block. Raises ConnectionError if it has another run id: it was restarted."""
-        async with connected(read_address(copy), self._access, ORDER_S) as connection:
+        async with connected(parse_address(copy), self._access, ORDER_S) as connection:
             (server,) = await self._ask(connection, ("INFO", "server"))
             if parse_info(server)["run_id"] != run_id:
                 raise ConnectionError(f"{copy} was restarted")

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 from redbroker.engine.quorum.admission import read_list_epoch
 from redbroker.engine.quorum.changes import newest_state, parse_voters_target
 from redbroker.engine.redis.discovery import read_report
-from redbroker.engine.redis.queries import ask, reason
+from redbroker.engine.redis.queries import ask, describe_connection_error
 from redbroker.engine.redis.target import Access
-from redbroker.engine.storage import StorageError, parse_info, read_address
+from redbroker.engine.storage import StorageError, parse_address, parse_info
 from redbroker.machines.quorum.report import QuorumReport
 from redbroker.machines.quorum.state import Shard
 
@@ -53,7 +53,7 @@ class Overview:
     shards: tuple[tuple[Copy, ...], ...]
 
 
-async def overview(settings: Settings) -> Overview:
+async def read_overview(settings: Settings) -> Overview:
     """Ask all voters and all copies. Raises `StorageError` if no voter replies."""
     target = parse_voters_target(settings)
     state = await newest_state(settings)
@@ -84,9 +84,9 @@ async def _read_info(copy: str, access: Access) -> bytes | str:
     """Return a server's INFO replication and keyspace as bytes, or a string that says why it does not reply."""
     commands = (("INFO", "replication"), ("INFO", "keyspace"))
     try:
-        info = b"".join(await ask(read_address(copy), access, *commands, timeout_s=TIMEOUT_S))
+        info = b"".join(await ask(parse_address(copy), access, *commands, timeout_s=TIMEOUT_S))
     except (OSError, StorageError) as error:
-        return "loads its data" if str(error).startswith("LOADING") else reason(error)
+        return "loads its data" if str(error).startswith("LOADING") else describe_connection_error(error)
     return info
 
 

@@ -12,10 +12,10 @@ from pathlib import Path
 
 from redbroker.base.files import FileChanges
 from redbroker.engine.redis.target import Access
-from redbroker.engine.redis.url_options import wrong
+from redbroker.engine.redis.url_options import build_url_error
 from redbroker.engine.storage import StorageError
 from redbroker.settings.config import SettingsError
-from redbroker.settings.pem import load_own
+from redbroker.settings.pem import load_certificate_and_key
 
 log = logging.getLogger(__name__)
 
@@ -35,7 +35,7 @@ class PortAccess:
 
     def refresh(self) -> None:
         """Load the files again if they have changed."""
-        if self._changes.found():
+        if self._changes.detect_change():
             try:
                 self._load()
             except StorageError as error:
@@ -52,11 +52,11 @@ class PortAccess:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.options |= ssl.OP_NO_RENEGOTIATION
         if self._cert_file is None:
-            raise wrong("storage_url begins with rediss, so voters use TLS; fix: set tls_cert_file.")
+            raise build_url_error("storage_url begins with rediss, so voters use TLS; fix: set tls_cert_file.")
         try:
-            load_own(context, "", self._cert_file, self._key_file)
+            load_certificate_and_key(context, "", self._cert_file, self._key_file)
         except SettingsError as error:
-            raise wrong(str(error)) from None
+            raise build_url_error(str(error)) from None
         return context
 
     @property

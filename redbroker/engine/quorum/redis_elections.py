@@ -15,9 +15,9 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from redbroker.engine.quorum.changes import command_error
-from redbroker.engine.redis.queries import read_pairs, replies_of
+from redbroker.engine.redis.queries import ask_allowing_errors, read_pairs
 from redbroker.engine.redis.target import Access, Target
-from redbroker.engine.storage import Address, Argument, read_address
+from redbroker.engine.storage import Address, Argument, parse_address
 from redbroker.machines.quorum.state import QuorumState
 
 REPLICA_DISCOVERY_S = 20.0
@@ -99,7 +99,7 @@ class SentinelElections(RedisElections):
     async def switch_on(self, state: QuorumState) -> None:
         """Let all Sentinels monitor the present master with their old settings, and wait until they know its copies."""
         name = self._target.sentinel
-        master = read_address(state.shards[0].master)
+        master = parse_address(state.shards[0].master)
         access = self._target.access
         password = access.read_password()
         for address, settings in state.redis_elections.items():
@@ -159,7 +159,7 @@ class SentinelElections(RedisElections):
         Raises `StorageError` for any other error reply, or if the Sentinel does not reply.
         """
         try:
-            return await ask_all(read_address(address), self._target.seed_access, *commands, ignored=ignored)
+            return await ask_all(parse_address(address), self._target.seed_access, *commands, ignored=ignored)
         except OSError as error:
             raise command_error(
                 f"The Sentinel at {address} does not reply: {error or 'timeout'}. It could select a master later."
@@ -211,7 +211,7 @@ class ClusterElections(RedisElections):
         Raises `StorageError` for any other error reply, or if the node does not reply.
         """
         try:
-            return await ask_all(read_address(node), self._access, *commands, ignored=ignored)
+            return await ask_all(parse_address(node), self._access, *commands, ignored=ignored)
         except OSError as error:
             raise command_error(f"Redis at {node} does not reply: {error or 'timeout'}. fix: start it") from None
 
@@ -228,7 +228,7 @@ async def ask_all(address: Address, access: Access, *commands: Sequence[Argument
 
     An error reply that contains `ignored` is None.
     """
-    replies = await replies_of(address, access, *commands)
+    replies = await ask_allowing_errors(address, access, *commands)
     for index, (command, reply) in enumerate(zip(commands, replies, strict=True)):
         if isinstance(reply, Exception):
             if not ignored or ignored not in str(reply):

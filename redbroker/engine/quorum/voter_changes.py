@@ -16,8 +16,8 @@ from redbroker.engine.quorum.changes import (
     store_change,
 )
 from redbroker.engine.redis.discovery import read_report
-from redbroker.engine.redis.queries import ask, reason
-from redbroker.engine.storage import StorageError, read_address
+from redbroker.engine.redis.queries import ask, describe_connection_error
+from redbroker.engine.storage import StorageError, parse_address
 from redbroker.machines.quorum.leader import is_majority
 from redbroker.machines.quorum.state import QuorumState
 
@@ -28,12 +28,14 @@ if TYPE_CHECKING:
 async def add_voter(settings: Settings, voter: str) -> QuorumState:
     """Add a running voter. It receives a new id, even if it was a voter before."""
     access = parse_voters_target(settings).seed_access
-    statuses = await ask_voters([read_address(voter)], access)
+    statuses = await ask_voters([parse_address(voter)], access)
     status = statuses[voter]
     if isinstance(status, StorageError):
         raise status
     if isinstance(status, Exception):
-        raise command_error(f"The voter {voter} does not reply ({reason(status)}). fix: start it: redbroker voter")
+        raise command_error(
+            f"The voter {voter} does not reply ({describe_connection_error(status)}). fix: start it: redbroker voter"
+        )
     async with hold_term(settings) as won_term:
         state = won_term.state
         if voter in state.voters.values():
@@ -79,5 +81,5 @@ async def remove_voter(settings: Settings, voter: str) -> QuorumState:
 
     state = await change_state(settings, remove_from_state, f"{voter} is no longer a voter")
     with suppress(OSError, StorageError):  # it may be lost
-        await ask(read_address(voter), access, ("LEAVE", state.cluster_id, voter_id))
+        await ask(parse_address(voter), access, ("LEAVE", state.cluster_id, voter_id))
     return state

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode
-from redbroker.base.later_fields import later_fields
+from redbroker.base.later_fields import extract_unknown_fields
 from redbroker.engine.storage import StorageError
 from redbroker.machines.quorum.voter import Entry, Voter
 
@@ -61,7 +61,7 @@ class VoterFile:
                 raise ValueError("it is damaged")
             fields = json.loads(content)
             member = Member(fields["cluster_id"], fields["voter"])
-            self._extra = later_fields(fields, FIELDS)
+            self._extra = extract_unknown_fields(fields, FIELDS)
             return member, Voter(fields["term"], fields["leader"], Entry(*fields["entry"][:3]))
         except FileNotFoundError:
             return None, Voter()

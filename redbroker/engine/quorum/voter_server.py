@@ -23,12 +23,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
-from redbroker.base.background import shielded
+from redbroker.base.background import await_shielded
 from redbroker.base.timeouts import timeout
 from redbroker.engine.quorum.voter_file import Member, VoterFile
 from redbroker.engine.quorum.voter_port import CommandError
 from redbroker.machines.quorum.state import QuorumState
-from redbroker.machines.quorum.voter import Entry, Rejected, Voter, digest_of
+from redbroker.machines.quorum.voter import Entry, Rejected, Voter, compute_state_digest
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -74,7 +74,7 @@ class VoterServer:
                 return self._build_status()
             case "STATUS", [digest]:
                 *fields, state_json = self._build_status()
-                client_has_state = digest == digest_of(state_json)
+                client_has_state = digest == compute_state_digest(state_json)
                 is_current = self._clock_ms() < self._current_until_ms
                 return [*fields, 0 if client_has_state else state_json, is_current]
             case "JOIN", [cluster_id, voter, state]:
@@ -132,7 +132,7 @@ class VoterServer:
             raise CommandError("BUSY the disk of this voter is slow") from None
         running = asyncio.ensure_future(change)
         running.add_done_callback(lambda _: self._changing.release())
-        return await shielded(running)
+        return await await_shielded(running)
 
     async def _join(self, member: Member, state: bytes) -> bytes:
         """Become this voter of this cluster, with the first state if `state` is not empty, and save that.

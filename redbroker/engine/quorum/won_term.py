@@ -11,11 +11,11 @@ import secrets
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any
 
-from redbroker.base.background import Tasks
+from redbroker.base.background import TaskSet
 from redbroker.engine.redis.connection import CommandRejected, Connection, open_connection
-from redbroker.engine.redis.queries import reason
+from redbroker.engine.redis.queries import describe_connection_error
 from redbroker.engine.redis.target import Access
-from redbroker.engine.storage import Argument, StorageError, read_address
+from redbroker.engine.storage import Argument, StorageError, parse_address
 from redbroker.machines.quorum.leader import Leadership
 from redbroker.machines.quorum.state import QuorumState
 from redbroker.machines.quorum.voter import Entry
@@ -26,7 +26,7 @@ MAJORITY_S = 0.8
 """How long a leader waits for a majority. Soon after that, another voter may lead."""
 RETRY_S = 0.05
 
-_background_tasks = Tasks()
+_background_tasks = TaskSet()
 
 
 class VoterConnections:
@@ -47,7 +47,7 @@ class VoterConnections:
         try:
             reply = await self._request(voter, command)
         except (OSError, StorageError, CommandRejected) as error:
-            self.errors[voter] = reason(error)
+            self.errors[voter] = describe_connection_error(error)
             if isinstance(error, OSError) and voter in self._connections:
                 self._connections.pop(voter).abort(error)  # commands without a reply must not pile up
             return None
@@ -57,7 +57,7 @@ class VoterConnections:
     async def _request(self, voter: str, command: Sequence[Argument]) -> Any:
         """Send one command, after connecting if necessary, and return the reply. Errors are raised."""
         if not self._is_open(voter):
-            connection = await open_connection(read_address(voter), self._access, timeout_s=REPLY_S)
+            connection = await open_connection(parse_address(voter), self._access, timeout_s=REPLY_S)
             if self._is_closed or self._is_open(voter):  # no call waits for a slow voter, so several can connect to it
                 connection.abort(ConnectionError("not needed"))
             else:

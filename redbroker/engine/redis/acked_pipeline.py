@@ -31,7 +31,7 @@ from typing import Any
 
 import hiredis
 
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 from redbroker.engine.redis.command import Command, ControlCommand
 from redbroker.engine.redis.connection import Connection
 from redbroker.engine.redis.pipeline import Pipeline, Router
@@ -459,4 +459,4 @@ class AckedPipeline(Pipeline):
     async def close(self) -> None:
         """Close at once, fail all commands, and stop the checks of missing replicas."""
         await super().close()
-        await stop(*self.in_sync.check_tasks.values())
+        await cancel_and_wait(*self.in_sync.check_tasks.values())

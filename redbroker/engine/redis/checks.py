@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Literal
 
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.health.rejections import IN_SETTINGS, REJECTIONS, REJECTS_ALL
-from redbroker.engine.metadata.durability import MIN_INSYNC, Durability, counted
+from redbroker.engine.metadata.durability import MIN_INSYNC, Durability, format_count_range
 from redbroker.engine.storage import StorageError
 
 if TYPE_CHECKING:
@@ -434,7 +434,7 @@ def check_topics(
         return []
     copies = durability.replication_factor
     copies_max = 1 + durability.replicas_max
-    formatted_copies = counted(copies, copies, "copy", "copies")
+    formatted_copies = format_count_range(copies, copies, "copy", "copies")
 
     def describe_too_high(where: str, unset_command: str) -> Finding:
         return Finding(

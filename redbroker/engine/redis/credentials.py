@@ -17,7 +17,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from redbroker.base.errors import ErrorCode
-from redbroker.base.folded_log import FoldedLog
+from redbroker.base.folded_log import RateLimitedLog
 from redbroker.base.timeouts import timeout
 from redbroker.engine.storage import StorageError
 
@@ -46,7 +46,7 @@ class Credentials:
         self._login: Login | None = None
         self._next_request_s = 0.0
         self._problem = ""
-        self._problem_log = FoldedLog(log)
+        self._problem_log = RateLimitedLog(log)
         self._request_task: asyncio.Task[None] | None = None
         self._free_threads = threading.Semaphore(THREADS_MAX)
 

@@ -17,12 +17,12 @@ from functools import lru_cache
 
 import hiredis
 
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.engine.redis.connection import IDENTITY_COMMANDS, connected, read_master_ids
-from redbroker.engine.redis.queries import TIMEOUT_S, ask, read_info, reason
-from redbroker.engine.redis.replicas import Replica, replication_clients
+from redbroker.engine.redis.queries import TIMEOUT_S, ask, describe_connection_error, read_info
+from redbroker.engine.redis.replicas import Replica, parse_replication_clients
 from redbroker.engine.redis.target import Access, Target
 from redbroker.engine.redis.topology import (
     Master,
@@ -31,11 +31,11 @@ from redbroker.engine.redis.topology import (
     read_cluster_shards,
     read_cluster_slots,
 )
-from redbroker.engine.redis.url_options import wrong
-from redbroker.engine.storage import Address, StorageError, parse_hash, parse_info, read_address
+from redbroker.engine.redis.url_options import build_url_error
+from redbroker.engine.storage import Address, StorageError, parse_address, parse_hash, parse_info
 from redbroker.machines.quorum.report import QuorumReport, VoterStatus
 from redbroker.machines.quorum.state import QuorumState
-from redbroker.machines.quorum.voter import Entry, digest_of
+from redbroker.machines.quorum.voter import Entry, compute_state_digest
 
 ASKED_NODES_MAX = 8
 OTHER_REPLIES_S = 0.05
@@ -109,7 +109,7 @@ async def _select_newest(
             done, pending = await asyncio.wait(pending, timeout=grace_s)
             collect(done)
     finally:
-        await stop(*pending)
+        await cancel_and_wait(*pending)
     if topologies:
         _reject_second_master(topologies)
         return max(topologies, key=lambda topology: topology.epoch)
@@ -137,7 +137,7 @@ def _combine_errors(failures: list[tuple[Address, Exception]]) -> StorageError:
     for _, error in failures:
         if isinstance(error, StorageError):
             return error
-    reasons = "; ".join(sorted(f"{address}: {reason(error)}" for address, error in failures))
+    reasons = "; ".join(sorted(f"{address}: {describe_connection_error(error)}" for address, error in failures))
     return StorageError(ErrorCode.BROKER_NOT_AVAILABLE, f"No Redis master can be reached by storage_url ({reasons}).")
 
 
@@ -148,7 +148,7 @@ async def find_replicas(info: bytes, access: Access) -> tuple[Replica, ...]:
     "online" too, but has acknowledged no offset.
     """
     replication_id = parse_info(info).get("master_replid", "")
-    clients = list(replication_clients(info).items())[:CLIENTS_MAX]
+    clients = list(parse_replication_clients(info).items())[:CLIENTS_MAX]
     addresses = [Address(host.decode(), int(port)) for (host, port), _ in clients]
     verdicts = await asyncio.gather(*(is_replica(address, access, replication_id) for address in addresses))
     replicas = []
@@ -199,7 +199,7 @@ async def _ask_node(address: Address, access: Access, timeout_s: float) -> Topol
         address, access, ("INFO", "cluster"), *IDENTITY_COMMANDS, timeout_s=timeout_s
     )
     if b"_mode:sentinel" in server:
-        raise wrong(f"{address} is a Sentinel. fix: write storage_url as redis+sentinel://{address}/NAME")
+        raise build_url_error(f"{address} is a Sentinel. fix: write storage_url as redis+sentinel://{address}/NAME")
     if parse_info(cluster).get("cluster_enabled") == "1":
         return await _ask_cluster_node(address, access, timeout_s)
     server_ids = read_master_ids(replication, server)
@@ -247,7 +247,9 @@ async def _ask_sentinel(address: Address, target: Target, timeout_s: float) -> T
     try:
         (info,) = await ask(master_address, target.access, ("INFO", "replication"), timeout_s=timeout_s)
     except OSError as error:
-        raise ConnectionError(f"names {master_address}, which is unreachable: {reason(error)}") from error
+        raise ConnectionError(
+            f"names {master_address}, which is unreachable: {describe_connection_error(error)}"
+        ) from error
     if parse_info(info).get("role") != "master":
         raise ConnectionError(f"names {master_address}, which is not a master (any more)")
     # Sentinel lists every replication client there ever was. It knows the run id only of Redis servers.
@@ -275,7 +277,7 @@ async def read_status(address: Address, access: Access, timeout_s: float = TIMEO
     last_status = _statuses.get(address)
     known_state = last_status.entry.state if last_status else ""
     async with connected(address, access, timeout_s) as connection, timeout(timeout_s):
-        (reply,) = await connection.ask(("STATUS", digest_of(known_state)))
+        (reply,) = await connection.ask(("STATUS", compute_state_digest(known_state)))
         if isinstance(reply, hiredis.ReplyError):  # a voter up to 0.6
             (reply,) = await connection.ask(("STATUS",))
     if isinstance(reply, hiredis.ReplyError):
@@ -308,9 +310,9 @@ async def read_report(known_state: QuorumState, access: Access, timeout_s: float
 
     async def ask_voter(voter: int, address: str) -> None:
         try:
-            status = await read_status(read_address(address), access, timeout_s)
+            status = await read_status(parse_address(address), access, timeout_s)
         except (OSError, KafkaError) as error:
-            errors[voter] = reason(error)
+            errors[voter] = describe_connection_error(error)
             return
         if (status.cluster_id, status.voter) == (known_state.cluster_id, voter):
             voters[voter] = status
@@ -376,7 +378,7 @@ async def _ask_voters(target: Target, first_voter: Address | None, timeout_s: fl
         requests = [started_tasks.get(address) or ask_voter(address) for address in voters]
         return await _select_newest(voters, requests, timeout_s, has_enough=lambda: has_current_reply)
     finally:
-        await stop(*(task for task in started_tasks.values() if not task.done()))
+        await cancel_and_wait(*(task for task in started_tasks.values() if not task.done()))
 
 
 @lru_cache(4)
@@ -390,7 +392,7 @@ def _build_topology(entry: Entry) -> Topology:
     for shard in state.shards:
         replicas = tuple(_build_replica(copy) for copy in shard.copies if copy != shard.master)
         master = Master(
-            read_address(shard.master),
+            parse_address(shard.master),
             ranges=shard.slots if has_slots else SINGLE_SLOT,
             replicas=len(shard.copies) - 1,
             node_ids=(shard.master,),
@@ -403,7 +405,7 @@ def _build_topology(entry: Entry) -> Topology:
 
 def _build_replica(copy: str) -> Replica:
     """Return the replica that the voters know as `host:port`. Its master lists it under the same name."""
-    address = read_address(copy)
+    address = parse_address(copy)
     name = (address.host.encode(), b"%d" % address.port)
     return Replica(address, names=(name,))
 

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, cast
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine.redis.checks import Finding, sort_risks_first
-from redbroker.engine.redis.permissions import CHECK, format_check_request, read_check_reply
+from redbroker.engine.redis.permissions import PERMISSION_CHECK_SCRIPT, format_check_request, read_check_reply
 from redbroker.engine.redis.probes import probe_masters
 from redbroker.engine.redis.queries import ask
 from redbroker.engine.redis.url_options import IGNORED_OPTIONS, read_options
-from redbroker.engine.storage import Address, parse_info, read_address
+from redbroker.engine.storage import Address, parse_address, parse_info
 from redbroker.engine.storage_url import is_embedded, normalize_url
 from redbroker.security.addresses import is_loopback
 
@@ -80,7 +80,7 @@ async def check_exposure(opened: Storage, settings: Settings) -> list[Finding]:
     open_masters = await _find_open_servers(remote_masters, access)
     findings += map(describe_open_server, open_masters)
     if storage.topology.quorum is not None:
-        voters = [read_address(voter) for voter in storage.topology.quorum.voters.values()]
+        voters = [parse_address(voter) for voter in storage.topology.quorum.voters.values()]
         remote_voters = [voter for voter in voters if not is_loopback(voter.host)]
         findings += await _check_voters(remote_voters, storage.target)
 
@@ -185,7 +185,7 @@ async def _check_unneeded_permissions(storage: RedisStorage, settings: Settings)
     requests = {format_check_request(command, key): command for command in UNNEEDED_COMMANDS}
     requests[format_check_request("GET", f"not-{key}")] = "commands on all keys"
     replies_by_master = await probe_masters(
-        storage, lambda probe_key: {"EVAL": ("EVAL", CHECK, 1, probe_key, *requests)}
+        storage, lambda probe_key: {"EVAL": ("EVAL", PERMISSION_CHECK_SCRIPT, 1, probe_key, *requests)}
     )
     findings = []
     for server, replies in replies_by_master.items():

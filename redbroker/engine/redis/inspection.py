@@ -8,8 +8,8 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine.health.pressure import memory_share
-from redbroker.engine.health.rejections import SHORTER
+from redbroker.engine.health.pressure import parse_memory_share
+from redbroker.engine.health.rejections import FREE_MEMORY_FIX
 from redbroker.engine.redis.checks import (
     CONFIGS,
     Finding,
@@ -20,16 +20,16 @@ from redbroker.engine.redis.checks import (
     sort_risks_first,
 )
 from redbroker.engine.redis.permissions import (
-    CHECK,
     CORE_COMMANDS,
+    PERMISSION_CHECK_SCRIPT,
     build_check_requests,
     find_missing_rules,
     read_check_reply,
 )
-from redbroker.engine.redis.queries import ask, read_info, read_pairs, reason
+from redbroker.engine.redis.queries import ask, describe_connection_error, read_info, read_pairs
 from redbroker.engine.redis.quorum_checks import QUORUM_CONFIGS, check_copies, check_copy, check_voters
-from redbroker.engine.storage import Address, Argument, parse_info, read_address
-from redbroker.engine.storage_url import free_disk_bytes, is_embedded
+from redbroker.engine.storage import Address, Argument, parse_address, parse_info
+from redbroker.engine.storage_url import is_embedded, read_free_disk_bytes
 
 if TYPE_CHECKING:
     from redbroker.engine.metadata.durability import Durability
@@ -197,7 +197,7 @@ def _check_unrecognized_clients(
 async def _inspect_replica(address: Address, storage: RedisStorage, settings: Settings) -> Iterable[Finding]:
     """Check the settings of a replica, and the permissions of the Redis user there. If it is unreachable, say that."""
     requests = build_check_requests(settings, cluster=storage.is_redis_cluster, voters=storage.keeps_in_sync)
-    check_command: tuple[Argument, ...] = ("EVAL", CHECK, 0, *requests)
+    check_command: tuple[Argument, ...] = ("EVAL", PERMISSION_CHECK_SCRIPT, 0, *requests)
     config_command: tuple[Argument, ...] = ("PING",)  # only fills the position of the reply
     if storage.config_access.can_read:
         config_command = ("CONFIG", "GET", *_select_config_names(storage))
@@ -214,7 +214,7 @@ async def _inspect_replica(address: Address, storage: RedisStorage, settings: Se
             Finding(
                 "note",
                 str(address),
-                f"this replica could not be checked ({reason(error)})",
+                f"this replica could not be checked ({describe_connection_error(error)})",
                 "after a failover, its settings decide what can be lost",
                 "use the same settings as on its master",
             )
@@ -263,9 +263,9 @@ async def check_quorum(opened: Storage) -> list[Finding]:
 async def _read_clock(name: str, access: Access) -> float | str:
     """Return how many seconds the clock of the copy `host:port` is ahead of this one, or why it does not respond."""
     try:
-        info = await read_info(read_address(name), access, "server", REPLICA_TIMEOUT_S)
+        info = await read_info(parse_address(name), access, "server", REPLICA_TIMEOUT_S)
     except (OSError, KafkaError) as error:
-        return reason(error)
+        return describe_connection_error(error)
     return int(info.get("server_time_usec", 0)) / 1_000_000 - time.time()
 
 
@@ -277,7 +277,7 @@ async def check_memory(storage: Storage, settings: Settings, evictable: Mapping[
     """
     redis = cast("RedisStorage", storage)
     replies = await _ask_masters(redis, "INFO", "memory")
-    free_disk = await free_disk_bytes(settings.storage_url)
+    free_disk = await read_free_disk_bytes(settings.storage_url)
     findings: list[Finding] = []
     for server, reply in replies.items():
         if not isinstance(reply, KafkaError):
@@ -327,7 +327,7 @@ def _check_server_memory(
             "the append-only file cannot be rewritten, and grows until the disk is full",
             "free space on the disk",
         )
-    used_share = memory_share(reply, evictable_bytes)
+    used_share = parse_memory_share(reply, evictable_bytes)
     if used_share is None and not is_embedded(settings.storage_url):
         yield Finding(
             "note",
@@ -346,7 +346,7 @@ def _check_server_memory(
             server,
             f"{used_share:.0%} of maxmemory is used",
             f"{consequence} until memory is free (`redbroker memory` shows what fills it)",
-            f"raise maxmemory, or {SHORTER}",
+            f"raise maxmemory, or {FREE_MEMORY_FIX}",
         )
 
 

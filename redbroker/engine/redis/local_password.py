@@ -30,7 +30,7 @@ def ensure_password(file: Path) -> None:
         temporary.replace(file)
 
 
-def publish(file: Path, ports: Iterable[int]) -> None:
+def link_password(file: Path, ports: Iterable[int]) -> None:
     """Link the password file from the temporary folder, once for each voter's port. Raises OSError."""
     for link in map(_build_link_path, ports):
         if not link.is_symlink() or link.readlink() != file:
@@ -38,7 +38,7 @@ def publish(file: Path, ports: Iterable[int]) -> None:
             link.symlink_to(file)
 
 
-def withdraw(ports: Iterable[int]) -> None:
+def unlink_password(ports: Iterable[int]) -> None:
     """Remove the links to the password file for these ports of voters."""
     for link in map(_build_link_path, ports):
         with contextlib.suppress(OSError):

@@ -185,8 +185,8 @@ class Evictable:
         partitions: list[tuple[Topic, int]] = []
         for topic in self._topics.all().values():
             partitions += [(topic, partition) for partition in range(topic.partitions)]
-        states = await self._status.partitions(partitions)
-        measured_sizes = await self._memory.of(partitions, states)
+        states = await self._status.load_partitions(partitions)
+        measured_sizes = await self._memory.estimate_bytes(partitions, states)
         total_bytes = 0
         for (topic, partition), state, measured_bytes in zip(partitions, states, measured_sizes, strict=True):
             state_key = PartitionKeys.states(self._prefix, topic.name) % partition

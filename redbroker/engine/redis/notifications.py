@@ -11,13 +11,13 @@ import logging
 import random
 from collections.abc import Iterable
 
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 from redbroker.engine.notifications import Channel, Notifications
+from redbroker.engine.poll_interval import IntervalMultiplier, get_default_multiplier
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.redis.subscriber import Subscriber
 from redbroker.engine.redis.topology import Topology
 from redbroker.engine.storage import Address, StorageError
-from redbroker.engine.stretch import Stretch, unstretched
 from redbroker.settings.config import Settings
 
 RETRY_FIRST_S = 0.02
@@ -33,7 +33,7 @@ class RedisNotifications(Notifications):
         super().__init__()
         self._storage = storage
         self.database = storage.target.access.database
-        self.stretch: Stretch = unstretched
+        self.stretch: IntervalMultiplier = get_default_multiplier
         self._timeout_s = settings.storage_timeout_ms / 1000
         self._idle_s = settings.wait_idle_ms / 1000
         self._subscribers: dict[Address, Subscriber] = {}
@@ -49,7 +49,7 @@ class RedisNotifications(Notifications):
         """End every wait with False, and close the connections."""
         self._closed = True
         self._cleanup_timer.cancel()
-        await stop(self._subscribe_task)
+        await cancel_and_wait(self._subscribe_task)
         await super().close()
         for subscriber in self._subscribers.values():
             await subscriber.close()
@@ -102,8 +102,8 @@ class RedisNotifications(Notifications):
             channel = self._channels.get(name)
             if channel is not None:
                 self._unsubscribed.add(name)
-                if channel.confirmed:
-                    channel.confirmed = 0
+                if channel.subscription_number:
+                    channel.subscription_number = 0
                     self._trigger_reread(channel)
         self._backoff_s = self._backoff_s or RETRY_FIRST_S
         self._subscribe_soon()
@@ -124,7 +124,7 @@ class RedisNotifications(Notifications):
         for subscriber in list(self._subscribers.values()):
             subscriber.close_if_replaced(topology)
         if self._storage.service:  # its proxy can keep subscriptions during a failover, which nothing shows
-            subscribed = [name for name, channel in self._channels.items() if channel.confirmed]
+            subscribed = [name for name, channel in self._channels.items() if channel.subscription_number]
             for name in subscribed:
                 self.handle_confirmed(name)
 

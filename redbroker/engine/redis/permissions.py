@@ -74,7 +74,7 @@ VOTER_COMMANDS = (
     "ACL USERS",
 )  # fmt: skip
 """What voters and `redbroker cluster` send, besides the commands in `name_copies.lua`."""
-CHECK = """
+PERMISSION_CHECK_SCRIPT = """
 local found = {{}, {}, {}}
 for _, command in ipairs(ARGV) do
   local words, list = {}, 1
@@ -103,7 +103,7 @@ SHOWN_RULES_MAX = 5
 
 
 class CheckResult(NamedTuple):
-    """The commands in a reply to `CHECK`."""
+    """The commands in a reply to `PERMISSION_CHECK_SCRIPT`."""
 
     denied: set[str]
     denied_with_fewer_arguments: set[str]
@@ -120,7 +120,7 @@ def script_commands() -> frozenset[str]:
     return frozenset(commands)
 
 
-def acl_rules(prefix: str, *, worker: bool) -> str:
+def format_acl_rules(prefix: str, *, worker: bool) -> str:
     """Return the rules of `ACL SETUSER` for the Redis user of workers, or of apps. They keep the user's passwords."""
     keys = f"~{prefix}:* ~{prefix}-security:*" if worker else f"~{prefix}:*"
     commands = sorted({*script_commands(), *COMMANDS, *CLUSTER, *OPTIONAL_COMMANDS})
@@ -128,7 +128,7 @@ def acl_rules(prefix: str, *, worker: bool) -> str:
     return f"on resetkeys {keys} {COPY_LIST_RULE} resetchannels &{prefix}:* -@all {command_rules}"
 
 
-def voter_rules() -> str:
+def format_voter_rules() -> str:
     """Return the rules of `ACL SETUSER` for the Redis user of voters. They keep the user's passwords."""
     commands_in_script = COMMAND_IN_SCRIPT.findall(script("name_copies").source.decode())
     commands = sorted({*VOTER_COMMANDS, *commands_in_script})
@@ -136,13 +136,13 @@ def voter_rules() -> str:
     return f"on resetkeys ~{copies_key().decode()}* resetchannels -@all {command_rules}"
 
 
-def voter_questions() -> list[str]:
-    """Return the arguments of `CHECK` that ask for all permissions of voters. Each begins with its command."""
+def build_voter_check_requests() -> list[str]:
+    """Return the arguments of `PERMISSION_CHECK_SCRIPT` that ask for all permissions of voters. Each begins with its command."""
     return [format_check_request(command, copies_key().decode()) for command in VOTER_COMMANDS]
 
 
 def format_check_request(command: str, key: str) -> str:
-    """Return the argument of `CHECK` that asks whether a command may run with `key` as each of its arguments."""
+    """Return the argument of `PERMISSION_CHECK_SCRIPT` that asks whether a command may run with `key` as each of its arguments."""
     return " ".join([command, *[key] * CHECK_ARGUMENTS])
 
 
@@ -170,7 +170,7 @@ async def check_permissions(opened: Storage, settings: Settings, *, thorough: bo
         probes: dict[str, Sequence[Argument]] = {
             "server": ("INFO", "server"),
             "crdt": ("INFO", "crdt"),
-            "EVAL": ("EVAL", CHECK, 1, key, *requests),
+            "EVAL": ("EVAL", PERMISSION_CHECK_SCRIPT, 1, key, *requests),
             "identity": ("EVAL", INFO_PROBE, 1, key),
             **build_harmless_probes(key, thorough=thorough),
         }
@@ -198,7 +198,7 @@ def _check_master(
 ) -> list[Finding]:
     """Judge one master by its replies to the probes, and update `config_access` of the storage.
 
-    Raises `StorageError` if the master cannot be used. `requests` are those that `CHECK` has got, and `unneeded` are
+    Raises `StorageError` if the master cannot be used. `requests` are those that `PERMISSION_CHECK_SCRIPT` has got, and `unneeded` are
     the commands that may be missing without a finding.
     """
     server_info = replies.pop("server", None)
@@ -269,9 +269,9 @@ def _check_missing_commands(
 
 
 def read_check_reply(reply: Any, requests: Mapping[str, str]) -> CheckResult:
-    """Return the commands that a reply to `CHECK` reports. There are none if the script has failed.
+    """Return the commands that a reply to `PERMISSION_CHECK_SCRIPT` reports. There are none if the script has failed.
 
-    `requests` maps each argument of `CHECK` to the command or rule that it is about.
+    `requests` maps each argument of `PERMISSION_CHECK_SCRIPT` to the command or rule that it is about.
     """
     if not isinstance(reply, list):
         return CheckResult(set(), set(), set())
@@ -284,7 +284,7 @@ def read_check_reply(reply: Any, requests: Mapping[str, str]) -> CheckResult:
 
 
 def build_check_requests(settings: Settings, *, cluster: bool, voters: bool) -> dict[str, str]:
-    """Return the arguments of `CHECK` that ask for all needed permissions, each mapped to its command or rule."""
+    """Return the arguments of `PERMISSION_CHECK_SCRIPT` that ask for all needed permissions, each mapped to its command or rule."""
     commands = {*script_commands(), *COMMANDS}
     if cluster:
         commands.update(CLUSTER)
@@ -299,7 +299,7 @@ def build_check_requests(settings: Settings, *, cluster: bool, voters: bool) -> 
 
 
 def find_missing_rules(denied: set[str], settings: Settings) -> list[str]:
-    """Return the ACL rules that a user lacks, if `CHECK` has reported these commands as denied. CONFIG is not needed.
+    """Return the ACL rules that a user lacks, if `PERMISSION_CHECK_SCRIPT` has reported these commands as denied. CONFIG is not needed.
 
     If the keys or the channels are forbidden, many commands are denied because of that. Then only this rule is named.
     """

@@ -28,7 +28,7 @@ from typing import Protocol
 
 import hiredis
 
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.redis.command import Command, ControlCommand, FailFastCommand
@@ -149,7 +149,7 @@ class Pipeline(Owner):
                     log.log(self.log_level, "Cannot connect to Redis %s: %s", self.address, str(error) or "no reply")
                 self.error = error
                 self._router.masters.refresh_soon()
-                await backoff.pause()
+                await backoff.sleep()
 
     def _use_connection(self, connection: Connection) -> None:
         """Send commands over a new connection from now on, beginning with the queued ones."""
@@ -436,7 +436,7 @@ class Pipeline(Owner):
         self.retired = True
         if self._timer is not None:
             self._timer.cancel()
-        await stop(self._connect_task)
+        await cancel_and_wait(self._connect_task)
         connection = self.connection
         self.connection = None
         self.submit = self._enqueue

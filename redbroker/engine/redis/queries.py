@@ -19,7 +19,7 @@ from redbroker.engine.storage import Address, Argument, StorageError, parse_hash
 TIMEOUT_S = 2.0
 
 
-def reason(error: Exception) -> str:
+def describe_connection_error(error: Exception) -> str:
     """Return the message of a connection error, without the address that asyncio repeats, and with a fix for TLS."""
     if isinstance(error, ConnectionRefusedError | FileNotFoundError | PermissionError) and error.errno:
         return os.strerror(error.errno)
@@ -27,7 +27,7 @@ def reason(error: Exception) -> str:
     return message + suggest_tls_fix(error)
 
 
-async def replies_of(
+async def ask_allowing_errors(
     address: Address, access: Access, *commands: Sequence[Argument], timeout_s: float = TIMEOUT_S
 ) -> list[Any]:
     """Send commands to one server over a new connection, and return the replies. Error replies are among them.
@@ -53,7 +53,7 @@ async def ask(
     An error reply raises `StorageError`. The last `optional` commands may be forbidden, renamed or unknown: their error
     replies become None. Raises OSError if the connection fails.
     """
-    replies = await replies_of(address, access, *commands, timeout_s=timeout_s)
+    replies = await ask_allowing_errors(address, access, *commands, timeout_s=timeout_s)
     required_commands = commands[: len(commands) - optional]
     for command, reply in zip(required_commands, replies, strict=False):
         if isinstance(reply, Exception):

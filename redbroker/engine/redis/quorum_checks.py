@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
-from redbroker.engine.metadata.durability import counted
+from redbroker.engine.metadata.durability import format_count_range
 from redbroker.engine.redis.checks import Finding, check_replica
-from redbroker.engine.storage import read_address
+from redbroker.engine.storage import parse_address
 from redbroker.machines.quorum.report import SILENT_MS_MAX, QuorumReport
 from redbroker.machines.quorum.state import QuorumState, Shard
 
@@ -130,7 +130,7 @@ def check_voters(report: QuorumReport) -> Iterable[Finding]:
             f"they tolerate no more failures than {len(voters) - 1}",
             "redbroker cluster add-voter, or remove-voter",
         )
-    count_by_host = Counter(read_address(address).host for address in voters.values())
+    count_by_host = Counter(parse_address(address).host for address in voters.values())
     [(host, voters_on_host)] = count_by_host.most_common(1)
     voters_elsewhere = len(voters) - voters_on_host
     if 2 * voters_elsewhere <= len(voters):  # they are no majority
@@ -184,7 +184,7 @@ def _check_shard(name: str, shard: Shard, copies_min: int, copies: Mapping[str, 
         yield Finding(
             "risk",
             name,
-            f"{counted(in_sync_count, in_sync_count, 'copy', 'copies')} in sync, and acks=all needs {copies_min}",
+            f"{format_count_range(in_sync_count, in_sync_count, 'copy', 'copies')} in sync, and acks=all needs {copies_min}",
             "acks=all is rejected",
             "start the missing copies: they join by themselves"
             if has_silent_copy
@@ -214,7 +214,7 @@ def _check_shard(name: str, shard: Shard, copies_min: int, copies: Mapping[str, 
             loses,
             f"redbroker cluster add-copy {name.partition(' ')[2]} HOST:PORT",
         )
-    hosts = {read_address(copy).host for copy in shard.copies}
+    hosts = {parse_address(copy).host for copy in shard.copies}
     if len(hosts) == 1 and len(shard.copies) > 1:
         yield Finding(
             "note",

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from redbroker.engine.health.rejections import reason_of
+from redbroker.engine.health.rejections import parse_rejection_reason
 
 if TYPE_CHECKING:
     from redbroker.engine.redis.command import ControlCommand
@@ -28,7 +28,7 @@ async def read_rejections(keys: Mapping[Pipeline, bytes], timeout_s: float | Non
     for pipeline, key in keys.items():
         address = str(pipeline.address)
         if pipeline.connection is None:
-            reasons[address] = reason_of(str(pipeline.error))
+            reasons[address] = parse_rejection_reason(str(pipeline.error))
             continue
         commands: list[tuple[Argument, ...]] = [("EVAL", WRITE_PROBE, 1, key)]
         if cluster:
@@ -41,5 +41,5 @@ async def read_rejections(keys: Mapping[Pipeline, bytes], timeout_s: float | Non
         for call, address in address_by_call.items():
             if call in done and not reasons.get(address):
                 reply = call.result()
-                reasons[address] = reason_of(reply.decode() if isinstance(reply, bytes) else str(reply))
+                reasons[address] = parse_rejection_reason(reply.decode() if isinstance(reply, bytes) else str(reply))
     return {address: reason for address, reason in reasons.items() if reason}

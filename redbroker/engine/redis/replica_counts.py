@@ -25,12 +25,12 @@ import logging
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
+from redbroker.engine.poll_interval import IntervalMultiplier, get_default_multiplier
 from redbroker.engine.redis.checks import describe_missing_replicas
 from redbroker.engine.redis.replica_names import check_replica_names
-from redbroker.engine.redis.replicas import replication_clients
+from redbroker.engine.redis.replicas import parse_replication_clients
 from redbroker.engine.scripts import script
 from redbroker.engine.slots import SLOTS
-from redbroker.engine.stretch import Stretch, unstretched
 
 if TYPE_CHECKING:
     from redbroker.engine.keys import MetaKeys
@@ -55,7 +55,7 @@ class ReplicaCounts:
         self._key = keys.replicas
         self._durability = durability
         self._interval_s = settings.metadata_refresh_ms / 1000
-        self.stretch: Stretch = unstretched
+        self.stretch: IntervalMultiplier = get_default_multiplier
         self._count_by_node: dict[str, int] = {}  # by node id of a master or replica: the replicas of its master
         self._recognized: set[Names] = set()  # connected clients that have answered that they are replicas
         self._stored_count = 0  # the most ever seen, from Redis
@@ -110,7 +110,7 @@ class ReplicaCounts:
             with contextlib.suppress(KafkaError):
                 info = await self._storage.call(self._key, "INFO", "replication")
                 # A replica that still loads its first copy has the offset 0.
-                synced_count = sum(1 for offset in replication_clients(info).values() if offset)
+                synced_count = sum(1 for offset in parse_replication_clients(info).values() if offset)
                 lacks_replicas = synced_count < self._durability.replicas_max
                 if lacks_replicas or lacked_replicas:
                     self._storage.masters.refresh_soon()

@@ -10,7 +10,7 @@ import asyncio
 from typing import TYPE_CHECKING
 
 from redbroker.engine.redis.discovery import is_connected_replica
-from redbroker.engine.redis.replicas import Replica, replication_clients
+from redbroker.engine.redis.replicas import Replica, parse_replication_clients
 
 if TYPE_CHECKING:
     from redbroker.engine.redis.storage import RedisStorage
@@ -40,7 +40,7 @@ async def _find_unlisted_replicas(storage: RedisStorage) -> set[Replica]:
     all_unlisted: set[Replica] = set()
     for master in storage.topology.masters:
         reply = reply_by_master.get(str(master.address))
-        client_names = set(replication_clients(reply)) if isinstance(reply, bytes) else set()
+        client_names = set(parse_replication_clients(reply)) if isinstance(reply, bytes) else set()
         unlisted = {replica for replica in master.named_replicas if client_names.isdisjoint(replica.names)}
         listed_replica_count = len(master.named_replicas) - len(unlisted)
         if len(client_names) > listed_replica_count:

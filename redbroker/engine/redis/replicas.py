@@ -51,7 +51,7 @@ def names_of(hosts: Iterable[str], ports: Iterable[int]) -> Names:
     return tuple((host.encode(), b"%d" % port) for host, port in product(known_hosts, known_ports))
 
 
-def replication_clients(info: bytes) -> dict[Name, int]:
+def parse_replication_clients(info: bytes) -> dict[Name, int]:
     """Return the replication clients in a master's INFO reply, each with the offset of its newest connection."""
     return {(host, port): int(offset) for host, port, offset in CLIENT_IN_INFO.findall(info)}
 

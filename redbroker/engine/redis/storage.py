@@ -18,7 +18,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.redis.acked_pipeline import AckedCommand
 from redbroker.engine.redis.command import Command, FailFastCommand
@@ -26,7 +26,7 @@ from redbroker.engine.redis.discovery import discover, read_report
 from redbroker.engine.redis.login_renewal import renew_logins
 from redbroker.engine.redis.pipeline import Pipeline
 from redbroker.engine.redis.rejections import read_rejections
-from redbroker.engine.redis.replicas import Replica, replication_clients
+from redbroker.engine.redis.replicas import Replica, parse_replication_clients
 from redbroker.engine.redis.resp import ScriptPrefix, encode
 from redbroker.engine.redis.routing.router import CommandRouter
 from redbroker.engine.redis.routing.script_cache import ScriptCache
@@ -175,7 +175,7 @@ class RedisStorage:
             replica_names.update(replica.names)
         replicas: list[Address] = []
         others: list[Address] = []
-        for host, port in replication_clients(info):
+        for host, port in parse_replication_clients(info):
             address = Address(host.decode(), int(port))
             if self.masters.unnamed_reason or (host, port) in replica_names:
                 replicas.append(address)
@@ -335,6 +335,6 @@ class RedisStorage:
     async def close(self) -> None:
         """Close every connection. Pending commands fail with NOT_LEADER_OR_FOLLOWER."""
         self.masters.forbid_refreshes()
-        await stop(*self._router.epochs.tasks.values(), self.masters.refresh_task, self._login_renewal)
+        await cancel_and_wait(*self._router.epochs.tasks.values(), self.masters.refresh_task, self._login_renewal)
         self._routes.close()
         await self.masters.close_nodes()

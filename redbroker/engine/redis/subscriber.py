@@ -18,12 +18,12 @@ from typing import Any, Protocol
 
 import hiredis
 
+from redbroker.engine.poll_interval import IntervalMultiplier
 from redbroker.engine.redis.connection import Connection, Owner, open_connection
 from redbroker.engine.redis.resp import encode
 from redbroker.engine.redis.target import Access
 from redbroker.engine.redis.topology import Topology
 from redbroker.engine.storage import Address
-from redbroker.engine.stretch import Stretch
 
 PING_S = 1.0
 
@@ -31,7 +31,7 @@ PING_S = 1.0
 class Listener(Protocol):
     """What a subscriber reports to."""
 
-    stretch: Stretch
+    stretch: IntervalMultiplier
 
     def received(self, channel: bytes, message: bytes) -> None:
         """Handle a message of a channel."""

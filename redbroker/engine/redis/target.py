@@ -23,11 +23,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import unquote
 
-from redbroker.base.text_files import password_in
+from redbroker.base.text_files import extract_password
 from redbroker.engine.redis.credentials import Credentials, Login
 from redbroker.engine.redis.local_password import password_for
 from redbroker.engine.redis.tls import StorageTls
-from redbroker.engine.redis.url_options import ESCAPES_HINT, IGNORED_OPTIONS, log_once, read_options, wrong
+from redbroker.engine.redis.url_options import ESCAPES_HINT, IGNORED_OPTIONS, build_url_error, log_once, read_options
 from redbroker.engine.storage import Address
 from redbroker.engine.storage_url import normalize_url, redact_url, uses_tls
 
@@ -93,12 +93,12 @@ class Access:
             return self.password.encode()
         try:
             with self.password_file.open("rb") as file:
-                password = password_in(file.read(PASSWORD_BYTES_MAX))
+                password = extract_password(file.read(PASSWORD_BYTES_MAX))
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else "its name is wrong"
-            raise wrong(f"The file of {self.setting} cannot be read: {reason}.") from None
+            raise build_url_error(f"The file of {self.setting} cannot be read: {reason}.") from None
         if not password:
-            raise wrong(f"The file of {self.setting} is empty.")
+            raise build_url_error(f"The file of {self.setting} is empty.")
         return password
 
 
@@ -141,14 +141,16 @@ def parse_target(settings: Settings, *, find_password: bool = True) -> Target:
     access = _build_access(parts, path, tls, settings)
     if parts.scheme == "unix":
         if not parts.hosts.startswith("/"):
-            raise wrong(f"storage_url {redact_url(url)} must name an absolute path, as in unix:///run/redis.sock.")
+            raise build_url_error(
+                f"storage_url {redact_url(url)} must name an absolute path, as in unix:///run/redis.sock."
+            )
         return Target(seeds=(Address(unquote(parts.hosts), port=0),), access=access)
     if parts.scheme.endswith("sentinel") and not master_name:
-        raise wrong(
+        raise build_url_error(
             f"storage_url {redact_url(url)} must end with the master's name, as in redis+sentinel://h:p/mymaster."
         )
     if len(path) > 1:
-        raise wrong(f"storage_url {redact_url(url)} has too many parts after the hosts.")
+        raise build_url_error(f"storage_url {redact_url(url)} has too many parts after the hosts.")
     if parts.scheme.endswith("voters"):
         return _build_voters_target(parts, access, settings, find_password=find_password)
     sentinel_access = _add_login_settings(
@@ -165,9 +167,11 @@ def _split_url(url: str) -> UrlParts:
     """Split a result of `normalize_url` into its parts. Raises `StorageError` for a wrong scheme or option."""
     scheme, separator, rest = url.partition("://")
     if not separator or scheme not in SCHEMES:
-        raise wrong(f"storage_url must be one of {URL_FORMS}.")
+        raise build_url_error(f"storage_url must be one of {URL_FORMS}.")
     if f";{scheme}://" in rest:
-        raise wrong("storage_url is a list of URLs with different logins or databases; fix: give each the same.")
+        raise build_url_error(
+            "storage_url is a list of URLs with different logins or databases; fix: give each the same."
+        )
     options = read_options(url)
     if ignored := ", ".join(name for name in options if name in IGNORED_OPTIONS):
         log_once(logging.INFO, f"These options of storage_url have no meaning here, and are ignored: {ignored}.")
@@ -203,7 +207,9 @@ def _build_tls(parts: UrlParts, settings: Settings) -> StorageTls | None:
         return StorageTls(settings, hosts, tls_options)
     if tls_options:
         option = min(tls_options)
-        raise wrong(f"storage_url has {option}, but no TLS; fix: begin it with rediss://, or remove the option.")
+        raise build_url_error(
+            f"storage_url has {option}, but no TLS; fix: begin it with rediss://, or remove the option."
+        )
     return None
 
 
@@ -212,7 +218,7 @@ def _take_master_name(parts: UrlParts) -> tuple[str, list[str]]:
     if parts.scheme == "sentinel":  # the form of Celery
         master_name = parts.options.get("master_name", "")
         if not master_name:
-            raise wrong(
+            raise build_url_error(
                 "storage_url lacks the master's name; fix: add ?master_name=NAME, from Celery's transport options."
             )
         return master_name, parts.path
@@ -238,7 +244,7 @@ def _build_access(parts: UrlParts, path: list[str], tls: StorageTls | None, sett
     if provider is None:
         return access
     if access.password or access.password_file:
-        raise wrong("credential_provider is set, and there is a password, too: remove one.")
+        raise build_url_error("credential_provider is set, and there is a password, too: remove one.")
     return replace(access, credentials=Credentials(provider))
 
 
@@ -248,7 +254,7 @@ def _build_voters_target(parts: UrlParts, access: Access, settings: Settings, *,
     With `find_password`, and if neither login nor TLS is configured, both get the password of a local cluster.
     """
     if access.database:
-        raise wrong(
+        raise build_url_error(
             f"storage_url {redact_url(parts.url)} uses database {access.database}. Voters support only database 0."
         )
     seeds = _parse_hosts(parts, VOTER_PORT)
@@ -277,9 +283,9 @@ def _add_login_settings(access: Access, username: str | None, password_file: Pat
     Raises `StorageError` if the URL has another user, or a password although there is a file.
     """
     if username and access.username not in ("", username):
-        raise wrong(f"storage_url and {prefix}_username have different users: remove one.")
+        raise build_url_error(f"storage_url and {prefix}_username have different users: remove one.")
     if password_file is not None and access.password:
-        raise wrong(f"storage_url has a password, and {prefix}_password_file is set, too: remove one.")
+        raise build_url_error(f"storage_url has a password, and {prefix}_password_file is set, too: remove one.")
     return replace(
         access,
         username=username or access.username,
@@ -303,14 +309,14 @@ def _parse_address(url: str, address: str, default_port: int) -> Address:
     is_host = re.fullmatch(r"[\w.:%-]{2,}|\w", host) and not host.isdigit()
     is_port = port.isdecimal() and 0 < int(port) < 65536
     if not (is_host and is_port):
-        raise wrong(f"storage_url {redact_url(url)} has no usable host and port. {ESCAPES_HINT}")
+        raise build_url_error(f"storage_url {redact_url(url)} has no usable host and port. {ESCAPES_HINT}")
     return Address(host, int(port))
 
 
 def _parse_database(url: str, database: str) -> int:
     """Parse the database number; empty means 0."""
     if database and not database.isdecimal():
-        raise wrong(
+        raise build_url_error(
             f"storage_url {redact_url(url)} has a database (db, virtual_host or the path) that is not a number."
         )
     return int(database or 0)

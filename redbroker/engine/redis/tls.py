@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from redbroker.base.files import FileChanges
-from redbroker.engine.redis.url_options import log_once, wrong
+from redbroker.engine.redis.url_options import build_url_error, log_once
 from redbroker.engine.storage import StorageError
 from redbroker.settings.config import SettingsError
-from redbroker.settings.pem import client_context, load_own
+from redbroker.settings.pem import create_client_context, load_certificate_and_key
 
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
@@ -71,7 +71,7 @@ class StorageTls:
 
     def context(self) -> ssl.SSLContext:
         """Return the context for a new connection. If changed files are unusable, it has the last good ones."""
-        if self._changes.found():
+        if self._changes.detect_change():
             try:
                 self._context = self._build_context()
             except StorageError as error:
@@ -93,22 +93,24 @@ class StorageTls:
     def _build_context(self) -> ssl.SSLContext:
         """Read the certificate files, apply the options, and return a new context. Raises `StorageError`."""
         try:
-            context = client_context("storage_tls_ca_file", self._ca)
+            context = create_client_context("storage_tls_ca_file", self._ca)
             if self._cert is not None:
-                load_own(context, "storage_", self._cert, self._key, self._options.get("ssl_password", ""))
+                load_certificate_and_key(
+                    context, "storage_", self._cert, self._key, self._options.get("ssl_password", "")
+                )
         except SettingsError as error:
             message = str(error)
             file_options = [name for name in self._options if name.endswith(("certs", "file", "password"))]
             if file_options:
                 message += f" Check {', '.join(file_options)} in storage_url."
-            raise wrong(message) from None
+            raise build_url_error(message) from None
         for name, value in self._options.items():
             try:
                 if _apply_option(context, name, value):
                     self.weakened_by.add(name)
             except (OSError, ValueError, KeyError, TypeError):
                 choices = ": write required or none" if name == "ssl_cert_reqs" else ""
-                raise wrong(f"storage_url has a wrong value of {name}{choices}.") from None
+                raise build_url_error(f"storage_url has a wrong value of {name}{choices}.") from None
         if not self._verify:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
@@ -120,7 +122,7 @@ class StorageTls:
         if not option_file:
             return setting_file
         if setting_file and Path(option_file) != Path(setting_file):
-            raise wrong(f"{option} in storage_url and {setting} name different files: remove one.")
+            raise build_url_error(f"{option} in storage_url and {setting} name different files: remove one.")
         return Path(option_file)
 
 

@@ -7,7 +7,7 @@ import logging
 import re
 from urllib.parse import parse_qs
 
-from redbroker.base.errors import ErrorCode, did_you_mean
+from redbroker.base.errors import ErrorCode, suggest_similar_name
 from redbroker.engine.storage import StorageError
 from redbroker.engine.storage_url import redact_url
 
@@ -62,14 +62,16 @@ def read_options(url: str) -> dict[str, str]:
                 problem = f"the unknown option {name}"
             else:
                 problem = "an unknown option"
-            raise wrong(f"storage_url {redacted_url} has {problem}{did_you_mean(name, KNOWN_OPTIONS)} {ESCAPES_HINT}")
+            raise build_url_error(
+                f"storage_url {redacted_url} has {problem}{suggest_similar_name(name, KNOWN_OPTIONS)} {ESCAPES_HINT}"
+            )
         # Of different values, redis-py would take the first, and Celery the last.
         if len(set(values)) > 1 and name not in REDBROKER_OPTIONS:
-            raise wrong(f"storage_url {redacted_url} has different values of {name}: remove one.")
+            raise build_url_error(f"storage_url {redacted_url} has different values of {name}: remove one.")
         options[name] = values[-1]
     return {name: value for name, value in options.items() if value}
 
 
-def wrong(sentence: str) -> StorageError:
+def build_url_error(sentence: str) -> StorageError:
     """Return the error for a `storage_url`, or a related setting, that cannot be used."""
     return StorageError(ErrorCode.INVALID_CONFIG, sentence)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.keys import GroupKeys
-from redbroker.engine.loads import loaded
+from redbroker.engine.loads import count_reply
 from redbroker.engine.scripts import script
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ class Activity:
         """Store reports by name, and delete those that are empty. While Redis is too full, only deletions succeed."""
         keys = GroupKeys(self._prefix, queue)
         if any(reports.values()):
-            rejection = self._pressure.rejection(keys.head)
+            rejection = self._pressure.get_rejection(keys.head)
             if rejection:
                 raise rejection
         args: list[int | str | bytes] = [*LIMITS[part]]
@@ -70,7 +70,7 @@ class Activity:
             if sum(len(value or b"") for value in values) > READ_BYTES_MAX:
                 log.warning("Queue %r: only %d of %d reports on %s are read", queue, len(values), len(names), part)
                 break
-            values += loaded(await self._storage.call(reports_key, "HMGET", reports_key, *chunk))
+            values += count_reply(await self._storage.call(reports_key, "HMGET", reports_key, *chunk))
         reports = {}
         for name, value in zip(names, values, strict=False):
             if value:

@@ -14,10 +14,10 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.base.background import Tasks
-from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.background import TaskSet
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.engine.log.log import Append, Read
-from redbroker.engine.metadata.configs import dlq_of
+from redbroker.engine.metadata.configs import default_dlq_name
 from redbroker.engine.shares.shares import EXHAUSTED
 from redbroker.wire.records import HEADER_BYTES, Record, build_batch, iter_records, read_header
 
@@ -50,7 +50,7 @@ class DeadLetters:
     def __init__(self, logs: Log, topics: Topics) -> None:
         self._log = logs
         self._topics = topics
-        self._tasks = Tasks()
+        self._tasks = TaskSet()
 
     def copy(self, share: SharePartition, ranges: Sequence[AcquiredRange]) -> None:
         """Start a task that copies these ranges to the group's dead-letter topic, and then finishes them."""
@@ -76,7 +76,7 @@ class DeadLetters:
                     await self._copy_range(
                         share, dead_range, target, with_records=settings.group_share_dlq_copy_records
                     )
-            await share.copied(ranges)
+            await share.finish_copied(ranges)
         except KafkaError as error:
             log.warning("Group %r: dead letters of %s will be copied later: %s", share.group, partition_name, error)
         except Exception:
@@ -89,7 +89,7 @@ class DeadLetters:
         """
         name = settings.group_share_dlq_topic
         prefix = settings.group_share_dlq_prefix
-        if name == dlq_of(group):  # that of a job queue needs neither the prefix nor the config
+        if name == default_dlq_name(group):  # that of a job queue needs neither the prefix nor the config
             queue_topic = await self._topics.find(name)
             if queue_topic:
                 return queue_topic
@@ -119,7 +119,7 @@ class DeadLetters:
             partition = share.partition.name.partition % target.partitions
             append = Append.of(target, partition, build_batch(batch))
             [result] = await self._log.append([append], acks=-1, timeout_ms=TIMEOUT_MS)
-            raised(result)
+            value_or_raise(result)
             offset += len(batch)
 
     async def _read_records(self, share: SharePartition, first: int, last: int) -> tuple[dict[int, Record], int]:

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine.keys import PartitionKeys, ShareKeys
-from redbroker.engine.loads import check_loads, loaded
+from redbroker.engine.loads import check_loads, count_reply
 from redbroker.engine.scripts import script
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ class DelayedRecord(NamedTuple):
     @property
     def unique(self) -> str:
         """The unique key that its sender has chosen."""
-        return self.key.removeprefix(own_key(self.id))
+        return self.key.removeprefix(make_lookup_key(self.id))
 
 
 class CancelledRecord(NamedTuple):
@@ -89,17 +89,17 @@ class CancelledRecord(NamedTuple):
     offset: int
 
 
-class Place(NamedTuple):
+class RecordLocation(NamedTuple):
     """Where `find` looks for a record: at an offset, or with the same `id` and `unique` as `add`."""
 
     topic: Topic
-    number: int
+    partition: int
     id: str
     offset: int = -1
     unique: str = ""
 
 
-Found = Literal["waiting", "unfinished", "cancelled", "deleted", "finished", "unknown"]
+RecordState = Literal["waiting", "unfinished", "cancelled", "deleted", "finished", "unknown"]
 """What has become of a record. find_record.lua explains each state."""
 
 
@@ -108,7 +108,7 @@ def new_id() -> str:
     return secrets.token_hex(ID_CHARACTERS // 2)
 
 
-def own_key(id: str) -> str:
+def make_lookup_key(id: str) -> str:
     """Return the unique key for a record that has none from its sender, but must be found again by its id."""
     return f" {id}"
 
@@ -156,7 +156,7 @@ class Delayed:
         share_keys = ShareKeys(self._prefix, TopicPartition(topic.name, partition), group)
         self._check_writable(topic, keys)
         if findable and not unique:
-            unique = own_key(id)
+            unique = make_lookup_key(id)
         script_keys = keys.state, keys.shares, share_keys.held, keys.delayed, keys.delayed_batches, keys.unique
         args = topic.hex, group, id, due_ms, delay_ms, unique, ended, batch
         stored_id: bytes = await self._write(topic, "delay", script_keys, args)
@@ -177,16 +177,16 @@ class Delayed:
         share_keys = ShareKeys(self._prefix, TopicPartition(topic.name, partition), group)
         script_keys = keys.state, keys.shares, share_keys.held, keys.delayed, keys.delayed_batches, keys.unique
         reply = await self._write(topic, "cancel_delayed", script_keys, (group, unique, id, only))
-        is_cancelled, record_id, *batch_and_offset = loaded(reply)
+        is_cancelled, record_id, *batch_and_offset = count_reply(reply)
         return CancelledRecord(record_id.decode(), *batch_and_offset) if is_cancelled else None
 
-    async def advance(self, topic: Topic, partition: int, record: DelayedRecord) -> bool:
+    async def make_due_now(self, topic: Topic, partition: int, record: DelayedRecord) -> bool:
         """Make a waiting record due now, and replace its batch by `record.batch`. Return False if it waits no more."""
         keys = self._partition_keys(topic, partition)
         script_keys = keys.shares, keys.delayed, keys.delayed_batches
         return bool(await self._write(topic, "advance_delayed", script_keys, (record.id, record.key, record.batch)))
 
-    async def find(self, place: Place, group: str) -> tuple[Found, int]:
+    async def find(self, place: RecordLocation, group: str) -> tuple[RecordState, int]:
         """Return the state of a record that a group should handle, and its offset (-1 if unknown). Raise KafkaError."""
         topic, partition, id, offset, unique = place
         keys = self._partition_keys(topic, partition)
@@ -194,11 +194,11 @@ class Delayed:
         state, offset = await self._storage.run(
             script("find_record"),
             (keys.state, keys.shares, share_keys.held, keys.delayed, keys.unique, share_keys.cancelled),
-            (topic.hex, group, id, unique or own_key(id), offset),
+            (topic.hex, group, id, unique or make_lookup_key(id), offset),
         )
         return state.decode(), offset
 
-    async def holder(self, topic: Topic, partition: int, unique: str) -> str:
+    async def find_id_by_unique_key(self, topic: Topic, partition: int, unique: str) -> str:
         """Return the id of the record that had a unique key last, or an empty string."""
         key = self._partition_keys(topic, partition).unique
         entry: bytes = await self._storage.call(key, "HGET", key, unique) or b""
@@ -210,11 +210,11 @@ class Delayed:
         key = self._partition_keys(topic, partition).delayed
         await self._storage.call(key, "ZREM", key, id)
 
-    async def waiting_batch(self, place: Place) -> bytes | None:
+    async def load_waiting_batch(self, place: RecordLocation) -> bytes | None:
         """Return the batch of a record that waits for its time, or None if it does not wait."""
-        key = self._partition_keys(place.topic, place.number).delayed_batches
+        key = self._partition_keys(place.topic, place.partition).delayed_batches
         batch: bytes | None = await self._storage.call(key, "HGET", key, place.id)
-        return loaded(batch)
+        return count_reply(batch)
 
     async def begin(self, topic: str, partition: int, offset: int, id: str, unique: str | None = None) -> bool:
         """Record that a member begins to handle a record with a unique key. Return False if it was cancelled."""
@@ -228,7 +228,7 @@ class Delayed:
         key = self._partition_keys(topic, partition).delayed
         return int(await self._storage.call(key, "ZCOUNT", key, 0, APPENDED))
 
-    async def next(
+    async def list_waiting(
         self, topic: Topic, partition: int, count: int, skip: int = 0, max_bytes: int = 2**50
     ) -> list[DelayedRecord]:
         """Return up to `count` waiting records of a partition, the earliest first, after the first `skip`.
@@ -250,23 +250,25 @@ class Delayed:
             if batch  # otherwise it is in the log
         ]
 
-    async def after(self, topic: Topic, partition: int, due_ms: int, id: str, count: int) -> list[tuple[int, str]]:
+    async def list_waiting_after(
+        self, topic: Topic, partition: int, due_ms: int, id: str, count: int
+    ) -> list[tuple[int, str]]:
         """Return the due time and id of up to `count` waiting records that come after `due_ms` and `id`."""
         reply = await self._storage.run(
             script("list_delayed"), (self._partition_keys(topic, partition).delayed,), (due_ms, id, count)
         )
         return [
-            (int(float(time_ms)), loaded(member)[:ID_CHARACTERS].decode())
+            (int(float(time_ms)), count_reply(member)[:ID_CHARACTERS].decode())
             for member, time_ms in zip(reply[::2], reply[1::2], strict=True)
         ]
 
     # --- schedules -----------------------------------------------------------------------------------------------
 
-    async def schedules(self, topic: Topic) -> dict[str, Schedule]:
+    async def load_schedules(self, topic: Topic) -> dict[str, Schedule]:
         """Return all schedules of a topic by name, without their batches."""
         key = self._partition_keys(topic, SCHEDULES_PARTITION).schedules
         schedules: dict[str, Schedule] = {}
-        unread_names = loaded(await self._storage.call(key, "HKEYS", key))
+        unread_names = count_reply(await self._storage.call(key, "HKEYS", key))
         while values := await self._read_fields(key, unread_names[:NEXT_MAX]):
             for name, value in zip(unread_names, values, strict=False):
                 if value:
@@ -281,26 +283,26 @@ class Delayed:
         key = self._partition_keys(topic, SCHEDULES_PARTITION).schedules
         return int(await self._storage.call(key, "HLEN", key))
 
-    async def next_schedules(self, topic: Topic) -> dict[str, Schedule]:
+    async def load_next_schedules(self, topic: Topic) -> dict[str, Schedule]:
         """Return the schedules that are due first, with their batches: up to `NEXT_MAX`, and about `NEXT_BYTES`."""
         keys = self._partition_keys(topic, SCHEDULES_PARTITION)
-        names = loaded(await self._storage.call(keys.schedules, "ZRANGE", keys.schedule_times, 0, NEXT_MAX - 1))
+        names = count_reply(await self._storage.call(keys.schedules, "ZRANGE", keys.schedule_times, 0, NEXT_MAX - 1))
         values = await self._read_fields(keys.schedules, names)
         return {name.decode(): Schedule.unpack(value) for name, value in zip(names, values, strict=False) if value}
 
     async def find_schedule(self, topic: Topic, name: str) -> Schedule | None:
         """Return the schedule with this name, or None."""
         key = self._partition_keys(topic, SCHEDULES_PARTITION).schedules
-        stored = loaded(await self._storage.call(key, "HGET", key, name))
+        stored = count_reply(await self._storage.call(key, "HGET", key, name))
         return None if stored is None else Schedule.unpack(stored)
 
-    async def due_schedules(self, topic: Topic) -> DueSchedules:
+    async def load_due_schedules(self, topic: Topic) -> DueSchedules:
         """Return the schedules that are due by the clock of Redis. One call returns a limited number."""
         keys = self._partition_keys(topic, SCHEDULES_PARTITION)
         script_keys = (keys.schedules, keys.schedule_times)
         now_ms, next_ms, *names_and_values = await self._storage.run(script("due_schedules"), script_keys, ())
         schedules = {
-            name.decode(): Schedule.unpack(loaded(value))
+            name.decode(): Schedule.unpack(count_reply(value))
             for name, value in zip(names_and_values[::2], names_and_values[1::2], strict=True)
         }
         wait_ms = None if next_ms < 0 else max(0, next_ms - now_ms)
@@ -322,7 +324,7 @@ class Delayed:
         """Subscribe to changes of a topic's schedules, and return the current version for `wait_for_schedules`."""
         channel = self._partition_keys(topic, SCHEDULES_PARTITION).schedules
         self._notifications.watch(channel)
-        return self._notifications.counter(channel)
+        return self._notifications.get_counter(channel)
 
     async def wait_for_schedules(self, topic: Topic, version: int, timeout_s: float) -> bool:
         """Wait until another schedule has become the first one that is due, after `version`.
@@ -363,13 +365,13 @@ class Delayed:
         if not names:
             return []
         values: list[bytes] = await self._storage.run(script("read_fields"), (key,), (max_bytes, *names))
-        return loaded(values)
+        return count_reply(values)
 
     def _check_writable(self, topic: Topic, keys: PartitionKeys) -> None:
         """Raise KAFKA_STORAGE_ERROR if the topic is a mirror, or if Redis is too full for new records."""
         if topic.mirror_source:
             raise topic.mirror_error()
-        if rejection := self._pressure.rejection(keys.log):
+        if rejection := self._pressure.get_rejection(keys.log):
             raise rejection
 
     def _partition_keys(self, topic: Topic, partition: int) -> PartitionKeys:

@@ -24,7 +24,7 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.log.log import Read
 from redbroker.engine.shares.shares import Acknowledgement, AcquiredRange, ShareLimits, ShareState
@@ -32,13 +32,13 @@ from redbroker.engine.shares.spans import (
     EMPTY_SPAN,
     Span,
     count_records,
-    divide,
     merge_ranges,
     merge_spans,
     plan_reads,
     select_batches,
+    split_ranges,
 )
-from redbroker.settings.kafka_configs.share_groups import by_duration_ms
+from redbroker.settings.kafka_configs.share_groups import parse_by_duration_ms
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
@@ -280,7 +280,7 @@ class ShareReader:
                 source.append_due_s = 0.0
         return True
 
-    async def look(self, partitions: Sequence[tuple[Topic, int]]) -> None:
+    async def refresh_backlog(self, partitions: Sequence[tuple[Topic, int]]) -> None:
         """Update `unread` and `oldest_ms`, while the member acquires no records. A failure changes nothing."""
         sources = [self._get_source(topic, partition) for topic, partition in partitions]
         states = await asyncio.gather(*(source.share.describe() for source in sources), return_exceptions=True)
@@ -370,12 +370,12 @@ class ShareReader:
         """Return the offset at which a new group begins: the log's start, its end, or the records of a duration."""
         topic, partition = source.share.topic_partition
         offset_reset = self._rules().begin
-        [bounds] = map(raised, await self._log.bounds([(topic, partition)]))
+        [bounds] = map(value_or_raise, await self._log.bounds([(topic, partition)]))
         if offset_reset == "earliest":
             return bounds.log_start_offset
         if offset_reset != "latest":
-            since_ms = int(time.time() * 1000) - by_duration_ms(offset_reset)
-            [first_record] = map(raised, await self._log.find_time([(topic, partition, since_ms)]))
+            since_ms = int(time.time() * 1000) - parse_by_duration_ms(offset_reset)
+            [first_record] = map(value_or_raise, await self._log.find_time([(topic, partition, since_ms)]))
             if first_record is not None:
                 return first_record[0]  # its offset
         return bounds.high_watermark
@@ -421,7 +421,7 @@ class ShareReader:
         """Return whether a notification says that there are new records, or that some can be acquired again."""
         if source.last_read is not None:
             _, result = source.last_read
-            if self._shares.notifications.moved(source.share.partition.keys.tail, result.written):
+            if self._shares.notifications.has_advanced(source.share.partition.keys.tail, result.written):
                 return True
         return source.has_freed_records
 
@@ -441,7 +441,7 @@ class ShareReader:
         _, result = source.last_read
         if result.high_watermark > source.next_offset:
             return 0
-        counter = self._shares.notifications.counter(source.share.partition.keys.tail)
+        counter = self._shares.notifications.get_counter(source.share.partition.keys.tail)
         if counter == source.seen_tail_counter:
             return 0
         return max(0, counter - result.written)
@@ -455,7 +455,7 @@ class ShareReader:
 
     def _count_notified_records(self, source: Source) -> int:
         """Count the records that no member has acquired, up to the end of the log in the last notification."""
-        return self._shares.notifications.end(source.share.partition.keys.tail) - source.next_offset
+        return self._shares.notifications.get_end_offset(source.share.partition.keys.tail) - source.next_offset
 
     async def _acquire(
         self, source: Source, *, limits: ShareLimits, max_records: int, max_bytes: int, whole: bool, committed: bool
@@ -480,7 +480,7 @@ class ShareReader:
             whole and self._count_notified_records(source) > max_records
         )
         needs_read = (source.new_count or self._count_notified_bytes(source)) and not source.new_span.batches
-        source.seen_tail_counter = self._shares.notifications.counter(source.share.partition.keys.tail)
+        source.seen_tail_counter = self._shares.notifications.get_counter(source.share.partition.keys.tail)
         if needs_read and not in_one_trip:  # another member has used the records that were read, or more have arrived
             await read()
             if read_errors:
@@ -568,7 +568,7 @@ class ShareReader:
         Offsets without a visible record are finished. Records that could not be read, or are too much for one response,
         are returned to the group. The result is None if no record is left.
         """
-        _, older_ranges = divide(ranges, [(new_span.first_offset, new_span.end)])
+        _, older_ranges = split_ranges(ranges, [(new_span.first_offset, new_span.end)])
         older_spans = await self._read_older(source, older_ranges, max_bytes, committed)
         spans = [new_span, *older_spans]
         batches_by_offset = {}
@@ -578,8 +578,10 @@ class ShareReader:
                     batches_by_offset[batch.base_offset] = batch
         batches = [batches_by_offset[offset] for offset in sorted(batches_by_offset)]
 
-        visible_ranges, other_ranges = divide(ranges, [(batch.base_offset, batch.next_offset) for batch in batches])
-        gaps, unread_ranges = divide(other_ranges, merge_spans(spans))
+        visible_ranges, other_ranges = split_ranges(
+            ranges, [(batch.base_offset, batch.next_offset) for batch in batches]
+        )
+        gaps, unread_ranges = split_ranges(other_ranges, merge_spans(spans))
         acknowledgements = [Acknowledgement("accept", gap.first_offset, gap.last_offset) for gap in gaps]
         delay_ms = 0 if visible_ranges else UNREAD_RETRY_MS
         acknowledgements += [

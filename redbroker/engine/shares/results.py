@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.engine.keys import ResultKeys
-from redbroker.engine.loads import loaded
+from redbroker.engine.loads import count_reply
 from redbroker.engine.scripts import script
 from redbroker.engine.slots import key_slot
 
@@ -179,7 +179,7 @@ class Results:
         the name of its queue is loaded.
         """
         reply = await self._storage.run(script("read_job"), (self._job_key(job_id),), (int(brief), queue))
-        now_ms, *names_and_values = loaded(reply)
+        now_ms, *names_and_values = count_reply(reply)
         if not names_and_values:
             return None
         fields = dict(zip(names_and_values[::2], names_and_values[1::2], strict=True))
@@ -199,11 +199,11 @@ class Results:
             until=fields.get(b"until", b""),
         )
 
-    async def value_bytes(self, job_id: str) -> int:
+    async def measure_value(self, job_id: str) -> int:
         """Return the size of the result of a job."""
         return int(await self._storage.run(script("result_bytes"), (self._job_key(job_id),), ()))
 
-    async def queue_of(self, job_id: str) -> str | None:
+    async def find_queue(self, job_id: str) -> str | None:
         """Return the queue of a job. It is empty if that is not stored, and None if nothing is."""
         key = self._job_key(job_id)
         if queue := await self._storage.call(key, "HGET", key, "queue"):
@@ -216,7 +216,7 @@ class Results:
         key = self._job_key(job_id)
         while True:
             self._notifications.watch(key)
-            counter = self._notifications.counter(key)
+            counter = self._notifications.get_counter(key)
             with contextlib.suppress(KafkaError):
                 stored_queue, should_cancel = await self._storage.call(key, "HMGET", key, "queue", "cancel")
                 if stored_queue not in (None, queue.encode()):  # a job of another queue has this id
@@ -258,7 +258,7 @@ class Results:
         check_interval_s = CHECK_S
         next_check_s = now_s() + check_interval_s
         while True:
-            counter = self._notifications.counter(key)
+            counter = self._notifications.get_counter(key)
             result = None
             try:
                 async with timeout(max(LAST_CALL_S, end_s - now_s())):
@@ -313,12 +313,12 @@ class Results:
             return await self._storage.run(script(operation), (key,), args)
         job_topic = self._find_topic(topic)
         slot = key_slot(key)
-        replicas = self._durability.copies(job_topic, slot) - 1
+        replicas = self._durability.required_copies(job_topic, slot) - 1
         reply, acked = await self._storage.run_acked(
             script(operation), (key,), args, replicas=replicas, timeout_ms=self._timeout_ms
         )
         if acked < replicas:
-            advice = self._durability.choice(job_topic, slot) or "."
+            advice = self._durability.format_copies_advice(job_topic, slot) or "."
             problem = f"only {acked} of {replicas} replicas confirmed it in time{advice}"
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"Job {job_id}: the change is stored, but {problem}")
         return reply
@@ -329,7 +329,7 @@ class Results:
         It is 1 if Redis could evict a key with an expiry. Then this also registers the key with `Expiry`, which looks
         after it instead.
         """
-        return self._expiry.holds(self._job_key(job_id), keep_ms)
+        return self._expiry.track_expiry(self._job_key(job_id), keep_ms)
 
     def _job_key(self, job_id: str) -> bytes:
         return ResultKeys(self._prefix, job_id).result

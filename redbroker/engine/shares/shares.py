@@ -19,8 +19,8 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.keys import ShareKeys
-from redbroker.engine.loads import check_loads, loaded
-from redbroker.engine.log.partitions import run_declaring
+from redbroker.engine.loads import check_loads, count_reply
+from redbroker.engine.log.partitions import run_with_share_keys
 from redbroker.engine.scripts import script
 from redbroker.engine.slots import key_slot
 
@@ -46,7 +46,7 @@ AT_ONCE = 100
 HELD_AT_ONCE = 2_000
 HELD_MAX = 200_000
 """More ranges than a partition can have in flight."""
-TOGETHER_MAX = 500
+ACKNOWLEDGEMENTS_PER_CALL_MAX = 500
 """Acknowledgements in one script, so that it does not block Redis for long."""
 
 Outcome = Literal["done", "running", "finished", "changed"]
@@ -185,7 +185,7 @@ class SharePartition:
     @property
     def free_counter(self) -> int:
         """The counter of the last notification on the channel `free`. It grows when records can be acquired again."""
-        return self._shares.notifications.counter(self.keys.free)
+        return self._shares.notifications.get_counter(self.keys.free)
 
     async def acquire(
         self,
@@ -250,13 +250,13 @@ class SharePartition:
         if strict:
             return await self._acknowledge(owner, limits, acknowledgements, strict=True)
         lost_indexes: list[int] = []
-        for start in range(0, len(acknowledgements), TOGETHER_MAX):
-            chunk = acknowledgements[start : start + TOGETHER_MAX]
+        for start in range(0, len(acknowledgements), ACKNOWLEDGEMENTS_PER_CALL_MAX):
+            chunk = acknowledgements[start : start + ACKNOWLEDGEMENTS_PER_CALL_MAX]
             lost_in_chunk = await self._acknowledge(owner, limits, chunk, strict=False)
             lost_indexes += [start + index for index in lost_in_chunk]
         return lost_indexes
 
-    async def copied(self, copies: Iterable[AcquiredRange]) -> None:
+    async def finish_copied(self, copies: Iterable[AcquiredRange]) -> None:
         """Finish records that were copied to the dead-letter topic."""
         for dead_range in copies:
             acceptance = Acknowledgement("accept", dead_range.first_offset, dead_range.last_offset)
@@ -314,16 +314,16 @@ class SharePartition:
             locked_by_member[parse_member(owner) or ""] += count
         return ShareState(first_offset, next_offset, in_flight, locked_by_member, *other_fields)
 
-    async def first_unfinished(self) -> int:
+    async def find_first_unfinished(self) -> int:
         """Return the first offset that one of the share groups of this partition has not finished.
 
         It is the log start offset if this group has not read the partition.
         """
         keys = self.partition.keys.state, self.partition.keys.shares, self.keys.cancelled
         args = self.partition.topic.hex, self.group
-        return int(await run_declaring(self._shares.storage, "first_unfinished", keys, args))
+        return int(await run_with_share_keys(self._shares.storage, "first_unfinished", keys, args))
 
-    async def unfinished(self, end: int) -> tuple[int, list[tuple[int, int]]]:
+    async def load_unfinished(self, end: int) -> tuple[int, list[tuple[int, int]]]:
         """Return how far all share groups of the partition have acquired its records, and which are unfinished.
 
         The first result is an offset, at most `end`: all groups have acquired all records before it. The second has the
@@ -335,7 +335,9 @@ class SharePartition:
         ranges = []
         while acquired_end < end and not is_complete:
             args = self.partition.topic.hex, acquired_end
-            acquired_end, is_complete, page = await run_declaring(self._shares.storage, "unfinished_ranges", keys, args)
+            acquired_end, is_complete, page = await run_with_share_keys(
+                self._shares.storage, "unfinished_ranges", keys, args
+            )
             ranges += page
         merged: list[tuple[int, int]] = []
         for first, last in sorted(ranges):
@@ -346,7 +348,7 @@ class SharePartition:
                 merged.append((first, last))
         return min(acquired_end, end), merged
 
-    async def held(self, offset: int, count: int) -> list[HeldRange]:
+    async def load_held_ranges(self, offset: int, count: int) -> list[HeldRange]:
         """Return up to `count` ranges in flight that begin after `offset`, preceded by the one that contains it."""
         key = self.keys.held
         call = self._shares.storage.call
@@ -355,30 +357,30 @@ class SharePartition:
             call(key, "ZRANGEBYSCORE", key, f"({offset}", "+inf", "LIMIT", 0, count),
         )
         ranges = []
-        for stored in (*preceding, *loaded(following)):
+        for stored in (*preceding, *count_reply(following)):
             first, last, attempts, due_ms, owner = stored.split(b" ", 4)
             if int(last) >= offset:
                 ranges.append(HeldRange(int(first), int(last), int(attempts), int(due_ms), parse_member(owner)))
         return ranges
 
-    async def all_held(self) -> list[tuple[int, int]]:
+    async def load_all_held_offsets(self) -> list[tuple[int, int]]:
         """Return the first and last offsets of all ranges in flight."""
         ranges = list[tuple[int, int]]()
         offset = 0
         while len(ranges) < HELD_MAX:
             check_loads()
-            page = await self.held(offset, HELD_AT_ONCE)
+            page = await self.load_held_ranges(offset, HELD_AT_ONCE)
             ranges += [(max(offset, held.first_offset), held.last_offset) for held in page]
             if len(page) < HELD_AT_ONCE:
                 break
             offset = page[-1].last_offset + 1
         return ranges
 
-    async def cancelled(self, first: int, last: int) -> set[int]:
+    async def load_cancelled(self, first: int, last: int) -> set[int]:
         """Return the cancelled offsets from `first` to `last`. Call it only if `describe` counts some."""
         key = self.keys.cancelled
         offsets = await self._shares.storage.call(key, "ZRANGEBYSCORE", key, first, last)
-        return set(map(int, loaded(offsets)))
+        return set(map(int, count_reply(offsets)))
 
     async def count_cancelled(self, first: int, last: int) -> int:
         """Count the cancelled offsets from `first` to `last`."""
@@ -434,8 +436,8 @@ class Shares:
         """Copies the ranges to the dead-letter topic."""
         self.is_paused: Callable[[str], bool] = lambda group: False
         """Whether the members of a group must not acquire records."""
-        self.choice: Callable[[Topic, int], str] = lambda topic, slot: ""
-        """Returns advice on missing copies that ends an error message, by topic and hash slot: `Durability.choice`."""
+        self.format_copies_advice: Callable[[Topic, int], str] = lambda topic, slot: ""
+        """Returns advice on missing copies that ends an error message, by topic and hash slot: `Durability.format_copies_advice`."""
 
     async def write(self, topic: Topic, operation: str, keys: tuple[bytes, ...], args: Sequence[Any]) -> Any:
         """Run a script for a partition, and wait until as many copies have its result as acks=all requires."""
@@ -447,7 +449,7 @@ class Shares:
             raise KafkaError(
                 ErrorCode.REQUEST_TIMED_OUT,
                 f"{topic.name}: the change is stored, but only {acked} of {replicas} replicas confirmed it in time"
-                + (self.choice(topic, key_slot(keys[0])) or "."),
+                + (self.format_copies_advice(topic, key_slot(keys[0])) or "."),
             )
         return reply
 

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.engine.log.partitions import split
-from redbroker.engine.log.reading import belongs
+from redbroker.engine.log.partitions import split_batches
+from redbroker.engine.log.reading import belongs_to_transaction
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ class Span(NamedTuple):
     @classmethod
     def from_read(cls, offset: int, result: ReadResult) -> Span:
         """Build the span of a read that began at `offset`."""
-        batches = result.batches or [batch for log_slice in result.slices for batch in split(log_slice)]
+        batches = result.batches or [batch for log_slice in result.slices for batch in split_batches(log_slice)]
         hidden = frozenset(batch.base_offset for batch in batches if is_hidden(batch, result.aborted))
         return cls(offset, batches, hidden, result.leader_epoch)
 
@@ -83,7 +83,9 @@ EMPTY_SPAN = Span()
 
 def is_hidden(batch: StoredBatch, aborted: Sequence[AbortedTransaction]) -> bool:
     """Return whether consumers skip a batch: it is a marker, or a part of an aborted transaction."""
-    return read_header(batch.batch).control or any(belongs(batch, transaction) for transaction in aborted)
+    return read_header(batch.batch).control or any(
+        belongs_to_transaction(batch, transaction) for transaction in aborted
+    )
 
 
 def count_records(ranges: Iterable[AcquiredRange]) -> int:
@@ -142,7 +144,7 @@ def merge_ranges(ranges: Iterable[AcquiredRange]) -> list[AcquiredRange]:
     return merged
 
 
-def divide(
+def split_ranges(
     ranges: Iterable[AcquiredRange], spans: Iterable[tuple[int, int]]
 ) -> tuple[list[AcquiredRange], list[AcquiredRange]]:
     """Cut ranges into the parts that are inside the spans, and those that are outside. Return both lists.

@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.types import split_into_chunks
-from redbroker.engine.health.memory import FEW_SAMPLES, usage
+from redbroker.engine.health.memory import FEW_SAMPLES, measure_keys
 from redbroker.engine.keys import copies_key
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ class StoreSize(NamedTuple):
     estimated: bool = False
 
 
-def total(sizes: Sequence[StoreSize]) -> StoreSize:
+def sum_sizes(sizes: Sequence[StoreSize]) -> StoreSize:
     """Add up the sizes of several stores, or of the parts of one. The sum is estimated if one of them is."""
     return StoreSize(
         entries=sum(size.entries for size in sizes),
@@ -40,7 +40,7 @@ def total(sizes: Sequence[StoreSize]) -> StoreSize:
     )
 
 
-async def store_size(storage: Storage, keys: TaskKeys, store: str, stores: Collection[str] = ()) -> StoreSize:
+async def measure_store(storage: Storage, keys: TaskKeys, store: str, stores: Collection[str] = ()) -> StoreSize:
     """Measure a store of one task: its hash, timers, windows and references. `stores` are all those of the task."""
     timers_key = keys.timers(store)
     values, timers, clock_timers = await asyncio.gather(
@@ -54,7 +54,7 @@ async def store_size(storage: Storage, keys: TaskKeys, store: str, stores: Colle
     sizes = [values, timers._replace(entries=0), clock_timers._replace(entries=0), windows]
     if f"{store}-waiting" in stores:  # the store belongs to a foreign-key join
         sizes.append(await _measure_references(storage, keys, store, stores))
-    return total(sizes)
+    return sum_sizes(sizes)
 
 
 async def _sample_window_keys(storage: Storage, keys: TaskKeys, store: str, timer_count: int) -> list[bytes]:
@@ -95,7 +95,7 @@ async def measure(storage: Storage, length_command: str, names: Sequence[bytes],
     If `names` is a sample of `among` keys, the result is scaled up to all of those.
     """
     lengths, sizes = await asyncio.gather(
-        asyncio.gather(*(storage.call(name, length_command, name) for name in names)), usage(storage, names)
+        asyncio.gather(*(storage.call(name, length_command, name) for name in names)), measure_keys(storage, names)
     )
     scale = max(1, among / len(names)) if any(lengths) else 1
     estimated = scale > 1 or max([0, *lengths]) > FEW_SAMPLES

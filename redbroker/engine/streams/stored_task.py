@@ -51,11 +51,11 @@ class TakenTask(NamedTuple):
 class Changes:
     """Redis commands that one commit runs together."""
 
-    __slots__ = ("keys", "words")
+    __slots__ = ("keys", "script_args")
 
     def __init__(self) -> None:
         self.keys: dict[bytes, int] = {}  # their positions in KEYS; 1 is the task
-        self.words: list[Argument] = []  # for each call: command, position of its key, argument count, arguments
+        self.script_args: list[Argument] = []  # for each call: command, position of its key, argument count, arguments
 
     def add(self, command: str, key: bytes, arguments: Sequence[Argument], step: int = 1) -> None:
         """Add a command to the commit. Many arguments are split between several calls, in multiples of `step`."""
@@ -63,7 +63,7 @@ class Changes:
         chunk_size = ARGUMENTS_MAX // step * step
         for start in range(0, max(1, len(arguments)), chunk_size):  # a command without arguments is one call, too
             chunk = arguments[start : start + chunk_size]
-            self.words += command, key_position, len(chunk), *chunk
+            self.script_args += command, key_position, len(chunk), *chunk
 
     @property
     def nbytes(self) -> int:
@@ -71,7 +71,7 @@ class Changes:
 
         A smaller batch would not make such a large value smaller.
         """
-        return sum(min(len(argument), VALUE_BYTES) for argument in self.words if isinstance(argument, bytes))
+        return sum(min(len(argument), VALUE_BYTES) for argument in self.script_args if isinstance(argument, bytes))
 
 
 class StoredTask:
@@ -86,7 +86,7 @@ class StoredTask:
         self._commit_script = script("commit_task")
         self._retry_delay = RetryDelay(f"The task {keys.stem.decode()} cannot commit")
         self.epoch = 0
-        self.number = 0  # of the last commit
+        self.commit_number = 0  # of the last commit
         self.error: KafkaError | None = None
         """Why the commit is repeated now."""
 
@@ -99,7 +99,7 @@ class StoredTask:
         fields, outbox = await self._durability.write(self.storage, "take_task", keys, (owner, producer_id))
         task = parse_hash(fields)
         self.epoch = int(task["epoch"])
-        self.number = int(task["commit"])
+        self.commit_number = int(task["commit"])
         return TakenTask(task, outbox)
 
     async def commit(self, changes: Changes) -> None:
@@ -108,11 +108,11 @@ class StoredTask:
         Raises PRODUCER_FENCED if another process owns the task, and OUT_OF_ORDER_SEQUENCE_NUMBER if a failover has lost
         commits. In both cases nothing is stored.
         """
-        self.number += 1
+        self.commit_number += 1
         keys = (self.keys.task, *changes.keys)
-        args = (self.epoch, self.number, *changes.words)
+        args = (self.epoch, self.commit_number, *changes.script_args)
         while True:
-            replicas = self._durability.copies(None, self._slot) - 1
+            replicas = self._durability.required_copies(None, self._slot) - 1
             try:
                 _, acked = await self.storage.run_acked(
                     self._commit_script, keys, args, replicas=replicas, timeout_ms=self._timeout_ms

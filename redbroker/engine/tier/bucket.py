@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urlsplit
 
-from redbroker.base.errors import ErrorCode, KafkaError, install_fix
+from redbroker.base.errors import ErrorCode, KafkaError, format_install_advice
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.storage import StorageError
@@ -92,7 +92,7 @@ class Bucket:
                 f"tier_url={url} is no bucket. fix: use s3://BUCKET/FOLDER, gs://…, az://… or file:///FOLDER"
             )
         if importlib.util.find_spec("obstore") is None:
-            raise _build_url_error(f"tier_url needs the package obstore. fix: {install_fix('tier')}")
+            raise _build_url_error(f"tier_url needs the package obstore. fix: {format_install_advice('tier')}")
 
     async def check(self) -> bool:
         """Write, read, list and delete a small object. Return whether the bucket keeps old versions of objects.
@@ -178,7 +178,7 @@ class Bucket:
             sizes.update(page)
         return sizes
 
-    async def folders(self) -> Sequence[str]:
+    async def list_folders(self) -> Sequence[str]:
         """Return the names of the folders at the top."""
         async with self._guard_call(""):
             store, _ = self._open()

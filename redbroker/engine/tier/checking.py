@@ -78,7 +78,7 @@ class Problem(NamedTuple):
 
 
 @dataclass(slots=True)
-class Checked:
+class CheckResult:
     """What was compared, and what is wrong."""
 
     partitions: int = 0
@@ -133,9 +133,9 @@ class Checking:
         self._report_progress = progress
         self._read_slots = asyncio.Semaphore(OBJECTS_AT_ONCE)
 
-    async def run(self, topics: Sequence[Topic] = ()) -> Checked:
+    async def run(self, topics: Sequence[Topic] = ()) -> CheckResult:
         """Check these topics, or the whole bucket."""
-        checked = Checked()
+        checked = CheckResult()
         if not topics:
             object_counts = await self._count_objects_by_topic()
             await self._topics.reload()
@@ -173,7 +173,7 @@ class Checking:
             first = losses[0].first_offset
             last = losses[0].last_offset
             sentence = f"{partition.name}: the bucket lacks records, for example with the offsets {first} to {last}"
-            stats.failed("check", sentence)
+            stats.note_failure("check", sentence)
             log.error("%s. fix: `redbroker tier check %s` shows all of them.", sentence, partition.name.topic)
 
     async def _count_objects_by_topic(self) -> Counter[str]:
@@ -194,7 +194,7 @@ class Checking:
             Problem("unknown topic", topic_id, reason=f"{object_counts[topic_id]} objects") for topic_id in unknown_ids
         ]
 
-    async def check(self, topic: Topic, partition_index: int) -> Checked:
+    async def check(self, topic: Topic, partition_index: int) -> CheckResult:
         """Compare the objects of one partition with what Redis knows. Restore names that Redis has evicted.
 
         Redis is read before and after the listing of the bucket, because workers copy and delete meanwhile. The result
@@ -210,7 +210,7 @@ class Checking:
             before = await self._load_redis_view(topic, keys)
         after = await self._load_redis_view(topic, keys)
         if before is None or after is None:
-            return Checked()
+            return CheckResult()
         problems = list(find_gaps(before, after))
         problems += await self._confirm_absence(folder, list(find_unlisted_objects(before, after, sizes.keys())))
         if self._reads_objects:
@@ -228,7 +228,7 @@ class Checking:
         unknown_names = sorted(sizes.keys() - known_names)
         problems += await self._classify_unknown_objects(topic, keys, unknown_names, is_log_complete=not problems)
         problems = [problem._replace(topic=topic.name, partition=partition_index) for problem in problems]
-        return Checked(partitions=1, objects=len(sizes), nbytes=sum(sizes.values()), problems=problems)
+        return CheckResult(partitions=1, objects=len(sizes), nbytes=sum(sizes.values()), problems=problems)
 
     async def _confirm_absence(self, folder: str, unlisted: Sequence[Problem]) -> list[Problem]:
         """Return those problems of unlisted objects whose object cannot be read either."""

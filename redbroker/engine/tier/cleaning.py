@@ -91,10 +91,10 @@ class Cleaning:
         try:
             await deletion
         except KafkaError as error:
-            self._stats.failed("delete", error)
+            self._stats.note_failure("delete", error)
             log.warning("Old objects were not deleted from the bucket, and will be later: %s", error)
         except Exception as error:
-            self._stats.failed("delete", error)
+            self._stats.note_failure("delete", error)
             log.exception("Old objects were not deleted from the bucket")
 
     async def clean_all(self, partitions: Iterable[Partition]) -> None:

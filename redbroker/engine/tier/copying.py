@@ -151,10 +151,10 @@ class Copying:
         except KafkaError as error:
             if error.code in GONE:
                 return False
-            self._stats.failed("copy", error)
+            self._stats.note_failure("copy", error)
             log.warning("%s was not copied to the bucket, and will be soon: %s", partition.name, error)
         except Exception as error:
-            self._stats.failed("copy", error)
+            self._stats.note_failure("copy", error)
             log.exception("%s was not copied to the bucket", partition.name)
         else:
             self._failures.pop(partition, None)
@@ -182,7 +182,7 @@ class Copying:
                 topic.hex,
                 holder,
                 self._settings.janitor_lease_ms,
-                *self._partitions.watermark(partition),
+                *self._partitions.get_watermark_arguments(partition),
                 bytes_min,
                 compute_upload_ms(topic, self._settings),
             ),
@@ -282,7 +282,7 @@ class Copying:
     async def _load_aborted(self, partition: Partition, first_offset: int, last_offset: int) -> list[AbortedRange]:
         """Return the aborted transactions with records from `first_offset` to `last_offset`. All of them have ended."""
         ranges: list[AbortedRange] = []
-        while page := parse_aborted(await self._partitions.aborted(partition, first_offset, ABORTED_PAGE)):
+        while page := parse_aborted(await self._partitions.request_aborted(partition, first_offset, ABORTED_PAGE)):
             for transaction in page:
                 if transaction.first_offset > last_offset:
                     continue

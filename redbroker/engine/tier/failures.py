@@ -40,7 +40,7 @@ async def share_failures(storage: Storage, keys: MetaKeys, workers: Workers, sta
         await asyncio.sleep(CHECK_S)
 
 
-async def read_tier(storage: Storage, keys: MetaKeys) -> tuple[str, dict[int, Failure]]:
+async def load_url_and_failures(storage: Storage, keys: MetaKeys) -> tuple[str, dict[int, Failure]]:
     """Return the URL of the bucket (or an empty string), and the recent failures of workers by node id."""
     reply = await storage.call(keys.tier, "HGETALL", keys.tier)
     fields = dict(zip(reply[::2], reply[1::2], strict=True))

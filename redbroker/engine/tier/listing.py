@@ -11,8 +11,8 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, TypeAlias
 
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.tier.lru_cache import LruCache
 from redbroker.engine.tier.objects import LogObject
-from redbroker.engine.tier.recently import LruCache
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Coroutine, Hashable
 from typing import Any, Generic, TypeVar
 
-from redbroker.base.background import shielded, stop
+from redbroker.base.background import await_shielded, cancel_and_wait
 from redbroker.base.errors import KafkaError
 
 RESULT_KEPT_S = 0.2
@@ -61,11 +61,11 @@ class Loads(Generic[K, V]):
 
     async def wait_for_result(self, key: K) -> V:
         """Wait for a task, and return its result or raise its error. Cancelling this does not stop the task."""
-        return await shielded(self._tasks[key])
+        return await await_shielded(self._tasks[key])
 
     async def close(self) -> None:
         """Stop all tasks."""
-        await stop(*self._tasks.values())
+        await cancel_and_wait(*self._tasks.values())
 
     def _handle_end(self, key: K, task: asyncio.Task[V]) -> None:
         """Count a task as ended, and forget its outcome a moment later. An error stays longer than a result."""

@@ -85,7 +85,7 @@ class Owner:
         self._check_lock = asyncio.Lock()
         self.owned = True
         """The result of the last check."""
-        self.pauses = False
+        self.is_paused = False
         """It does not own them now, as planned: Redis has a new master, or this is a test cluster."""
 
     async def may_write(self) -> bool:
@@ -111,16 +111,16 @@ class Owner:
         is_planned_pause = ownership in (WAITING, ONLY_READ)
         if is_planned_pause:
             if self.owned:
-                log.info("%s %s", *self.reason(ownership))
+                log.info("%s %s", *self.explain(ownership))
         elif ownership != OWNED:
-            reason, fix = self.reason(ownership)
+            reason, fix = self.explain(ownership)
             self._report_failure(f"{reason} {fix}")
             if self.owned:
                 log.error("%s Nothing is copied to the bucket or deleted there. Reads continue. %s", reason, fix)
         elif not self.owned:
             log.info("This cluster owns its records in %s again.", self._bucket.url)
         self.owned = ownership == OWNED
-        self.pauses = is_planned_pause
+        self.is_paused = is_planned_pause
         self._checked_s = time.monotonic()
 
     async def compare(self) -> int:
@@ -154,12 +154,12 @@ class Owner:
         self.owned = True
         self._checked_s = time.monotonic()
 
-    async def only_read(self) -> None:
+    async def make_read_only(self) -> None:
         """Let this cluster only read the bucket: it gets a token that the bucket never has."""
         await self._storage.call(self._keys.tier, "HSET", self._keys.tier, "tokens", "0 only-read")
         self.owned = False
 
-    async def written_ms(self) -> int:
+    async def read_token_time_ms(self) -> int:
         """Return when the token in the bucket was created, or 0 without one. A living cluster keeps replacing it."""
         token = await self._read_token()
         created_ms = token.partition(b"-")[0]
@@ -178,7 +178,7 @@ class Owner:
         except MissingObject:
             return b""
 
-    def reason(self, ownership: int) -> tuple[str, str]:
+    def explain(self, ownership: int) -> tuple[str, str]:
         """Return what has happened and the fix, for a result of `compare` other than `OWNED`."""
         if ownership == EMPTY:
             return (
@@ -216,7 +216,7 @@ async def list_clusters(bucket: Bucket) -> list[str]:
     """Return the sorted ids of the clusters that have an owner token or a snapshot in the bucket."""
     token_paths = await bucket.list_sizes(OWNERS)
     cluster_ids = {path.removeprefix(OWNERS) for path in token_paths}
-    other_folders = set(await bucket.folders()) - cluster_ids
+    other_folders = set(await bucket.list_folders()) - cluster_ids
     for folder in other_folders:  # the first token follows after the first snapshot
         if await bucket.list_sizes(format_meta_path(folder)):
             cluster_ids.add(folder)

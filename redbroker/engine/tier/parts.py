@@ -26,13 +26,13 @@ class Part(NamedTuple):
     @property
     def next_offset(self) -> int:
         """The offset after the last record."""
-        return self.head.end_of(self.end_block - 1)
+        return self.head.get_block_end_offset(self.end_block - 1)
 
     def read(self, offset: int, nbytes: int) -> Slice:
         """Return the batches from `offset` on: up to `nbytes`, but at least one."""
         blocks = self.head.blocks
         data_position = blocks[self.first_block].position  # where `data` begins in the object
-        index = self.head.block_of(offset)
+        index = self.head.find_block_index(offset)
         start = blocks[index].position - data_position
         if blocks[index].first_offset < offset:
             start = self._find_batch(start, offset)
@@ -43,7 +43,7 @@ class Part(NamedTuple):
             if block_end - start > nbytes:
                 break
             end = block_end
-            next_offset = self.head.end_of(index)
+            next_offset = self.head.get_block_end_offset(index)
             index += 1
         if end == start:  # not even the rest of the first block fits
             end, next_offset = self._fit_batches(start, blocks[index].end - data_position, nbytes)
@@ -75,7 +75,7 @@ class Part(NamedTuple):
 
 def find_part_index(head: Head, offset: int) -> int:
     """Return the index of the part of an object that has this offset."""
-    return head.block_of(offset) // PART_BLOCKS
+    return head.find_block_index(offset) // PART_BLOCKS
 
 
 def build_part(head: Head, part_index: int, data: memoryview) -> Part:

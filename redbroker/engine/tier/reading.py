@@ -23,9 +23,9 @@ from redbroker.engine.log.partitions import TierRecords
 from redbroker.engine.tier.bucket import MissingObject
 from redbroker.engine.tier.listing import Listing
 from redbroker.engine.tier.loads import Loads
+from redbroker.engine.tier.lru_cache import LruCache
 from redbroker.engine.tier.objects import LogObject, format_partition_path
 from redbroker.engine.tier.parts import Part, build_part, find_part_index, get_part_blocks
-from redbroker.engine.tier.recently import LruCache
 from redbroker.engine.tier.searching import SearchedTier
 from redbroker.wire.log_object import DamagedObject, Head, check_blocks, read_head
 
@@ -171,7 +171,7 @@ class TierReader(SearchedTier):
                 log_object = await self._listing.look_up(partition, offset)
                 return await self._load_part_of_object(self._format_path(partition, log_object), offset)
         except KafkaError as error:
-            self._stats.failed("read", error)
+            self._stats.note_failure("read", error)
             self._warn(partition, offset, error)
             raise
 

@@ -21,9 +21,9 @@ import orjson
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition, split_into_chunks
-from redbroker.engine.audit.changes import Changes, record_alone
-from redbroker.engine.groups.group_list import summary
-from redbroker.engine.groups.offsets import partition_of
+from redbroker.engine.audit.changes import Changes, record_without_engine
+from redbroker.engine.groups.group_list import encode_summary
+from redbroker.engine.groups.offsets import parse_partition_field
 from redbroker.engine.keys import GroupKeys, MetaKeys, PartitionKeys, SecurityKeys
 from redbroker.engine.metadata.level import check_level
 from redbroker.engine.metadata.security import Security
@@ -172,7 +172,7 @@ class Recovery:
                 " --missing to keep them and restore the rest."
             )
         self._skipped_topics = set(other_topics)
-        silent_ms = time.time() * 1000 - await self._owner.written_ms()
+        silent_ms = time.time() * 1000 - await self._owner.read_token_time_ms()
         return silent_ms < ALIVE_MS and not await self._owner.is_own_token()
 
     async def run(self, *, dry_run: bool = False, only_read: bool = False) -> Recovered:
@@ -289,8 +289,8 @@ class Recovery:
         await self._storage.call(keys.tier, "HSET", keys.tier, RECOVERY, UNFINISHED + self._cluster_id.encode())
         await self._storage.call(keys.cluster, "SET", keys.cluster, self._cluster_id)
         if only_read:
-            await self._owner.only_read()
-        elif await self._owner.compare() != OWNED or not await self._owner.written_ms():
+            await self._owner.make_read_only()
+        elif await self._owner.compare() != OWNED or not await self._owner.read_token_time_ms():
             await self._owner.claim()
         await self._restore_security()
         await self._restore_deleted_topics()
@@ -331,7 +331,9 @@ class Recovery:
                 await self._storage.run(script("set_configs"), script_keys, (orjson.dumps(snapshot.hashes[name]),))
         if not only_read and await self._owner.compare() != OWNED:  # the old cluster has written its token once more
             await self._owner.claim()
-        await record_alone(self._storage, self._settings, "restore from the bucket", cluster_id=self._cluster_id)
+        await record_without_engine(
+            self._storage, self._settings, "restore from the bucket", cluster_id=self._cluster_id
+        )
         await self._storage.call(keys.tier, "HSET", keys.tier, RECOVERY, int(time.time() * 1000))
 
     async def _list_objects(self) -> dict[tuple[str, int], list[LogObject]]:
@@ -378,7 +380,7 @@ class Recovery:
         logs = self._snapshot.logs.get(topic.id.hex, ())
         last_known = logs[partition_index] if partition_index < len(logs) else UNKNOWN_LOG
         if last_known.log_end < 0:  # its master was lost before the rest
-            last_known = await self._restoring.last_known(topic.id.hex, partition_index)
+            last_known = await self._restoring.find_last_known_state(topic.id.hex, partition_index)
         plan = plan_restore(objects, last_known)
         existing = await self._load_existing_log(topic, name)
         older_end = NO_OLDER_LOG
@@ -487,7 +489,7 @@ class Recovery:
             report.offsets += stored_count
             list_keys = (self._keys.groups, self._keys.changed_groups)
             await self._storage.run(
-                script("store_group_summary"), list_keys, (group, summary(None), "unlisted", groups_max)
+                script("store_group_summary"), list_keys, (group, encode_summary(None), "unlisted", groups_max)
             )
 
         for chunk in split_into_chunks(groups, AT_ONCE):
@@ -498,7 +500,7 @@ class Recovery:
 
         A moved offset loses its leader epoch. The report counts those that were lowered.
         """
-        restored_log = self._restored_logs.get(partition_of(partition_name.encode()))
+        restored_log = self._restored_logs.get(parse_partition_field(partition_name.encode()))
         if restored_log is None:
             return entry
         offset, _, *other_values = orjson.loads(entry)

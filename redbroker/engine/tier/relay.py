@@ -22,7 +22,7 @@ import secrets
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.keys import MetaKeys, answers_channel
 from redbroker.engine.log.partitions import TierRecords
@@ -31,7 +31,7 @@ from redbroker.engine.scripts import script
 from redbroker.engine.tier.loads import Loads
 from redbroker.engine.tier.searching import SearchedTier
 from redbroker.wire.log_object import ABORTED, AbortedRange
-from redbroker.wire.records import read_headers
+from redbroker.wire.records import iter_batch_headers
 
 if TYPE_CHECKING:
     from redbroker.engine.log.partition import Partition
@@ -171,13 +171,13 @@ class RelayedTier(SearchedTier):
         For that, send an empty message to the own channel, which arrives after them. Return earlier if `response`
         arrives.
         """
-        subscription = self._notifications.subscription(self._channel)
+        subscription = self._notifications.get_subscription(self._channel)
         token = secrets.token_hex(8).encode()
         echo = asyncio.get_running_loop().create_future()
         self._echoes[token] = echo
         try:
             await self._storage.call(self._channel, "SPUBLISH", self._channel, token + b" 0 ")
-            while subscription and subscription == self._notifications.subscription(self._channel):
+            while subscription and subscription == self._notifications.get_subscription(self._channel):
                 done, _ = await asyncio.wait([response, echo], timeout=ASK_AGAIN_S, return_when=asyncio.FIRST_COMPLETED)
                 if done:
                     return
@@ -199,7 +199,7 @@ class RelayedTier(SearchedTier):
         active.
         """
         if not message:
-            if self._notifications.subscription(self._channel):
+            if self._notifications.get_subscription(self._channel):
                 for pending in self._requests.values():
                     # Errors are retrieved and ignored: `_request_piece` repeats the request anyway.
                     self._send(pending.message).add_done_callback(lambda call: call.exception())
@@ -240,7 +240,7 @@ class Relay:
 
     async def close(self) -> None:
         """Stop the responses that are in progress."""
-        await stop(*self._response_tasks.values())
+        await cancel_and_wait(*self._response_tasks.values())
 
     def _handle_request(self, message: bytes) -> None:
         """Start a task that responds to a request, if this worker leads its partition.
@@ -278,7 +278,7 @@ class Relay:
         With `NO_CHANNEL`, only restore the partition. Errors of Redis are logged, not raised.
         """
         try:
-            await self._partitions.state(partition)
+            await self._partitions.load_state(partition)
             if channel == NO_CHANNEL:
                 await self._reader.restore(partition)
                 return
@@ -315,6 +315,6 @@ def decode_response(response: memoryview, partition: Partition, offset: int) -> 
     aborted = [AbortedRange(*fields) for fields in ABORTED.iter_unpack(response[5:batches_start])]
     batches = response[batches_start:]
     next_offset = offset
-    for header in read_headers(batches):
+    for header in iter_batch_headers(batches):
         next_offset = header.base_offset + header.last_offset_delta + 1
     return TierRecords(Slice(batches, next_offset, next_offset - offset), aborted)

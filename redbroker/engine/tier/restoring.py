@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import orjson
 
-from redbroker.base.background import shielded, stop
+from redbroker.base.background import await_shielded, cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.keys import PartitionKeys
-from redbroker.engine.log.partitions import run_declaring
+from redbroker.engine.log.partitions import run_with_share_keys
 from redbroker.engine.scripts import script
 from redbroker.engine.tier.chain import Chain, build_chain
 from redbroker.engine.tier.objects import LogObject, format_partition_path
@@ -66,7 +66,7 @@ class RestoredLog(NamedTuple):
 
 
 def plan_restore(objects: Iterable[LogObject], last_known: SavedLog) -> RestoredLog:
-    """Decide which log to restore from the objects of a partition. What was deleted in `last_known` stays deleted.
+    """Decide which log to restore from the objects of a partition. What was deleted in `find_last_known_state` stays deleted.
 
     Without an object that has later records, the log is empty and begins where the lost one ended, so no offset is used
     twice.
@@ -172,7 +172,7 @@ async def store_restored_log(
                 share_progress,
                 *map(str, chunk),
             )
-            result = await run_declaring(storage, "tier_restore", script_keys, args)
+            result = await run_with_share_keys(storage, "tier_restore", script_keys, args)
             added_count += len(chunk)
             if result != b"done":
                 break
@@ -222,7 +222,7 @@ class Restoring:
             task = asyncio.create_task(self._restore_in_turn(partition))
             self._running[partition] = task
             task.add_done_callback(lambda task: self._forget_task(partition, task))
-        return await shielded(task)
+        return await await_shielded(task)
 
     def _forget_task(self, partition: Partition, task: asyncio.Task[bool]) -> None:
         """Remove a task that has ended. Retrieve its error, or asyncio would log it if no caller waits any more."""
@@ -232,7 +232,7 @@ class Restoring:
 
     async def close(self) -> None:
         """Stop all tasks."""
-        await stop(*self._running.values())
+        await cancel_and_wait(*self._running.values())
 
     async def _restore_in_turn(self, partition: Partition) -> bool:
         async with self._restore_slots:
@@ -265,10 +265,10 @@ class Restoring:
             return True
         if not paths:
             if await self._snapshots.owner.compare() == EMPTY:
-                raise KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, " ".join(self._snapshots.owner.reason(EMPTY)))
+                raise KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, " ".join(self._snapshots.owner.explain(EMPTY)))
             return False
         started_s = time.monotonic()
-        last_known = await self.last_known(topic.id.hex, name.partition)
+        last_known = await self.find_last_known_state(topic.id.hex, name.partition)
         plan = plan_restore(parse_names(paths), last_known)
         result = await store_restored_log(
             self._storage, self._prefix, name, topic.id, topic.created_ms, plan=plan, last_known=last_known
@@ -285,7 +285,7 @@ class Restoring:
             )
         return result in ("done", "exists")
 
-    async def last_known(self, topic_id: str, partition_index: int) -> SavedLog:
+    async def find_last_known_state(self, topic_id: str, partition_index: int) -> SavedLog:
         """Return the state of a log in the newest usable snapshot that has it, or `UNKNOWN_LOG`."""
         sizes_by_time = await self._snapshots.find()
         self._snapshot_logs = {

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
-from redbroker.engine.log.partitions import StoredBatch, TierRecords, TimedOffset, split
+from redbroker.engine.log.partitions import StoredBatch, TierRecords, TimedOffset, split_batches
 from redbroker.engine.log.timestamps import find_first_at_or_after, find_latest_record
 from redbroker.engine.tier.listing import load_objects
 
@@ -96,6 +96,6 @@ class SearchedTier:
                 continue
             if isinstance(records, KafkaError):
                 raise records
-            for batch in split(records.slice):
+            for batch in split_batches(records.slice):
                 yield batch
             offset = records.slice.next_offset

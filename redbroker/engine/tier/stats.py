@@ -44,7 +44,7 @@ class TierStats:
     failures: Counter[str] = field(default_factory=Counter)
     last_failure: Failure | None = None
 
-    def failed(self, what: str, reason: Exception | str) -> None:
+    def note_failure(self, what: str, reason: Exception | str) -> None:
         """Count a failure and remember it as the last one. `what` is a key of `FAILURES`."""
         self.failures[what] += 1
         message = str(reason) or repr(reason)  # some exceptions have no message

@@ -9,7 +9,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.health.status import AT_ONCE
 from redbroker.engine.keys import PartitionKeys
-from redbroker.engine.log.log import values
+from redbroker.engine.log.log import gather_results
 from redbroker.engine.scripts import script
 from redbroker.engine.tier.objects import LogObject
 
@@ -33,7 +33,7 @@ class TierOffsets(NamedTuple):
     waiting_epoch: int
 
 
-async def tier_offsets(
+async def load_tier_offsets(
     storage: Storage, settings: Settings, partitions: Sequence[tuple[Topic, int]]
 ) -> list[TierOffsets | KafkaError]:
     """Return where the records of each partition begin in Redis and end in the bucket. Its log must be open."""
@@ -41,7 +41,7 @@ async def tier_offsets(
     async def load_one(topic: Topic, partition_index: int) -> TierOffsets:
         return TierOffsets._make(await _run_status_script("tier_offsets", storage, settings, topic, partition_index))
 
-    return await values(load_one(topic, index) for topic, index in partitions)
+    return await gather_results(load_one(topic, index) for topic, index in partitions)
 
 
 class TierStatus(NamedTuple):
@@ -56,7 +56,7 @@ class TierStatus(NamedTuple):
     """How long the oldest record waits that is not in the bucket."""
 
 
-async def tier_status(
+async def load_tier_status(
     storage: Storage, settings: Settings, partitions: Sequence[tuple[Topic, int]]
 ) -> list[TierStatus | KafkaError]:
     """Return how much each partition has in Redis, in the bucket, and waiting to be copied. Its log must be open."""
@@ -75,7 +75,7 @@ async def tier_status(
 
     statuses: list[TierStatus | KafkaError] = []
     for chunk in split_into_chunks(partitions, AT_ONCE):
-        statuses += await values(load_one(topic, index) for topic, index in chunk)
+        statuses += await gather_results(load_one(topic, index) for topic, index in chunk)
     return statuses
 
 
@@ -86,7 +86,7 @@ class Overdue(NamedTuple):
     seconds: float
 
 
-def overdue(status: TierStatus, topic: Topic, settings: Settings) -> Overdue:
+def compute_overdue(status: TierStatus, topic: Topic, settings: Settings) -> Overdue:
     """Return how far copying is behind. This is Kafka's RemoteCopyLag: records that only wait for more do not count.
 
     An object is due when `tier_object_bytes` have collected, or after `compute_upload_ms`.

@@ -140,7 +140,7 @@ class WorkerTier:
         storage = self._storage
         partitions = self._partitions
         settings = self._settings
-        failed = partial(self.stats.failed, "copy")
+        failed = partial(self.stats.note_failure, "copy")
         self.owner = Owner(storage, self._keys, bucket, self._cluster_id, self._workers.is_controller, failed=failed)
         self._snapshots = Snapshots(storage, settings.key_prefix, bucket, self._cluster_id, self.owner)
         restoring = Restoring(storage, settings.key_prefix, bucket, self._cluster_id, self._snapshots)
@@ -210,7 +210,7 @@ class WorkerTier:
             except KafkaError as error:
                 if error.code is ErrorCode.INCONSISTENT_CLUSTER_ID:
                     raise
-                self.stats.failed("snapshot", error)
+                self.stats.note_failure("snapshot", error)
                 log.warning("The snapshot of topics and offsets was not written, and will be in a minute: %s", error)
             except Exception:
                 log.exception("The snapshot of topics and offsets was not written")

@@ -120,7 +120,7 @@ class Abandoned:
         if latest is not None and not latest.is_known:
             return None  # a later version has the outcome
         if latest is not None and latest.number == number:
-            if latest.ending:
+            if latest.is_ending:
                 await self._transactions.finish(name)
                 return None
             if latest.is_open:

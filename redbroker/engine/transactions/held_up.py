@@ -52,9 +52,9 @@ class HeldUp:
         """Check every second what consumers wait for. Never returns."""
         while True:
             await asyncio.sleep(ROUND_S * random.uniform(0.8, 1.2))
-            await self.round()
+            await self.run_round()
 
-    async def round(self) -> None:
+    async def run_round(self) -> None:
         """Try to end the transactions for which readers or groups have waited for `WAIT_S`."""
         held_partitions = self._partitions.held_up
         self._partitions.held_up = set()

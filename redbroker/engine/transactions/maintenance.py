@@ -17,8 +17,8 @@ import random
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.base.background import Tasks
-from redbroker.base.errors import ErrorCode, KafkaError, known_later
+from redbroker.base.background import TaskSet
+from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.groups.errors import STORAGE_ERRORS
 
@@ -60,7 +60,7 @@ class Maintenance:
         self._timeouts_ms: Mapping[str, int] = {}  # all ids, with their time-outs
         self._missing: set[str] = set()  # listed, but not found at the last check
         self._unreachable_until_s: dict[str, float] = {}  # masters, and until when their ids wait
-        self._checks = Tasks()
+        self._checks = TaskSet()
         self._live_workers: Sequence[Worker] = ()
         self._refresh_s = 0.0
         transactions.maintained = self._next_check_s.keys()
@@ -72,20 +72,20 @@ class Maintenance:
             while True:
                 await asyncio.sleep(ROUND_S * random.uniform(0.8, 1.2))
                 try:
-                    await self.round()
+                    await self.run_round()
                 except KafkaError as error:
                     log.debug("Transactions could not be maintained: %s", error)
         finally:
             probes.cancel()
             self._checks.cancel()
 
-    async def round(self) -> None:
+    async def run_round(self) -> None:
         """Begin to check every transactional id that is due. If one master is slow, the others do not wait for it."""
         now_s = self._loop.time()
         live_workers = self._workers.live()
         if live_workers is not self._live_workers or now_s >= self._refresh_s:
             await self._refresh(live_workers)
-            self._refresh_s = now_s + REFRESH_S * self._workers.stretch() * random.uniform(0.8, 1.2)
+            self._refresh_s = now_s + REFRESH_S * self._workers.interval_multiplier() * random.uniform(0.8, 1.2)
         due_names = [name for name, next_s in self._next_check_s.items() if next_s <= now_s]
         for name in due_names:
             if len(self._checks) >= AT_ONCE:
@@ -187,8 +187,8 @@ class Maintenance:
         if transaction is None:
             return None
         if not transaction.is_known:
-            log.warning(known_later(f"Transaction {name!r} has the state {transaction.state}").message)
-        elif transaction.ending:
+            log.warning(make_later_version_error(f"Transaction {name!r} has the state {transaction.state}").message)
+        elif transaction.is_ending:
             await self._transactions.finish(name)
         elif transaction.deadline_ms is not None:
             now_ms = self._transactions.now_ms(name)

@@ -14,7 +14,7 @@ from uuid import UUID
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.log.log import Append, Appended, Log
-from redbroker.wire.markers import marker_batch
+from redbroker.wire.markers import build_marker_batch
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
@@ -138,7 +138,7 @@ class Markers:
         Raises the first error, after it has tried all; a deleted topic is no error. With a `token`, a marker is written
         only if the call of swap_transaction.lua with this token has stored the outcome.
         """
-        batch = marker_batch(*producer, commits=commits, now_ms=now_ms)
+        batch = build_marker_batch(*producer, commits=commits, now_ms=now_ms)
         header = read_header(batch)
         action = "commit" if commits else "abort"
         if token:

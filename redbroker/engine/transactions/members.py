@@ -25,7 +25,7 @@ def transactional_id_of(group: str, member: str) -> str:
     return f"{group}/{member}"
 
 
-async def abort_of_members(transactions: Transactions, group: str, members: Collection[str]) -> None:
+async def abort_member_transactions(transactions: Transactions, group: str, members: Collection[str]) -> None:
     """Abort the open transactions of members that the group has removed."""
 
     async def abort(name: str) -> None:

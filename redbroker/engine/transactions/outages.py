@@ -13,7 +13,7 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from redbroker.engine.stretch import Stretch, unstretched
+from redbroker.engine.poll_interval import IntervalMultiplier, get_default_multiplier
 
 if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
@@ -41,7 +41,7 @@ class Master:
 class Outages:
     """The outages that this process has noticed since it started."""
 
-    def __init__(self, storage: Storage, stretch: Stretch = unstretched) -> None:
+    def __init__(self, storage: Storage, stretch: IntervalMultiplier = get_default_multiplier) -> None:
         self._storage = storage
         self._interval_multiplier = stretch
         self._masters: dict[str, Master] = {}  # by address

@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any
 
 import orjson
 
-from redbroker.base.background import Tasks, stop
+from redbroker.base.background import TaskSet, cancel_and_wait
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
@@ -163,7 +163,7 @@ class Transactions:
         self._clock_offsets_ms: dict[str, float] = {}  # by master: its time minus that of the event loop
         self._completed: set[CachedTransaction] = set()  # ahead of Redis
         self._flush_task: asyncio.Task[None] | None = None
-        self._background_tasks = Tasks()
+        self._background_tasks = TaskSet()
         self._one_server = not (storage.cluster or storage.keeps_in_sync)
         self._timeouts_ms: dict[str, int] = {}
         self._id_list = ListCopy(storage, keys.transactional_ids, keys.changed_ids, keys.workers)
@@ -324,7 +324,7 @@ class Transactions:
         """Remember how far the clock of the master that has `key` is from that of the event loop."""
         self._clock_offsets_ms[str(self._storage.master_of(key))] = server_ms - self._loop.time() * 1000
 
-    async def names(self) -> list[str]:
+    async def list_ids(self) -> list[str]:
         """Return all transactional ids."""
         return [name.decode() for name in await self._storage.call(self._ids_key, "HKEYS", self._ids_key)]
 
@@ -406,7 +406,7 @@ class Transactions:
                 with_markers = isinstance(event, End) and self._can_send_markers_with_outcome(after, awaited_max)
                 if not await self._store(cached, after, with_markers=with_markers):
                     return LOST_RACE
-                if before is not None and before.state == ONGOING and after is not None and after.ending:
+                if before is not None and before.state == ONGOING and after is not None and after.is_ending:
                     self.ended[describe_outcome(after, event)] += 1
         except KafkaError as error:
             if error.code not in STORAGE_ERRORS:
@@ -460,7 +460,7 @@ class Transactions:
         keys = (cached.key,)
         token = secrets.token_hex(6)
         markers_stored = False
-        held = self._expiry.holds(cached.key, expiration_ms) if expiration_ms else 0  # protects it from eviction
+        held = self._expiry.track_expiry(cached.key, expiration_ms) if expiration_ms else 0  # protects it from eviction
         args = (cached.version, token, orjson.dumps(transaction.to_json()), expiration_ms, held)
         cached.version = None  # unknown if this fails or is cancelled
         began_s = self._loop.time()
@@ -494,11 +494,11 @@ class Transactions:
         return (
             self._one_server
             and ending is not None
-            and ending.ending
+            and ending.is_ending
             and len(ending.partitions) <= (AT_ONCE_MAX if awaited_max is None else awaited_max)
             and len(ending.groups) <= AT_ONCE_MAX
             and not self._durability.replicas_max
-            and self._durability.copies(None, 0) == 1
+            and self._durability.required_copies(None, 0) == 1
         )
 
     async def _send_markers_with_outcome(self, cached: CachedTransaction, ending: Transaction, token: str) -> bool:
@@ -515,7 +515,7 @@ class Transactions:
     def _ensure_marker_task(self, cached: CachedTransaction) -> asyncio.Task[None] | None:
         """Return the task that writes the markers, and start it if necessary. Return None if none are needed."""
         ending = cached.transaction
-        if cached.version is None or ending is None or not ending.ending:
+        if cached.version is None or ending is None or not ending.is_ending:
             return None
         if cached.marker_task is None:
             cached.marker_task = self._background_tasks.start(self._write_markers(cached, ending))
@@ -534,7 +534,7 @@ class Transactions:
                     break
                 except KafkaError as error:
                     log.info("Markers of transaction %r are missing, and are written again: %s", cached.name, error)
-                    await backoff.pause()
+                    await backoff.sleep()
             else:
                 return
             if cached.transaction is ending:
@@ -648,7 +648,7 @@ class Transactions:
 
     async def close(self) -> None:
         """Stop writing markers. Another process writes the missing ones."""
-        await stop(*self._background_tasks, self._flush_task)
+        await cancel_and_wait(*self._background_tasks, self._flush_task)
         with contextlib.suppress(TimeoutError):
             async with timeout(CLOSE_S):  # if this is not stored, another process ends them again
                 await asyncio.gather(*map(self._store_complete, self._completed))

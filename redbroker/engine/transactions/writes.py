@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from redbroker.base.background import shielded
+from redbroker.base.background import await_shielded
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Append, Appended
 from redbroker.machines.transaction import ProducerEpoch
@@ -60,7 +60,7 @@ class TransactionalWrites:
         [reply] = self._log.submit([entry], acks=-1, timeout_ms=timeout_ms)
         result = await reply
         if isinstance(result, KafkaError) and result.code in OUTDATED:
-            return await self.again(name, entry, result, timeout_ms, add=True)
+            return await self.append_again(name, entry, result, timeout_ms, add=True)
         return result
 
     async def commit_offsets(
@@ -115,7 +115,7 @@ class TransactionalWrites:
                 await self._transactions.add(name, producer, groups=[group], new=False)
             raise
 
-    async def again(
+    async def append_again(
         self, name: str, append: Append, error: KafkaError, timeout_ms: int, *, add: bool
     ) -> Appended | KafkaError:
         """Append a batch again that its partition has rejected with an error in `OUTDATED`.
@@ -128,7 +128,7 @@ class TransactionalWrites:
             renewal = asyncio.ensure_future(self._renew(name, append, error, add))
             self._renewals[key] = renewal
             renewal.add_done_callback(lambda _: self._renewals.pop(key))
-        transaction = await shielded(renewal)
+        transaction = await await_shielded(renewal)
         if isinstance(transaction, KafkaError):
             return transaction
         [result] = self._log.submit([append._replace(transaction=transaction)], acks=-1, timeout_ms=timeout_ms)

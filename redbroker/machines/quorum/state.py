@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from redbroker.base.later_fields import later_fields
+from redbroker.base.later_fields import extract_unknown_fields
 
 EVENTS_MAX = 50
 
@@ -151,7 +151,7 @@ class QuorumState:
             voters={int(voter): address for voter, address in fields["voters"].items()},
             shards=tuple(map(_shard_from_json, fields["shards"])),
             events=tuple(Event(time_ms, sentence, tuple(rest)) for time_ms, sentence, *rest in fields["events"]),
-            extra=later_fields(fields, FIELDS),
+            extra=extract_unknown_fields(fields, FIELDS),
             **{name: fields[name] for name in VERBATIM_FIELDS if name in fields},
         )
 
@@ -163,7 +163,7 @@ def _shard_from_json(stored: Mapping[str, Any]) -> Shard:
         in_sync=stored["in_sync"],
         epoch=stored["epoch"],
         slots=tuple((first, last) for first, last, *_ in stored["slots"]),
-        extra=later_fields(stored, SHARD_FIELDS),
+        extra=extract_unknown_fields(stored, SHARD_FIELDS),
     )
 
 

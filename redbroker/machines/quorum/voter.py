@@ -33,7 +33,7 @@ NOTHING = Entry()
 
 
 @lru_cache(8)
-def digest_of(state: str) -> bytes:
+def compute_state_digest(state: str) -> bytes:
     """Return the SHA-256 of a state's JSON, in hex. A process that has this state need not receive it again."""
     return hashlib.sha256(state.encode()).hexdigest().encode()
 

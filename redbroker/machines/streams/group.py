@@ -16,7 +16,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from redbroker.base.later_fields import later_fields
+from redbroker.base.later_fields import extract_unknown_fields
 from redbroker.machines.group import STREAMS_PROTOCOL, Session
 from redbroker.machines.members import has_deadline_before
 from redbroker.machines.streams.assignor import Candidate, Task, Tasks, assign
@@ -83,7 +83,7 @@ class StreamsGroup:
         """Whether the target of the group's epoch is not computed yet."""
         return self.epoch > self.target_epoch
 
-    def sessions(self) -> dict[str, Session]:
+    def build_sessions(self) -> dict[str, Session]:
         """Return the session of each member, by member id.
 
         None counts as reconciled: every heartbeat must reach the state machine, because its response has a status.
@@ -109,18 +109,18 @@ class StreamsGroup:
             deadlines_ms.append(self.delayed_until_ms)
         return min(deadlines_ms, default=None)
 
-    def not_before(self, due_ms: int) -> StreamsGroup:
+    def postpone_deadlines(self, due_ms: int) -> StreamsGroup:
         """Return the group with the members' earlier deadlines postponed to `due_ms`; the same object if none is."""
         if not has_deadline_before(self.members, due_ms):
             return self
-        members = {member_id: member.not_before(due_ms) for member_id, member in self.members.items()}
+        members = {member_id: member.postpone_deadlines(due_ms) for member_id, member in self.members.items()}
         return replace(self, members=members)
 
-    def subscribed(self, topic: str) -> bool:
+    def is_subscribed(self, topic: str) -> bool:
         """Return whether the group has members, and its topology reads this topic."""
         return bool(self.members) and topic in self.topology.sources
 
-    def sources(self) -> dict[str, dict[str, int]]:
+    def collect_sources(self) -> dict[str, dict[str, int]]:
         """Return the existing topics that each subtopology reads: `{subtopology id: {topic: number of partitions}}`."""
         sources = {}
         for subtopology in self.topology.subtopologies:
@@ -128,12 +128,12 @@ class StreamsGroup:
             sources[subtopology.id] = {name: self.topics[name].partitions for name in existing_names}
         return sources
 
-    def owners(self) -> dict[str, str]:
+    def describe_owners(self) -> dict[str, str]:
         """Return who reads each partition in an active task: `topic:partition` -> `member_id epoch client_id host`.
 
         The epoch is that in which the member got the task. Commits with an older member epoch are checked by it.
         """
-        sources = self.sources()
+        sources = self.collect_sources()
         owners = {}
         for member in self.members.values():
             for (subtopology, partition), epoch in member.since.items():
@@ -177,22 +177,22 @@ def from_json(value: Mapping[str, Any]) -> StreamsGroup:
     topics = {name: KnownTopic(*stored[:2]) for name, stored in value["topics"].items()}
     return StreamsGroup(
         topology=topology,
-        configured=configured_with(topology, topics),
+        configured=configure_topology(topology, topics),
         topics=topics,
         members={member_id: member_from_json(member_id, stored) for member_id, stored in value["members"].items()},
         target={member_id: tasks_from_json(stored) for member_id, stored in value["target"].items()},
-        extra=later_fields(value, FIELDS),
+        extra=extract_unknown_fields(value, FIELDS),
         **{name: value[name] for name in VERBATIM_FIELDS},
     )
 
 
-def configured_with(topology: Topology, topics: Mapping[str, KnownTopic]) -> Configured:
+def configure_topology(topology: Topology, topics: Mapping[str, KnownTopic]) -> Configured:
     """Return the numbers of tasks, the missing topics and the problem of a topology, if exactly these topics exist."""
     return configure(topology, {name: topic.partitions for name, topic in topics.items()})
 
 
-def partitions_of(tasks: Iterable[Task], sources: Mapping[str, Mapping[str, int]]) -> dict[str, list[int]]:
-    """Return the partitions that these tasks read, by topic. `sources` is the result of `StreamsGroup.sources`."""
+def list_task_partitions(tasks: Iterable[Task], sources: Mapping[str, Mapping[str, int]]) -> dict[str, list[int]]:
+    """Return the partitions that these tasks read, by topic. `sources` is the result of `StreamsGroup.collect_sources`."""
     partitions_by_topic: dict[str, list[int]] = {}
     for subtopology, partition in sorted(tasks):
         for topic, partition_count in sources[subtopology].items():

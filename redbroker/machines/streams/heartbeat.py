@@ -20,14 +20,14 @@ from redbroker.machines.streams.assignor import Task, Tasks
 from redbroker.machines.streams.group import (
     StreamsGroup,
     compute_target,
-    configured_with,
-    partitions_of,
+    configure_topology,
+    list_task_partitions,
     remove_members,
 )
 from redbroker.machines.streams.internal_topics import Status
 from redbroker.machines.streams.member import NO_TASKS, Client, Member, advance
 from redbroker.machines.streams.topology import InternalTopic, Topology
-from redbroker.machines.subscriptions import resolve
+from redbroker.machines.subscriptions import resolve_subscriptions
 
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
@@ -141,8 +141,8 @@ def join(
     full, the instance id is in use, or the member has another topology that is not an older one.
     """
     if group is None:
-        topics, _ = resolve(topology.topics, search_keys=(), catalogue=context.catalogue)
-        group = StreamsGroup(topology, configured_with(topology, topics), topics)
+        topics, _ = resolve_subscriptions(topology.topics, search_keys=(), catalogue=context.catalogue)
+        group = StreamsGroup(topology, configure_topology(topology, topics), topics)
     member = find_static_member(group.members, event.instance_id) or group.members.get(event.member_id)
     if member is None and len(group.members) >= settings.group_consumer_max_size:
         raise KafkaError(ErrorCode.GROUP_MAX_SIZE_REACHED, f"The group has {len(group.members)} members.")
@@ -293,7 +293,7 @@ def update_group(
     Its epoch increases if one of them has changed in a way that needs a new assignment. The first member of an empty
     group begins the initial delay.
     """
-    topics, _ = resolve(group.topology.topics, search_keys=(), catalogue=context.catalogue)
+    topics, _ = resolve_subscriptions(group.topology.topics, search_keys=(), catalogue=context.catalogue)
     standby_replicas = settings.group_streams_num_standby_replicas
     required_tags = settings.group_streams_rack_aware_assignment_tags
     old_member = group.members.get(member.id)
@@ -304,7 +304,7 @@ def update_group(
     return replace(
         group,
         topics=topics,
-        configured=configured_with(group.topology, topics) if topics_changed else group.configured,
+        configured=configure_topology(group.topology, topics) if topics_changed else group.configured,
         members={**group.members, member.id: member},
         epoch=group.epoch + 1 if member_changed or topics_changed or settings_changed else group.epoch,
         delayed_until_ms=now_ms + delay_ms if delay_ms else group.delayed_until_ms,
@@ -397,11 +397,11 @@ def collect_statuses(group: StreamsGroup, member: Member) -> Iterator[tuple[Stat
 
 def list_endpoints(group: StreamsGroup) -> list[EndpointPartitions]:
     """Return the endpoint of each member that has one, with the partitions of its active and standby tasks."""
-    sources = group.sources()
+    sources = group.collect_sources()
     endpoints = []
     for member in group.members.values():
         if member.client.endpoint:
-            active = partitions_of(member.assigned.active, sources)
-            standby = partitions_of(member.assigned.standby, sources)
+            active = list_task_partitions(member.assigned.active, sources)
+            standby = list_task_partitions(member.assigned.standby, sources)
             endpoints.append(EndpointPartitions(member.client.endpoint, active, standby))
     return endpoints

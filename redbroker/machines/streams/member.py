@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any
 
-from redbroker.base.later_fields import later_fields
+from redbroker.base.later_fields import extract_unknown_fields
 from redbroker.machines.group import LaterValue
 from redbroker.machines.reconciliation import (
     LEAVE_STATIC,
@@ -104,7 +104,7 @@ class Member:
         """Its deadline to revoke tasks, if it has to."""
         return [] if self.revoke_by_ms is None else [self.revoke_by_ms]
 
-    def not_before(self, due_ms: int) -> Member:
+    def postpone_deadlines(self, due_ms: int) -> Member:
         """Return the member with its deadline postponed to `due_ms`, if it has an earlier one."""
         return self if self.revoke_by_ms is None else replace(self, revoke_by_ms=max(self.revoke_by_ms, due_ms))
 
@@ -249,5 +249,5 @@ def member_from_json(member_id: str, value: Mapping[str, Any]) -> Member:
         revoke_by_ms=value["revoke_by_ms"],
         offsets=task_numbers_from_json(value["offsets"]),
         end_offsets=task_numbers_from_json(value["end_offsets"]),
-        extra=later_fields(value, FIELDS),
+        extra=extract_unknown_fields(value, FIELDS),
     )

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.later_fields import later_fields
+from redbroker.base.later_fields import extract_unknown_fields
 
 TOPIC_NAME = re.compile(r"(?!\.{1,2}\Z)[A-Za-z0-9._-]{1,249}")
 ID_CHARACTERS_MAX = 50
@@ -83,7 +83,7 @@ class Topology:
         return frozenset(names)
 
     @property
-    def internal(self) -> frozenset[str]:
+    def internal_topics(self) -> frozenset[str]:
         """The topics that the coordinator creates: repartition topics, and changelogs that are not source topics."""
         names: set[str] = set()
         for subtopology in self.subtopologies:
@@ -95,10 +95,10 @@ class Topology:
     @property
     def topics(self) -> frozenset[str]:
         """The topics whose partitions matter: the sources and the changelogs."""
-        return self.sources | self.internal
+        return self.sources | self.internal_topics
 
     @property
-    def names(self) -> frozenset[str]:
+    def all_topic_names(self) -> frozenset[str]:
         """All topics, also those that are only written. A member needs the permission to describe them."""
         sinks = (subtopology.repartition_sinks for subtopology in self.subtopologies)
         return self.topics.union(*sinks)
@@ -179,10 +179,10 @@ def _copartition_from_json(stored: Mapping[str, Any]) -> Copartition:
 
 def _read_extra(stored: Mapping[str, Any], stored_class: type[Any]) -> Mapping[str, Any]:
     """Return the stored fields that this dataclass does not have: a later version has added them."""
-    return later_fields(stored, stored_class.__dataclass_fields__.keys() - {"extra"})
+    return extract_unknown_fields(stored, stored_class.__dataclass_fields__.keys() - {"extra"})
 
 
-def check(topology: Topology) -> None:
+def check_topology(topology: Topology) -> None:
     """Raise `KafkaError` for a topology that no group can have, whichever topics exist. The order is Kafka's."""
     check_names(topology)
     patterns: list[str] = []
@@ -214,7 +214,7 @@ def check_names(topology: Topology) -> None:
 
     This is the first part of `check`. Kafka checks the permissions for the topics after it, and before the other parts.
     """
-    names = topology.names
+    names = topology.all_topic_names
     if reserved := names & RESERVED_TOPICS:
         raise build_topology_error(
             f"A topology cannot use Kafka's own topics: {format_names(reserved)}. fix: use other topics"

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from redbroker.admin.counts import count_records_between
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.reports import catalog
-from redbroker.app.retries import PREFIX, History, history_of
+from redbroker.app.retries import HEADER_PREFIX, History, parse_history
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.client.types import ConsumerRecord
@@ -48,14 +48,14 @@ class DeadLetter(NamedTuple):
     def get_failure_header(self, name: str) -> str:
         """Return a header that the failure has added, such as `cause`, as a string. It is empty if there is none."""
         for key, value in self.record.headers:
-            if key == PREFIX + name:
+            if key == HEADER_PREFIX + name:
                 return bytes(value or b"").decode(errors="replace")
         return ""
 
     @property
     def headers(self) -> list[tuple[str, bytes | None]]:
         """The record's own headers, without those that the failure added."""
-        return [(key, value) for key, value in self.record.headers if not key.startswith(PREFIX)]
+        return [(key, value) for key, value in self.record.headers if not key.startswith(HEADER_PREFIX)]
 
 
 def parse_dead_letter(topic: Topic, partition: int, record: Record) -> DeadLetter | None:
@@ -65,7 +65,7 @@ def parse_dead_letter(topic: Topic, partition: int, record: Record) -> DeadLette
     topic again with all their headers.
     """
     record = _convert_share_group_headers(record)
-    history = history_of(ConsumerRecord(topic.name, partition, *record))
+    history = parse_history(ConsumerRecord(topic.name, partition, *record))
     is_dead = history.attempts and not history.due_ms and history.topic != topic.name
     return DeadLetter(partition, record, history) if is_dead else None
 
@@ -88,19 +88,19 @@ def _convert_share_group_headers(record: Record) -> Record:
         timestamp_ms,
     )
     failure_headers = [
-        (PREFIX + "attempt", kafka_headers.get("delivery.count", b"1")),
-        (PREFIX + "group", kafka_headers.get("group", b"")),
-        (PREFIX + "origin", origin),
-        (PREFIX + "cause", kafka_headers.get("message", b"")),
+        (HEADER_PREFIX + "attempt", kafka_headers.get("delivery.count", b"1")),
+        (HEADER_PREFIX + "group", kafka_headers.get("group", b"")),
+        (HEADER_PREFIX + "origin", origin),
+        (HEADER_PREFIX + "cause", kafka_headers.get("message", b"")),
     ]
-    own_headers = [(key, value) for key, value in record.headers if not key.startswith((KAFKA_PREFIX, PREFIX))]
+    own_headers = [(key, value) for key, value in record.headers if not key.startswith((KAFKA_PREFIX, HEADER_PREFIX))]
     return record._replace(headers=[*own_headers, *failure_headers])
 
 
 async def find_dead_letter_topics(cluster: Cluster, topics: Sequence[Topic] | None = None) -> list[Topic]:
     """Return those of the topics, or of all, that the caller may read and whose newest record is a dead letter."""
     if topics is None:
-        topics = sorted(cluster.topics().values(), key=lambda topic: topic.name)
+        topics = sorted(cluster.get_topics().values(), key=lambda topic: topic.name)
     readable_topics = [topic for topic in topics if cluster.is_readable(topic.name)]
     dead_letter_topics: list[Topic] = []
     for chunk in split_into_chunks(readable_topics, TOPICS_AT_ONCE):

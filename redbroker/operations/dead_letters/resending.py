@@ -17,9 +17,10 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from redbroker.base.background import shielded
+from redbroker.base.background import await_shielded
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
-from redbroker.base.retry_topics import KEPT, RESUME
+from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS
+from redbroker.base.units import format_count
 from redbroker.client.errors import BrokenBatchError
 from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges
 from redbroker.engine.shares.dead_letters import MESSAGES
@@ -31,7 +32,6 @@ from redbroker.operations.dead_letters.letters import (
     read_dead_letters,
     resolve_span,
 )
-from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -95,7 +95,7 @@ async def resend(
     async with (
         _hold_lease(sender),
         sender.producer,
-        cluster.caller.changing("resend dead letters", topic=topic.name) as audit_fields,
+        cluster.caller.audit_block("resend dead letters", topic=topic.name) as audit_fields,
     ):
         resent_offsets = await load_resent_offsets(cluster, topic)
         starts, ends = span or await resolve_span(cluster, topic, selection.positions)
@@ -107,7 +107,7 @@ async def resend(
         try:
             await run.send_span(starts, ends, deadline_s)
         except KafkaError as error:
-            note = f"{counted(outcome.sent.total(), 'letter')} resent. To continue, repeat this."
+            note = f"{format_count(outcome.sent.total(), 'letter')} resent. To continue, repeat this."
             if run.chunk:
                 note += f" It may send up to {len(run.chunk)} twice."
             error.add_note(note)
@@ -235,7 +235,7 @@ def _extract_failed_part(dead_letter: DeadLetter) -> DeadLetter:
     that has failed. Then the result has these instead.
     """
     headers = dict(dead_letter.record.headers)
-    topic, key, value = (headers.get(name) for name in RESUME)
+    topic, key, value = (headers.get(name) for name in RESUME_HEADERS)
     if not topic:
         return dead_letter
     record = dead_letter.record._replace(key=key, value=value)
@@ -261,7 +261,7 @@ async def _find_obstacle(
         return "it has no copy of its record. Fix: set errors.deadletterqueue.copy.record.enable=true for the group"
     if ":" in origin:
         return f"it comes from the operation {origin}, and not from a topic"
-    reason_to_keep = dict(record.headers).get(KEPT)
+    reason_to_keep = dict(record.headers).get(KEPT_HEADER)
     if reason_to_keep and not is_named:
         reason = bytes(reason_to_keep).decode(errors="replace")
         return f"{reason}. Fix: to send it anyway, name it in `redbroker dlq resend`"
@@ -280,7 +280,7 @@ async def _finish_despite_cancellation(work: Coroutine[Any, Any, None]) -> None:
     """Await the work. If Ctrl-C cancels this task meanwhile, let the work finish, and then raise `CancelledError`."""
     task = asyncio.ensure_future(work)
     try:
-        await shielded(task)
+        await await_shielded(task)
     except asyncio.CancelledError:
         await task
         raise

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.admin.counts import count_records_between
 from redbroker.admin.over_redis import OverRedis
-from redbroker.app.retries import history_of
-from redbroker.base.errors import raised
+from redbroker.app.retries import parse_history
+from redbroker.base.errors import value_or_raise
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.client.types import ConsumerRecord
-from redbroker.engine.groups.lag import first_unread
+from redbroker.engine.groups.lag import find_first_unread_offset
 from redbroker.operations.records.nearest import read_nearest_record
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ async def _summarize_topic(engine: Engine, topic: Topic) -> WaitingRetries | Non
     """Return what waits in a retry topic, or None if nothing does. The headers of its last records name its group."""
     partitions = range(topic.partitions)
     results = await engine.log.bounds([(topic, partition) for partition in partitions])
-    logs = [raised(result) for result in results]
+    logs = [value_or_raise(result) for result in results]
     last_offsets = {
         partition: log.high_watermark - 1
         for partition, log in enumerate(logs)
@@ -68,7 +68,9 @@ async def _summarize_topic(engine: Engine, topic: Topic) -> WaitingRetries | Non
     commits = await engine.offsets.fetch(
         group_name, [TopicPartition(topic.name, partition) for partition in partitions]
     )
-    starts = {partition: first_unread(commit, logs[partition]) for (_, partition), commit in commits.items()}
+    starts = {
+        partition: find_first_unread_offset(commit, logs[partition]) for (_, partition), commit in commits.items()
+    }
     ends = {partition: logs[partition].high_watermark for partition in starts}
     unread_counts = await count_records_between(OverRedis(engine), topic, starts, ends)
     unread_count = sum(unread_counts.values())
@@ -100,5 +102,5 @@ async def _read_histories(
     for partition, offset in offsets.items():
         record = await read_nearest_record(OverRedis(engine), topic, partition, offset, step)
         if record:
-            histories.append(history_of(ConsumerRecord(topic.name, partition, *record)))
+            histories.append(parse_history(ConsumerRecord(topic.name, partition, *record)))
     return histories

@@ -18,13 +18,13 @@ from redbroker.admin.remote.producer import PortProducer
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.client.producer.producer import Producer
-from redbroker.engine.interface import on_redis
-from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges, save_resent, take_resending
-from redbroker.engine.shares.delayed import Place, new_id
+from redbroker.engine.interface import require_redis
+from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges, save_resent, take_resend_lease
+from redbroker.engine.shares.delayed import RecordLocation, new_id
 from redbroker.jobs.origin import Origin
-from redbroker.jobs.records import ID, OWN_ID, UNIQUE_PARTITION, unique_of, wants_result
-from redbroker.jobs.repeated import repeated
-from redbroker.remote.brokers import checked
+from redbroker.jobs.records import GENERATED_ID, ID_HEADER, UNIQUE_PARTITION, read_unique_key, wants_result
+from redbroker.jobs.repeated import call_with_retries
+from redbroker.remote.brokers import raise_if_error
 from redbroker.wire.records import Record, build_batch
 
 if TYPE_CHECKING:
@@ -71,7 +71,7 @@ class RedisSender:
     """A `Sender` with the SDK's producer."""
 
     def __init__(self, connection: Connection, topic: Topic, caller: Caller | None = None) -> None:
-        self._engine = on_redis(connection.engine)
+        self._engine = require_redis(connection.engine)
         self.topic = topic
         self._lease_id = uuid4().hex
         self.cluster = OverRedis(self._engine, caller)
@@ -80,7 +80,7 @@ class RedisSender:
     async def lease(self, *, release: bool = False) -> int:
         first_partition = self._engine.log.partitions.get(self.topic, 0)  # it keeps the lease of the whole topic
         duration_ms = 0 if release else LEASE_MS
-        return await take_resending(self._engine.storage, first_partition, self._lease_id, duration_ms)
+        return await take_resend_lease(self._engine.storage, first_partition, self._lease_id, duration_ms)
 
     async def mark_resent(self, positions: Sequence[tuple[int, int]], resent_offsets: Sequence[OffsetRanges]) -> None:
         changed_partitions = {partition for partition, _ in positions}
@@ -101,29 +101,29 @@ class RedisSender:
         if topic is None:
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {history.topic}")
 
-        old_id = (dict(record.headers).get(ID) or b"").decode(errors="replace")
+        old_id = (dict(record.headers).get(ID_HEADER) or b"").decode(errors="replace")
         failed_result = None
-        if wants_result(record) and OWN_ID.fullmatch(old_id):
+        if wants_result(record) and GENERATED_ID.fullmatch(old_id):
             result = await engine.results.read(old_id)
             if result and result.queue == history.group and result.has_failed:
                 failed_result = result
         job_id = old_id if failed_result else new_id()
 
-        if unique := unique_of(record):
+        if unique := read_unique_key(record):
             if not await self._add_unique_job(topic, history.group, record, job_id, reuses_id=bool(failed_result)):
                 return UNIQUE_IS_TAKEN
-            location = Place(topic, UNIQUE_PARTITION, job_id, unique=unique)
+            location = RecordLocation(topic, UNIQUE_PARTITION, job_id, unique=unique)
         else:
             partition = _find_original_partition(dead_letter, topic)
             sent = await self.producer.send(
                 topic.name, record.value, key=record.key, headers=record.headers, partition=partition
             )
-            location = Place(topic, sent.partition, job_id, sent.offset)
+            location = RecordLocation(topic, sent.partition, job_id, sent.offset)
 
         if failed_result:
-            origin = dataclasses.replace(Origin.of(failed_result).at(location), due_ms=0)
+            origin = dataclasses.replace(Origin.from_state(failed_result).with_location(location), due_ms=0)
             reopen_result = partial(engine.results.reopen, job_id, failed_result, origin.pack(), topic=topic.name)
-            await repeated(reopen_result, DELIVERY_TIMEOUT_S)
+            await call_with_retries(reopen_result, DELIVERY_TIMEOUT_S)
         return ""
 
     async def _add_unique_job(self, topic: Topic, queue: str, job: Record, job_id: str, *, reuses_id: bool) -> bool:
@@ -144,10 +144,10 @@ class RedisSender:
             batch,
             due_at_once,
             id=job_id,
-            unique=unique_of(job),
+            unique=read_unique_key(job),
             ended=job_id if reuses_id else "",
         )
-        id_with_this_unique = await repeated(add, DELIVERY_TIMEOUT_S)
+        id_with_this_unique = await call_with_retries(add, DELIVERY_TIMEOUT_S)
         return id_with_this_unique == job_id
 
 
@@ -181,23 +181,23 @@ class PortSender:
         A job with a unique string gets a new id here. Its result needs the old one, so with `result=` it is not sent.
         """
         record = dead_letter.record._replace(headers=dead_letter.headers)
-        if unique_of(record):
+        if read_unique_key(record):
             if wants_result(record):
                 return "a job with unique= and result= can only be sent over Redis"
             return await self._add_unique_job(dead_letter, record)
         topic_name = dead_letter.history.topic
-        partition = _find_original_partition(dead_letter, self.cluster.topics()[topic_name])
+        partition = _find_original_partition(dead_letter, self.cluster.get_topics()[topic_name])
         await self.producer.send(topic_name, record.value, key=record.key, headers=record.headers, partition=partition)
         return ""
 
     async def _add_unique_job(self, dead_letter: DeadLetter, job: Record) -> str:
         """Ask a worker to add a job with a unique string to its queue. Return why it did not, or an empty string."""
         job_id = new_id()
-        topic = self.cluster.topics()[dead_letter.history.topic]
+        topic = self.cluster.get_topics()[dead_letter.history.topic]
         arguments = {
             "number": UNIQUE_PARTITION,
             "id": job_id,
-            "unique": unique_of(job),
+            "unique": read_unique_key(job),
             "due_ms": 0,
             "delay_ms": 0,
             "findable": False,
@@ -211,12 +211,12 @@ class PortSender:
         }
 
         async def add() -> Any:
-            response = checked(await self.cluster.connection.ask("call_queues", calls=[call]))
+            response = raise_if_error(await self.cluster.connection.ask("call_queues", calls=[call]))
             [result] = response.results
-            return checked(result)
+            return raise_if_error(result)
 
         try:
-            result = await repeated(add, DELIVERY_TIMEOUT_S)
+            result = await call_with_retries(add, DELIVERY_TIMEOUT_S)
         except KafkaError as error:
             if error.code is not ErrorCode.UNSUPPORTED_VERSION:
                 raise
@@ -229,7 +229,9 @@ class PortSender:
         connection = self.cluster.connection
 
         async def ask() -> Any:
-            return checked(await connection.ask("mark_resent", topic=self.topic.name, holder=self._lease_id, **fields))
+            return raise_if_error(
+                await connection.ask("mark_resent", topic=self.topic.name, holder=self._lease_id, **fields)
+            )
 
         timeout_s = self.cluster.settings.storage_timeout_ms / 1_000
         response = await Backoff(0.1, 1.0).retry(ask, within_s=timeout_s)
@@ -238,7 +240,7 @@ class PortSender:
 
 def _build_job_batch(job: Record, job_id: str) -> bytes:
     """Return a batch with only this job, with the current time, and with `job_id` in its id header if it has one."""
-    headers = [(name, job_id.encode() if name == ID else value) for name, value in job.headers]
+    headers = [(name, job_id.encode() if name == ID_HEADER else value) for name, value in job.headers]
     now_ms = int(time.time() * 1000)
     return build_batch([job._replace(offset=0, timestamp=now_ms, headers=headers)])
 

@@ -12,14 +12,14 @@ from pathlib import Path
 from stat import S_IROTH
 from typing import TYPE_CHECKING
 
-from redbroker.broker.connections.tls import covers
-from redbroker.broker.listeners import Listener, listeners_of
+from redbroker.broker.connections.tls import is_valid_for_host
+from redbroker.broker.listeners import Listener, load_checked_listeners
 from redbroker.engine.redis.checks import Finding
 from redbroker.operations.wording import format_duration
 from redbroker.security.addresses import is_loopback
 from redbroker.settings.config import Settings, SettingsError
 from redbroker.settings.pem import read_certificates
-from redbroker.settings.secret_files import SECRET_FILES
+from redbroker.settings.secret_files import SECRET_FILE_SUFFIXES
 
 if TYPE_CHECKING:
     from redbroker.engine.metadata.rendezvous import Worker
@@ -35,7 +35,7 @@ def check_settings(settings: Settings) -> list[Finding]:
     findings = []
     listeners = []
     try:
-        listeners = listeners_of(settings)
+        listeners = load_checked_listeners(settings)
     except SettingsError as error:
         sentence, _, fix = str(error).rstrip(".").partition("; fix: ")
         findings.append(
@@ -78,7 +78,7 @@ def check_listener(listener: Listener) -> Iterable[Finding]:
 
 def check_permissions(settings: Settings, listeners: Sequence[Listener]) -> Iterable[Finding]:
     """Find settings with which users have permissions that no ACL gives them."""
-    login_listeners = [listener for listener in listeners if listener.names_clients]
+    login_listeners = [listener for listener in listeners if listener.identifies_clients]
     if login_listeners and settings.acls is False:
         yield Finding(
             level="note",
@@ -101,7 +101,7 @@ def check_permissions(settings: Settings, listeners: Sequence[Listener]) -> Iter
 
 def check_files(settings: Settings) -> Iterable[Finding]:
     """Find files with secrets that every user of this machine can read."""
-    names = [name for name in type(settings).model_fields if name.endswith(SECRET_FILES)]
+    names = [name for name in type(settings).model_fields if name.endswith(SECRET_FILE_SUFFIXES)]
     if settings.tls_key_file is None:  # then the file of the certificate contains the key, too
         names.append("tls_cert_file")
     for name in names:
@@ -144,8 +144,8 @@ def check_certificates(settings: Settings, listeners: Iterable[Listener]) -> Ite
         if not is_for_listeners:
             continue
         for listener in listeners:
-            host = listener.address(0)[0]  # only the advertised host matters here, not the port
-            if listener.tls and not covers(certificate, host):
+            host = listener.get_advertised_address(0)[0]  # only the advertised host matters here, not the port
+            if listener.tls and not is_valid_for_host(certificate, host):
                 yield Finding(
                     level="note",
                     server=f"listener {listener.name}",

@@ -13,7 +13,7 @@ from redbroker.engine.redis.checks import Finding
 from redbroker.engine.redis.exposure import check_exposure
 from redbroker.engine.redis.inspection import check_memory, check_quorum, inspect
 from redbroker.engine.redis.permissions import check_permissions
-from redbroker.engine.storage_url import storage_name
+from redbroker.engine.storage_url import format_storage_name
 from redbroker.operations.doctor.exposure import RENEWAL_FIX, check_workers, find_expiring_certificates
 from redbroker.operations.doctor.tier_findings import check_tier
 from redbroker.operations.rules import check_rules
@@ -53,7 +53,7 @@ async def examine(settings: Settings, *, uses_bucket: bool = True) -> tuple[Stor
     are checked anyway: their settings are often the cause.
     """
     settings = settings.model_copy(update={"strict": False})  # strict stops at the first risk
-    facts: StorageFacts = {"storage": storage_name(settings.storage_url)}
+    facts: StorageFacts = {"storage": format_storage_name(settings.storage_url)}
     try:
         async with Engine.open(settings) as engine:
             _add_engine_facts(facts, engine)
@@ -78,7 +78,9 @@ def _add_engine_facts(facts: StorageFacts, engine: Engine) -> None:
     facts["replicas_known_from"] = durability.source
     facts["acks_all"] = describe_acks_all(durability)
     facts["copies_for_acks_all"] = durability.copies_default
-    facts["copies_by_master"] = {master: durability.copies(None, slot) for master, slot in slots_by_master.items()}
+    facts["copies_by_master"] = {
+        master: durability.required_copies(None, slot) for master, slot in slots_by_master.items()
+    }
     facts["workers"] = [str(worker) for worker in engine.workers.live()]
     facts["topics"] = len(engine.topics.all())
     facts["cluster_id"] = engine.cluster_id
@@ -95,7 +97,7 @@ async def _check_cluster(engine: Engine, settings: Settings) -> list[Finding]:
     findings += await check_exposure(storage, settings)
     findings += await check_quorum(storage)
     findings += check_workers(engine.workers.live())
-    for address in await engine.workers.missing():
+    for address in await engine.workers.find_missing():
         findings.append(
             Finding(
                 level="note",
@@ -151,8 +153,8 @@ def describe_acks_all(durability: Durability) -> str:
             description += f": writes continue if {copies - copies_needed} of {copies} copies fail"
         return description
     if not durability.waits_for_all or copies == 1:
-        return f"waits for {durability}{durability.choice()}"
+        return f"waits for {durability}{durability.format_copies_advice()}"
     return (
-        f"waits for all copies{durability.choice()}. With voters, they continue without this risk (redbroker cluster);"
+        f"waits for all copies{durability.format_copies_advice()}. With voters, they continue without this risk (redbroker cluster);"
         " managed Redis does not allow voters"
     )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.operations.wording import counted
+from redbroker.base.units import format_count
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -53,13 +53,13 @@ def assess_health(overview: Overview) -> Health:
     if len(lagging_copies) > 1:
         problems.append(f"{len(lagging_copies) - 1} more are not")
     if missing_voters:
-        problems.append(f"{counted(missing_voters, 'voter')} missing")
+        problems.append(f"{format_count(missing_voters, 'voter')} missing")
     if problems:
         return Health(MISSING, f"writes continue, but {', '.join(problems)}")
     if report.leader is None:
         return Health(MISSING, "the voters elect a leader")
 
-    sentence = f"all is well: {len(copies)} copies in sync, {counted(voter_count, 'voter')}"
+    sentence = f"all is well: {len(copies)} copies in sync, {format_count(voter_count, 'voter')}"
     if state.elections_by_redis:
         sentence += ". Redis still selects the masters: `redbroker cluster adopt --finish`"
     return Health(WELL, sentence)

@@ -6,17 +6,18 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from redbroker.admin.over_redis import OverRedis
-from redbroker.admin.topics import bounds_of
+from redbroker.admin.topics import load_all_bounds
 from redbroker.base.errors import KafkaError
+from redbroker.base.units import format_count
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.features import TIER
 from redbroker.engine.redis.checks import Finding
 from redbroker.engine.tier.bucket import Bucket
-from redbroker.engine.tier.failures import read_tier
+from redbroker.engine.tier.failures import load_url_and_failures
 from redbroker.engine.tier.owner import ONLY_READ, Owner
 from redbroker.engine.tier.stats import FAILURES
-from redbroker.engine.tier.status import overdue, tier_status
-from redbroker.operations.wording import counted, format_duration, format_size
+from redbroker.engine.tier.status import compute_overdue, load_tier_status
+from redbroker.operations.wording import format_duration, format_size
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -35,7 +36,7 @@ async def check_tier(engine: Engine, *, uses_bucket: bool = True) -> tuple[str, 
 
     With `uses_bucket`, the bucket itself is tested, too.
     """
-    stored_url, failures = await read_tier(engine.storage, MetaKeys(engine.settings.key_prefix))
+    stored_url, failures = await load_url_and_failures(engine.storage, MetaKeys(engine.settings.key_prefix))
     url = stored_url or engine.settings.tier_url or ""
     topics = [topic for topic in engine.topics.all().values() if topic.tiered]
     topics.sort(key=lambda topic: topic.name)
@@ -62,7 +63,7 @@ async def check_bucket(engine: Engine, url: str) -> list[Finding]:
     except KafkaError as error:
         return [_describe_bucket_error(error, has_worker_environment=bool(engine.settings.tier_url))]
     if ownership != IS_OWNER:
-        sentence, fix = owner.reason(ownership)
+        sentence, fix = owner.explain(ownership)
         return [
             Finding(
                 level="note" if ownership == ONLY_READ else "risk",
@@ -161,14 +162,16 @@ async def check_copies(engine: Engine, topics: Iterable[Topic]) -> list[Finding]
     """Find topics with records that should have been copied to the bucket more than `OVERDUE_S_MAX` ago."""
     findings = []
     for topic in topics:
-        await bounds_of(OverRedis(engine), topic)  # opens logs that were never used
+        await load_all_bounds(OverRedis(engine), topic)  # opens logs that were never used
         partitions = [(topic, partition) for partition in range(topic.partitions)]
-        states = await tier_status(engine.storage, engine.settings, partitions)
-        backlogs = [overdue(state, topic, engine.settings) for state in states if not isinstance(state, KafkaError)]
+        states = await load_tier_status(engine.storage, engine.settings, partitions)
+        backlogs = [
+            compute_overdue(state, topic, engine.settings) for state in states if not isinstance(state, KafkaError)
+        ]
         longest_s = max((backlog.seconds for backlog in backlogs), default=0)
         if longest_s > OVERDUE_S_MAX:
             overdue_bytes = sum(backlog.nbytes for backlog in backlogs)
-            amount = f"{format_size(overdue_bytes)} of {counted(topic.partitions, 'partition')}"
+            amount = f"{format_size(overdue_bytes)} of {format_count(topic.partitions, 'partition')}"
             findings.append(
                 Finding(
                     level="risk",

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
-from redbroker.settings.kafka_configs.values import parse_config
+from redbroker.settings.kafka_configs.values import parse_topic_config
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -85,7 +85,7 @@ class ConfigCopy:
             if name.startswith(CLUSTER_SPECIFIC_PREFIXES) or name not in TOPIC_CONFIGS:
                 continue
             try:
-                configs[name] = parse_config(name, value)
+                configs[name] = parse_topic_config(name, value)
             except KafkaError as error:
                 log.warning("Topic %s gets another value: %s", topic, error.message)
         return configs

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.folded_log import FoldedLog
+from redbroker.base.folded_log import RateLimitedLog
 from redbroker.base.types import TopicPartition, split_into_chunks
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ class Copies:
         """Partitions that wait, after an error or at the beginning."""
         self._needs_reassign = False  # whether the source must read other partitions, or from other positions on
         self._next_resume_s = 0.0
-        self._log = FoldedLog(log)
+        self._log = RateLimitedLog(log)
 
     @property
     def positions(self) -> dict[TopicPartition, int]:

@@ -11,9 +11,9 @@ import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.types import TopicPartition, split_into_chunks
-from redbroker.engine.groups.offsets import MIRRORED, NO_COMMIT, Commit, field
+from redbroker.engine.groups.offsets import MIRRORED, NO_COMMIT, Commit, encode_partition_field
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -54,7 +54,7 @@ class GroupCopy:
     ) -> KafkaError | None:
         """Copy the offsets of one group. Return the error, if any; a group that has members here is just skipped."""
         try:
-            kafka_offsets = raised(offsets_or_error)
+            kafka_offsets = value_or_raise(offsets_or_error)
             partitions = kafka_offsets.keys() & log_ends.keys()
             offsets = {partition: min(kafka_offsets[partition], log_ends[partition]) for partition in partitions}
             if offsets:
@@ -70,13 +70,13 @@ class GroupCopy:
         Unchanged ones are stored again after `RECOPY_S`. If an entry changes meanwhile, nothing is stored, and the next
         call tries again.
         """
-        stored = {key: (entry, commit) for key, entry, commit in await self._engine.offsets.entries(name)}
+        stored = {key: (entry, commit) for key, entry, commit in await self._engine.offsets.load_entries(name)}
         recopy_before_ms = (time.time() - RECOPY_S) * 1000
         unmoved_topics = set()
         commits = []
         expected_entries = []
         for partition, offset in offsets.items():
-            entry, stored_commit = stored.get(field(partition), (b"", NO_COMMIT))
+            entry, stored_commit = stored.get(encode_partition_field(partition), (b"", NO_COMMIT))
             is_from_consumer = entry and not entry.endswith(MIRRORED)
             if is_from_consumer:
                 continue

@@ -20,9 +20,10 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, NamedTuple
 from uuid import UUID
 
-from redbroker.base.errors import ErrorCode, KafkaError, UsageError, raised
-from redbroker.base.folded_log import FoldedLog
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, value_or_raise
+from redbroker.base.folded_log import RateLimitedLog
 from redbroker.base.types import TopicPartition, split_into_chunks
+from redbroker.base.units import format_count
 from redbroker.engine.metadata.mirrors import MirrorSigns
 from redbroker.engine.metadata.topic import FINISHED
 from redbroker.operations.mirror.config_copy import LAST_COPIED_CONFIG, ConfigCopy
@@ -30,7 +31,6 @@ from redbroker.operations.mirror.copies import CREATED_AGAIN, TAKEN, Copies
 from redbroker.operations.mirror.group_copy import GroupCopy
 from redbroker.operations.mirror.left import count_records_left
 from redbroker.operations.mirror.partition_copy import PartitionCopy, find_copied_end
-from redbroker.operations.wording import counted
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -83,7 +83,7 @@ class Mirror:
         self._copies = Copies(source, self._reject, on_copied)
         self._configs = ConfigCopy(engine, source)
         self._groups = GroupCopy(engine)
-        self._log = FoldedLog(log)
+        self._log = RateLimitedLog(log)
         self._kafka_topics: Mapping[str, int] = {}  # the matching ones, with their numbers of partitions
         self._kafka_ends: Mapping[TopicPartition, int] = {}  # at the last refresh
         self._trimmed_before: dict[TopicPartition, int] = {}  # records before these offsets are deleted here
@@ -206,7 +206,7 @@ class Mirror:
     async def _copy_last_offsets(self) -> None:
         """Copy the committed offsets of all groups. Raise if a log cannot be read, or an error is retriable."""
         results = await self._load_copied_ends()
-        log_ends = {partition: raised(result) for partition, result in results.items()}
+        log_ends = {partition: value_or_raise(result) for partition, result in results.items()}
         offsets_by_group = await self._source.load_committed_offsets()
         for error in await self._groups.store(offsets_by_group, log_ends):
             if error.retriable:
@@ -252,7 +252,7 @@ class Mirror:
         if not problems:
             return
         if self.finished:
-            problems.append(f"{counted(len(self.finished), 'other topic')} finished")
+            problems.append(f"{format_count(len(self.finished), 'other topic')} finished")
         raise UsageError(". ".join(problems))
 
     # --- refresh ---------------------------------------------------------------------------------------------------
@@ -276,9 +276,13 @@ class Mirror:
         has_caught_up = bool(self._kafka_ends) and not was_behind
         self._kafka_ends = await self._source.load_end_offsets(positions)
         if has_caught_up and not self._has_caught_up and not self._is_finishing and self.topics:
-            log.info("All records and offsets of %s are copied. New ones follow.", counted(len(self.topics), "topic"))
+            log.info(
+                "All records and offsets of %s are copied. New ones follow.", format_count(len(self.topics), "topic")
+            )
         elif was_behind:
-            self._log.add("left", logging.INFO, "%s left to copy.", counted(self._count_uncopied_offsets(), "record"))
+            self._log.add(
+                "left", logging.INFO, "%s left to copy.", format_count(self._count_uncopied_offsets(), "record")
+            )
         self._has_caught_up = has_caught_up
 
     async def _refresh_topics(self) -> None:
@@ -427,13 +431,13 @@ class Mirror:
         `UsageError` if the source is this cluster itself.
         """
         partition_count = self._kafka_topics[name]
-        kafka_id = raised(kafka_id_or_error)
+        kafka_id = value_or_raise(kafka_id_or_error)
         topic = await self._engine.topics.find(name)
         if topic is None:
             configs = await self._configs.load_initial(name)
             configs[SOURCE_CONFIG] = f"{self._source.servers} {kafka_id}"
             topic = await self._engine.topics.create(name, partition_count, configs)
-            log.info("Topic %s is new, with %s.", name, counted(partition_count, "partition"))
+            log.info("Topic %s is new, with %s.", name, format_count(partition_count, "partition"))
         elif topic.id == UUID(bytes=urlsafe_b64decode(kafka_id + "==")):  # Kafka's ids are base64 without padding
             raise UsageError(f"{self._source.servers} is RedBroker itself, with the same storage")
         elif not topic.mirrored_id:

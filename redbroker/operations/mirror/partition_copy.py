@@ -16,13 +16,13 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from redbroker.base.errors import raised
+from redbroker.base.errors import value_or_raise
 from redbroker.base.types import TopicPartition, split_into_chunks
-from redbroker.engine.log.compression import AutoCompression, compressed_batch
+from redbroker.engine.log.compression import AutoCompression, build_compressed_batch
 from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.producer_ids import TRANSACTIONAL_FROM
-from redbroker.wire.record_set import add_record
-from redbroker.wire.records import CONTROL, batch_of_payload
+from redbroker.wire.record_set import append_record
+from redbroker.wire.records import CONTROL, build_batch_from_payload
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -84,7 +84,7 @@ class PartitionCopy:
         for chunk in split_into_chunks(appends, BATCHES_AT_ONCE):
             results = await self._log.append(chunk, acks=ACKS_ALL, timeout_ms=TIMEOUT_MS)
             for append, result in zip(chunk, results, strict=True):
-                raised(result)
+                value_or_raise(result)
                 self.position += append.header.last_offset_delta + 1
 
     def _build_appends(self, records: Sequence[Record], end: int) -> Iterator[Append]:
@@ -112,7 +112,7 @@ class PartitionCopy:
                     base_offset += filler.header.last_offset_delta + 1
                 first_ms = time_ms
                 max_ms = time_ms
-            add_record(payload, time_ms - first_ms, offset - base_offset, key, value, headers)
+            append_record(payload, time_ms - first_ms, offset - base_offset, key, value, headers)
             count += 1
             last_offset = offset
             max_ms = max(max_ms, time_ms)
@@ -123,7 +123,7 @@ class PartitionCopy:
 
     def _build_batch(self, payload: bytearray, count: int, offsets: range, first_ms: int, max_ms: int) -> Append:
         """Compress `count` encoded records into a batch that covers `offsets`, which can be more than its records."""
-        batch = compressed_batch(
+        batch = build_compressed_batch(
             payload,
             count,
             first_ms,
@@ -149,8 +149,8 @@ class PartitionCopy:
         while base_offset < end:
             last_delta = min(end - base_offset - 1, DELTA_MAX)
             payload = bytearray()
-            add_record(payload, timestamp_delta, last_delta, key, value, ())
-            batch = batch_of_payload(
+            append_record(payload, timestamp_delta, last_delta, key, value, ())
+            batch = build_batch_from_payload(
                 payload,
                 marker_count,
                 last_delta,
@@ -172,7 +172,7 @@ async def count_uncopied(engine: Engine, topic: Topic, partition: int, kafka_sta
     Producers may have written here since then. So this does not use the log end, but the mirror's last sequence
     number, which is the last copied offset modulo `SEQUENCES`.
     """
-    sequences = await engine.log.last_sequences(topic, partition, PRODUCER_ID)
+    sequences = await engine.log.load_last_sequences(topic, partition, PRODUCER_ID)
     if sequences is None:  # no mirror has claimed it yet
         return kafka_end - kafka_start
     _, last_sequence = sequences
@@ -185,7 +185,7 @@ async def find_copied_end(engine: Engine, topic: Topic, partition: int, log_end:
 
     The mirror's last sequence number is its last offset modulo `SEQUENCES`, so it gives the distance to `log_end`.
     """
-    sequences = await engine.log.last_sequences(topic, partition, PRODUCER_ID)
+    sequences = await engine.log.load_last_sequences(topic, partition, PRODUCER_ID)
     if sequences is None:
         return 0
     _, last_sequence = sequences

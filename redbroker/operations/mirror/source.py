@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, NamedTuple, TypeVar
 
-from redbroker.base.errors import ErrorCode, KafkaError, UsageError, install_fix, raised
-from redbroker.base.types import TopicPartition, record_name, split_into_chunks
+from redbroker.base.errors import ErrorCode, KafkaError, UsageError, format_install_advice, value_or_raise
+from redbroker.base.types import TopicPartition, format_record_position, split_into_chunks
 from redbroker.wire.record_set import Record
 
 T = TypeVar("T")
@@ -50,7 +50,9 @@ class Source:
         try:
             import confluent_kafka.admin
         except ImportError:
-            raise UsageError(f"a mirror needs the package confluent-kafka. fix: {install_fix('mirror')}") from None
+            raise UsageError(
+                f"a mirror needs the package confluent-kafka. fix: {format_install_advice('mirror')}"
+            ) from None
         self.servers = servers
         self._kafka: Any = confluent_kafka
         self._last_error = ""  # the latest one that librdkafka has reported
@@ -168,7 +170,7 @@ class Source:
             else:
                 offsets[TopicPartition(key.topic, key.partition)] = result.offset
         if not offsets and any(error.code is ErrorCode.NETWORK_EXCEPTION for error in errors):
-            raised(errors[0])
+            value_or_raise(errors[0])
         return offsets
 
     # --- records -----------------------------------------------------------------------------------------------------
@@ -192,7 +194,7 @@ class Source:
                 try:
                     headers = message.headers() or ()
                 except (SystemError, UnicodeDecodeError):
-                    reason = f"record {record_name(*partition, message.offset())} has a header whose name is not UTF-8"
+                    reason = f"record {format_record_position(*partition, message.offset())} has a header whose name is not UTF-8"
                     polled.errors[partition] = KafkaError(ErrorCode.INVALID_RECORD, reason)
                     continue
                 _, time_ms = message.timestamp()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Literal, TypedDict
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.engine.groups.offsets import MIRRORED, Commit, field
+from redbroker.engine.groups.offsets import MIRRORED, Commit, encode_partition_field
 from redbroker.engine.metadata.mirrors import MirrorSigns
 from redbroker.operations.mirror.left import count_records_left, list_partitions
 
@@ -57,7 +57,7 @@ async def load_status(engine: Engine, source: Source) -> MirrorStatus:
     topics = {name: topic for name, topic in all_topics if topic.mirrored_id and name in kafka_topics}
     partition_counts = {name: kafka_topics[name] for name in topics}
     uncopied = await count_records_left(engine, source, partition_counts)
-    with_running_mirror = await MirrorSigns(engine.storage, engine.settings.key_prefix).alive(list(topics))
+    with_running_mirror = await MirrorSigns(engine.storage, engine.settings.key_prefix).find_alive(list(topics))
     topic_rows = [
         _build_topic_row(topic, uncopied, is_running=name in with_running_mirror) for name, topic in topics.items()
     ]
@@ -102,13 +102,13 @@ async def _load_group_row(
     if isinstance(kafka_offsets, KafkaError):
         return {"group": name, "reads_in": None, "offsets_left": None}
     partitions = kafka_offsets.keys() & kafka_ends.keys()
-    stored = {key: (entry, commit.offset) for key, entry, commit in await engine.offsets.entries(name)}
+    stored = {key: (entry, commit.offset) for key, entry, commit in await engine.offsets.load_entries(name)}
     if not partitions:
         return None
     read_in_kafka_count = 0
     outdated_count = 0
     for partition in partitions:
-        entry, offset_here = stored.get(field(partition), (MIRRORED, NO_OFFSET))
+        entry, offset_here = stored.get(encode_partition_field(partition), (MIRRORED, NO_OFFSET))
         if entry.endswith(MIRRORED):  # only the mirror has stored it
             read_in_kafka_count += 1
             if offset_here != min(kafka_offsets[partition], kafka_ends[partition]):
@@ -134,11 +134,11 @@ async def return_group(engine: Engine, source: Source, name: str) -> dict[TopicP
     if group is not None and group.members:
         raise KafkaError(ErrorCode.NON_EMPTY_GROUP, f"Group {name} has members here. Stop them first.")
     topics = engine.topics.all()
-    entries = {key: entry for key, entry, _ in await engine.offsets.entries(name)}
+    entries = {key: entry for key, entry, _ in await engine.offsets.load_entries(name)}
     offsets = {}
     for partition, commit in (await engine.offsets.fetch(name)).items():
         topic = topics.get(partition.topic)
-        is_from_consumer = not entries.get(field(partition), MIRRORED).endswith(MIRRORED)
+        is_from_consumer = not entries.get(encode_partition_field(partition), MIRRORED).endswith(MIRRORED)
         if topic is not None and topic.mirrored_id and is_from_consumer:
             offsets[partition] = commit.offset
     if not offsets:
@@ -156,6 +156,6 @@ async def return_group(engine: Engine, source: Source, name: str) -> dict[TopicP
             raise
         raise KafkaError(ErrorCode.NON_EMPTY_GROUP, f"Group {name} has members in Kafka. Stop them first.") from None
     commits = [Commit(*partition, offset) for partition, offset in offsets.items()]
-    expected_entries = [entries[field(partition)] for partition in offsets]
+    expected_entries = [entries[encode_partition_field(partition)] for partition in offsets]
     await engine.offsets.move(name, commits, expected_entries, mirrored=True)
     return offsets

@@ -8,8 +8,8 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.base.earlier_names import logger_name
-from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.operations.records.payload import Payload
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.wire.records import BatchHeader
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 READ_BYTES = 1 << 20
 """Maximum bytes of one read over all partitions, so that decoding does not block the event loop for long."""
@@ -41,7 +41,7 @@ async def wait_for_log_ends(
     partitions = list(partitions)
 
     async def load_bounds() -> list[Bounds]:
-        return [raised(result) for result in await cluster.load_bounds(topic, partitions)]
+        return [value_or_raise(result) for result in await cluster.load_bounds(topic, partitions)]
 
     all_bounds = await load_bounds()
     ends = [bounds.log_end_offset for bounds in all_bounds]
@@ -120,7 +120,7 @@ class Reader:
                 self._stop_at_open_transaction(partition, result)
             elif result.code == ErrorCode.OFFSET_OUT_OF_RANGE:  # retention deleted these records meanwhile
                 [bounds] = await self.cluster.load_bounds(self.topic, [partition])
-                self.next_offsets[partition] = raised(bounds).log_start_offset
+                self.next_offsets[partition] = value_or_raise(bounds).log_start_offset
             elif not result.retriable or self._track_failure_s(partition) > self.timeout_s:
                 raise result
         # The first partition gets most of the bytes, so move it to the end: the next read starts with another one.

@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.value_limits import check_json
-from redbroker.wire.schema_ids import FromHeader, head_of, with_id
+from redbroker.wire.schema_ids import DataWithHeaderId, prepend_header_id, read_id_prefix
 
 if TYPE_CHECKING:
-    from redbroker.schemas.readers import Readers
-    from redbroker.schemas.registry import Written
+    from redbroker.schemas.readers import ReaderCache
+    from redbroker.schemas.registry import WriterSchema
     from redbroker.schemas.schema import Reader, Schema
     from redbroker.settings.config import Settings
     from redbroker.wire.records import Record
@@ -53,14 +53,14 @@ class SchemaValues:
         self._now_s = now_s
         self._failed_at_s = -math.inf
         self._loading: asyncio.Task[None] | None = None
-        self._readers: Readers | None = None
+        self._readers: ReaderCache | None = None
         if settings.schema_registry_url is not None:
-            from redbroker.schemas.readers import Readers
+            from redbroker.schemas.readers import ReaderCache
             from redbroker.schemas.registry import Registry
 
             registry = Registry(settings.schema_registry_url, settings.schema_registry_timeout_ms / 1000)
             self._registry_name = registry.name
-            self._readers = Readers(registry, _build_reader, now_s)
+            self._readers = ReaderCache(registry, _build_reader, now_s)
 
     @property
     def is_on(self) -> bool:
@@ -117,7 +117,7 @@ class SchemaValues:
         decoded = self.decode(record, part)
         return getattr(record, part) if decoded is None else decoded.text
 
-    async def _load_schemas(self, readers: Readers, missing_ids: Counter[FromHeader]) -> None:
+    async def _load_schemas(self, readers: ReaderCache, missing_ids: Counter[DataWithHeaderId]) -> None:
         """Request these schemas, the most frequent first, until `UNKNOWN_IDS_MAX` of them were unknown or unusable.
 
         A failure is kept in `_problem`. If the registry is unavailable, the backoff begins.
@@ -128,7 +128,7 @@ class SchemaValues:
         unknown_count = 0
         try:
             for schema_id, _ in missing_ids.most_common():
-                if unknown_count >= UNKNOWN_IDS_MAX or not readers.is_missing(schema_id):
+                if unknown_count >= UNKNOWN_IDS_MAX or not readers.needs_loading(schema_id):
                     continue
                 try:
                     if not await readers.load(schema_id):
@@ -142,14 +142,14 @@ class SchemaValues:
             self._failed_at_s = self._now_s()
 
 
-def _count_missing_ids(readers: Readers, records: Iterable[Record]) -> Counter[FromHeader]:
+def _count_missing_ids(readers: ReaderCache, records: Iterable[Record]) -> Counter[DataWithHeaderId]:
     """Return each schema id that is not loaded yet, and how many keys and values of these records have it."""
-    missing_ids = Counter[FromHeader]()
+    missing_ids = Counter[DataWithHeaderId]()
     for record in records:
         for part in PARTS:
             data = _get_data_with_id(record, part)
-            if data and readers.is_missing(data):
-                missing_ids[FromHeader(head_of(data))] += 1
+            if data and readers.needs_loading(data):
+                missing_ids[DataWithHeaderId(read_id_prefix(data))] += 1
     return missing_ids
 
 
@@ -158,7 +158,7 @@ def _get_data_with_id(record: Record, part: str) -> bytes | None:
     data = getattr(record, part)
     if data is not None:
         data = bytes(data)
-    return with_id(data, record.headers, part)
+    return prepend_header_id(data, record.headers, part)
 
 
 def _count_characters(value: object) -> int:
@@ -181,7 +181,7 @@ def _import_formats() -> None:
             schema_class()  # imports the library of this format
 
 
-def _build_reader(schema: Written) -> Reader:
+def _build_reader(schema: WriterSchema) -> Reader:
     """Return a function that converts data, written with this schema of the registry, to a `Decoded`.
 
     That function raises if the data does not match, or if its JSON would be too large.
@@ -191,11 +191,11 @@ def _build_reader(schema: Written) -> Reader:
     from redbroker.schemas.avro import Avro
     from redbroker.schemas.json_schema import JsonSchema
     from redbroker.schemas.protobuf import Protobuf
-    from redbroker.schemas.protobuf_values import plain_of
+    from redbroker.schemas.protobuf_values import message_to_plain
 
     schema_classes: dict[str, Callable[[], Schema]] = {"AVRO": Avro, "PROTOBUF": Protobuf, "JSON": JsonSchema}
     format_name = FORMAT_NAMES[schema.format]
-    deserialize = schema_classes[schema.format]()._reader(schema)
+    deserialize = schema_classes[schema.format]()._build_reader(schema)
 
     def decode(data: bytes) -> Decoded:
         if schema.format == "JSON":
@@ -204,7 +204,7 @@ def _build_reader(schema: Written) -> Reader:
         else:
             value = deserialize(data)
             if schema.format == "PROTOBUF":
-                value = plain_of(value)
+                value = message_to_plain(value)
             if _count_characters(value) > NAME_CHARS_MAX + len(data):
                 raise ValueError("its names are too long")
             json = to_json(value, bytes_mode="base64", inf_nan_mode="strings")

@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING, Any
 from pydantic_core import to_json
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.jobs.call_format import CALLS_MAX, CONSUMING, format_of
-from redbroker.remote.brokers import checked, is_lost
+from redbroker.jobs.call_format import CALLS_MAX, CONSUMING_CALLS, get_call_format
+from redbroker.remote.brokers import is_lost, raise_if_error
 
 if TYPE_CHECKING:
-    from redbroker.base.background import Tasks
+    from redbroker.base.background import TaskSet
     from redbroker.remote.brokers import Brokers
     from redbroker.remote.target import Address
     from redbroker.remote.topics import RemoteTopics
 
-CONNECTION_NAMES = {"acknowledge": "job locks", "copied": "job locks"} | dict.fromkeys(CONSUMING, "job polls")
+CONNECTION_NAMES = {"acknowledge": "job locks", "copied": "job locks"} | dict.fromkeys(CONSUMING_CALLS, "job polls")
 """The connection for each call that does not use "job calls". They are separate, because a quota pauses a whole one."""
 FULL_REQUEST_BYTES = 1 << 19
 
@@ -34,11 +34,11 @@ class QueueCalls:
     A process chooses one at random, and another one if that fails or stops.
     """
 
-    def __init__(self, brokers: Brokers, topics: RemoteTopics, tasks: Tasks) -> None:
+    def __init__(self, brokers: Brokers, topics: RemoteTopics, tasks: TaskSet) -> None:
         self.brokers = brokers
         self.topics = topics
         self._tasks = tasks
-        self.is_plain = not brokers.has("call_queues")
+        self.has_only_kafka_apis = not brokers.has_api("call_queues")
         self._worker: Address | None = None
         self._failed_worker: Address | None = None
         self._queued_calls: dict[str, deque[QueuedCall]] = {}  # by connection, while a task sends on it
@@ -84,7 +84,7 @@ class QueueCalls:
         future = asyncio.get_running_loop().create_future()
         self._queued_calls[connection_name].append((call, future))
         result = self._check_result(await future)
-        return format_of(name).result.validate_json(bytes(result.json))
+        return get_call_format(name).result.validate_json(bytes(result.json))
 
     def _check_result(self, result: Any) -> Any:
         """Return a response or the result of a call, or raise its error. An unknown topic reloads the topics."""
@@ -92,7 +92,7 @@ class QueueCalls:
             raise result
         if result.error_code == ErrorCode.UNKNOWN_TOPIC_ID:
             self.topics.changed()
-        return checked(result)
+        return raise_if_error(result)
 
     async def _send_queued_calls(self, connection_name: str) -> None:
         """Send the queued calls of a connection, one request at a time, and resolve their futures until none is left.

@@ -15,13 +15,13 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
-from redbroker.base.background import Tasks
+from redbroker.base.background import TaskSet
 from redbroker.base.backoff import Backoff
-from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.engine.shares.reader import Delivery
 from redbroker.engine.shares.shares import Acknowledgement, AcquiredRange, ShareLimits
-from redbroker.engine.shares.spans import divide
-from redbroker.remote.brokers import GROUP, checked
+from redbroker.engine.shares.spans import split_ranges
+from redbroker.remote.brokers import GROUP_KEY_TYPE, raise_if_error
 from redbroker.remote.queues.reader import parse_job_batches
 from redbroker.security.permissions import Permission
 
@@ -77,7 +77,7 @@ class PlainReader:
         self._member_id = member_id
         self._sessions: dict[Address, Session] = defaultdict(Session)
         self._load_configs = load_configs
-        self._backoff_tasks = Tasks()
+        self._backoff_tasks = TaskSet()
         self._poll_backoff = Backoff(POLL_S, POLL_S_MAX)
 
     def use(self, partitions: Iterable[tuple[Topic, int]]) -> None:
@@ -91,9 +91,9 @@ class PlainReader:
     async def wait(self, partitions: Partitions, timeout_s: float) -> None:
         """Sleep until the next poll. The delay grows while there are no jobs."""
         self.unread = 0
-        await self._poll_backoff.pause()
+        await self._poll_backoff.sleep()
 
-    async def look(self, partitions: Partitions) -> None:
+    async def refresh_backlog(self, partitions: Partitions) -> None:
         """Set `unread` to the lag of the group. In that, Kafka also counts the jobs that run."""
         offsets = await load_group_offsets(self._brokers, self._queue)
         self.unread = sum(max(0, partition.lag) for partition in offsets.values())
@@ -101,7 +101,7 @@ class PlainReader:
     async def close(self) -> None:
         """Stop holding jobs for their retries, and close the member's connections."""
         await self._backoff_tasks.stop()
-        self._brokers.close_lane(self._member_id)
+        self._brokers.close_named_connections(self._member_id)
 
     async def read(self, partitions: Partitions, *, max_records: int, max_bytes: int) -> list[Delivery | KafkaError]:
         """Lock jobs in partitions of one topic, and return a delivery or an error for each partition.
@@ -111,10 +111,10 @@ class PlainReader:
         deliveries = dict[int, Delivery | KafkaError]()
         partitions_by_leader = defaultdict[Any, list[int]](list)  # without a leader, the key is a KafkaError
         for topic, partition in partitions:
-            partitions_by_leader[self._topics.leader(topic, partition)].append(partition)
+            partitions_by_leader[self._topics.get_leader(topic, partition)].append(partition)
         for leader, led_partitions in partitions_by_leader.items():
             try:
-                results = await self._fetch(raised(leader), topic, led_partitions, max_records, max_bytes)
+                results = await self._fetch(value_or_raise(leader), topic, led_partitions, max_records, max_bytes)
                 for result in results:
                     partition_error = self._find_error(result, topic)
                     deliveries[result.partition_index] = partition_error or await self._build_delivery(topic, result)
@@ -163,7 +163,7 @@ class PlainReader:
             for locked in result.acquired_records
         ]
         batch_spans = [(batch.base_offset, batch.next_offset) for batch in batches]
-        job_ranges, gaps = divide(sorted(ranges), batch_spans)
+        job_ranges, gaps = split_ranges(sorted(ranges), batch_spans)
         accepts = [Acknowledgement("accept", gap.first_offset, gap.last_offset) for gap in gaps]
         with contextlib.suppress(KafkaError):
             await self._send_acknowledgements(topic, result.partition_index, accepts)
@@ -234,7 +234,7 @@ class PlainReader:
                     "acknowledge_types": [ACKNOWLEDGE_TYPES[type_name]],
                 }
             )
-        leader = raised(self._topics.leader(topic, partition))
+        leader = value_or_raise(self._topics.get_leader(topic, partition))
         session = self._sessions[leader]
         async with session.lock:
             if not session.epoch:
@@ -283,17 +283,17 @@ class PlainReader:
         """Return the error in the result of a partition, or None. After an error, the topics are loaded again."""
         if result.error_code:
             self._topics.changed()
-        return self._brokers.error(result, (Permission.READ_TOPIC, topic.name))
+        return self._brokers.find_error(result, (Permission.READ_TOPIC, topic.name))
 
 
 async def load_group_offsets(brokers: Brokers, queue: str) -> dict[tuple[UUID, int], Any]:
     """Return the `start_offset` and `lag` of each partition that a share group has read, by topic id and partition."""
-    async with brokers.coordinator(GROUP, queue) as coordinator:
+    async with brokers.use_coordinator(GROUP_KEY_TYPE, queue) as coordinator:
         response = await brokers.ask("describe_share_group_offsets", to=coordinator, groups=[{"group_id": queue}])
         [group] = response.groups
         brokers.check(group, (Permission.DESCRIBE_GROUP, queue))
     offsets = {}
     for topic in group.topics:
         for partition in topic.partitions:
-            offsets[topic.topic_id, partition.partition_index] = checked(partition)
+            offsets[topic.topic_id, partition.partition_index] = raise_if_error(partition)
     return offsets

@@ -10,11 +10,11 @@ from uuid import UUID
 from redbroker.base.errors import KafkaError
 from redbroker.engine.log.log import StoredBatch
 from redbroker.engine.shares.reader import Delivery, ShareRules
-from redbroker.engine.shares.shares import TOGETHER_MAX, Acknowledgement, AcquiredRange, ShareLimits
+from redbroker.engine.shares.shares import ACKNOWLEDGEMENTS_PER_CALL_MAX, Acknowledgement, AcquiredRange, ShareLimits
 from redbroker.engine.shares.spans import NEXT_OFFSET
 from redbroker.jobs.store import IN_FLIGHT_MAX, OnDead, Partitions
-from redbroker.remote.brokers import error_of
-from redbroker.remote.fetches import batches_in
+from redbroker.remote.brokers import parse_error
+from redbroker.remote.fetches import split_batches
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
@@ -38,13 +38,13 @@ class WorkerShare(NamedTuple):
         """Send acknowledgements in chunks, and return the indexes of those whose jobs the member has not locked."""
         topic, partition = self.topic_partition
         lost_indexes = list[int]()
-        for chunk_start in range(0, len(acknowledgements), TOGETHER_MAX):
+        for chunk_start in range(0, len(acknowledgements), ACKNOWLEDGEMENTS_PER_CALL_MAX):
             arguments = {
                 "topic": topic,
                 "number": partition,
                 "member": member_id,
                 "limits": (limits.lock_ms, limits.in_flight_max),
-                "endings": acknowledgements[chunk_start : chunk_start + TOGETHER_MAX],
+                "endings": acknowledgements[chunk_start : chunk_start + ACKNOWLEDGEMENTS_PER_CALL_MAX],
             }
             lost_in_chunk = await self.calls.call(self.queue, "acknowledge", arguments)
             lost_indexes += [chunk_start + index for index in lost_in_chunk]
@@ -124,7 +124,7 @@ class WorkerReader:
             if batches:
                 batches.sort(key=NEXT_OFFSET)
                 last_batches[topic.id, partition] = batches[-1]
-            deliveries.append(error_of(result) or Delivery(batches, job_ranges))
+            deliveries.append(parse_error(result) or Delivery(batches, job_ranges))
         return deliveries
 
     async def wait(self, partitions: Partitions, timeout_s: float) -> None:
@@ -143,7 +143,7 @@ class WorkerReader:
             await self.close()  # the next request would wait behind this one
             raise
 
-    async def look(self, partitions: Partitions) -> None:
+    async def refresh_backlog(self, partitions: Partitions) -> None:
         """Update `unread` and `oldest_ms`, with a read for each topic that locks no job."""
         for topic in {topic for topic, _ in partitions}:
             topic_partitions = [(other, partition) for other, partition in partitions if other == topic]
@@ -151,7 +151,7 @@ class WorkerReader:
 
     async def close(self) -> None:
         """Close the member's connection. The next request opens a new one."""
-        self._calls.brokers.close_lane(self._member_id)
+        self._calls.brokers.close_named_connections(self._member_id)
 
     async def _send_lock_jobs(self, partitions: Partitions, **fields: Any) -> Any:
         """Send a LockJobs request with these additional fields, and return the response.
@@ -185,4 +185,4 @@ class WorkerReader:
 
 def parse_job_batches(records: Any) -> list[StoredBatch]:
     """Return the batches in the `records` field of a response, without the markers of transactions."""
-    return [stored for stored in batches_in(records or b"") if not read_header(stored.batch).control]
+    return [stored for stored in split_batches(records or b"") if not read_header(stored.batch).control]

@@ -8,14 +8,14 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
 
-from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.timeouts import timeout
 from redbroker.engine.shares.delayed import ID_CHARACTERS
 from redbroker.engine.shares.results import CHECK_S, CHECK_S_MAX, LAST_CALL_S
-from redbroker.jobs.call_format import format_of
-from redbroker.jobs.repeated import repeated
+from redbroker.jobs.call_format import get_call_format
+from redbroker.jobs.repeated import call_with_retries
 from redbroker.jobs.store import Calls, OnDead, Reader, Wait
-from redbroker.remote.brokers import GROUP
+from redbroker.remote.brokers import GROUP_KEY_TYPE
 from redbroker.remote.queues.plain_reader import PlainReader, load_group_offsets
 from redbroker.remote.queues.reader import WorkerReader
 from redbroker.security.permissions import Permission
@@ -46,8 +46,8 @@ def forward_to_worker(method: Callable[Concatenate[Any, P], R]) -> Callable[Conc
     name = method.__name__
 
     async def call(store: RemoteStore, *args: Any, **kwargs: Any) -> Any:
-        if not store.is_plain:
-            parameter_names = format_of(name).types
+        if not store.has_only_kafka_apis:
+            parameter_names = get_call_format(name).types
             arguments = dict(zip(parameter_names, args, strict=False), **kwargs)
             return await store.calls.call(store.queue, name, arguments)
         if name not in RESULTS_WITHOUT_WORKER:
@@ -82,7 +82,7 @@ class RemoteStore:
     def __init__(self, calls: QueueCalls, log: RemoteLog, queue: str, timeout_s: float) -> None:
         self.calls = calls
         self.queue = queue
-        self.is_plain = calls.is_plain
+        self.has_only_kafka_apis = calls.has_only_kafka_apis
         self._brokers = calls.brokers
         self._log = log
         self._timeout_s = timeout_s
@@ -111,7 +111,7 @@ class RemoteStore:
         This call cannot be repeated, so a harmless read first finds a worker that responds.
         """
         unused_id = "0" * ID_CHARACTERS
-        await repeated(partial(self.read, unused_id), self._timeout_s)
+        await call_with_retries(partial(self.read, unused_id), self._timeout_s)
         return await self._cancel_unique(topic, unique)
 
     async def load_configs(self, broker: Any = None) -> Mapping[str, str]:
@@ -132,7 +132,7 @@ class RemoteStore:
 
     async def heartbeat(self, heartbeat: ShareHeartbeat) -> tuple[int, list[str], Wait]:
         """Send a heartbeat. Return the member's epoch, the ids of its topics if new, and the wait for the next one."""
-        async with self._brokers.coordinator(GROUP, self.queue) as coordinator:
+        async with self._brokers.use_coordinator(GROUP_KEY_TYPE, self.queue) as coordinator:
             response = await self._brokers.ask(
                 "share_group_heartbeat",
                 to=coordinator,
@@ -150,7 +150,7 @@ class RemoteStore:
     def create_reader(
         self, member: str, rules: Callable[[], ShareRules], on_dead: OnDead, now_s: Callable[[], float]
     ) -> Reader:
-        if self.is_plain:
+        if self.has_only_kafka_apis:
             return PlainReader(self._brokers, self.calls.topics, self.queue, member, self.load_configs)
         return WorkerReader(self.calls, self.queue, member, rules, on_dead)
 
@@ -212,18 +212,18 @@ class RemoteStore:
 
         Workers of RedBroker do it themselves.
         """
-        if not self.is_plain:
+        if not self.has_only_kafka_apis:
             return
         offsets = await load_group_offsets(self._brokers, self.queue)
         progress = offsets.get((topic.id, partition))
         if not progress:
             return
         [search_result] = await self._log.find_time([(topic, partition, max(0, now_ms - keep_ms))])
-        first_recent = raised(search_result)
+        first_recent = value_or_raise(search_result)
         delete_before = progress.start_offset  # all earlier jobs are finished
         if first_recent is not None:
             first_recent_offset = first_recent[0]
             delete_before = min(delete_before, first_recent_offset)
         if delete_before > 0:
             [trim_result] = await self._log.trim([(topic, partition, delete_before)])
-            raised(trim_result)
+            value_or_raise(trim_result)

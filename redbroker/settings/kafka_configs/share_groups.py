@@ -15,11 +15,11 @@ TOPIC = re.compile(r"(?!__|\.{1,2}$)[A-Za-z0-9._-]{1,249}", re.ASCII)
 def check_auto_offset_reset(value: str) -> str:
     """Return the value if it is `earliest`, `latest` or `by_duration:PnDTnHnMn.nS`. Raises ValueError otherwise."""
     if value not in ("earliest", "latest"):
-        by_duration_ms(value)
+        parse_by_duration_ms(value)
     return value
 
 
-def by_duration_ms(value: str) -> int:
+def parse_by_duration_ms(value: str) -> int:
     """Parse `by_duration:PnDTnHnMn.nS` to milliseconds: how far back a share group starts. Raises ValueError."""
     match = DURATION.fullmatch(value.removeprefix(BY_DURATION).upper())
     if not value.startswith(BY_DURATION) or match is None or not any(match.groups()):

@@ -498,7 +498,7 @@ def _define_rule(name: str, type_: ConfigType, *, default: object, setting: str,
     return Config(name, type_, default=str(default), documentation=documentation, check=check, setting=setting)
 
 
-OWN_DYNAMIC: Mapping[str, Config] = {
+CLUSTER_RULE_CONFIGS: Mapping[str, Config] = {
     config.name: config
     for config in (
         _define_rule(
@@ -783,7 +783,7 @@ BROKER_CONFIGS: Mapping[str, Config] = {
     for config in (
         *chain.from_iterable(map(_derive_broker_configs, TOPIC_CONFIGS.values())),
         *_derive_limit_configs(),
-        *OWN_DYNAMIC.values(),
+        *CLUSTER_RULE_CONFIGS.values(),
         *WITHOUT_EFFECT.values(),
         _define_static_config(
             "advertised.listeners", LIST, default=None, documentation="Addresses that clients connect to."
@@ -1000,7 +1000,7 @@ BROKER_CONFIGS: Mapping[str, Config] = {
 
 RULES: Mapping[str, str] = {
     str(BROKER_CONFIGS[name].setting): name
-    for name in sorted([*OWN_DYNAMIC, "message.max.bytes", "min.insync.replicas"])
+    for name in sorted([*CLUSTER_RULE_CONFIGS, "message.max.bytes", "min.insync.replicas"])
 }
 """The rules of the cluster: the name of the broker config by the name of the setting."""
 

@@ -70,7 +70,7 @@ class Config:
     dynamic: bool = True
 
 
-class Source(NamedTuple):
+class SourcedValue(NamedTuple):
     """A value of a config, and the level at which it is set."""
 
     name: str
@@ -78,7 +78,7 @@ class Source(NamedTuple):
     source: ConfigSource
 
 
-class Described(NamedTuple):
+class ConfigDescription(NamedTuple):
     """One config in a DescribeConfigs response. The first of `synonyms` is in effect."""
 
     name: str
@@ -87,7 +87,7 @@ class Described(NamedTuple):
     type: ConfigType
     documentation: str
     read_only: bool
-    synonyms: tuple[Source, ...]
+    synonyms: tuple[SourcedValue, ...]
 
 
 # --- checks ---------------------------------------------------------------------------------------------------

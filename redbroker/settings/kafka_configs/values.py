@@ -14,18 +14,18 @@ from datetime import timedelta
 from itertools import dropwhile
 from typing import TypeVar
 
-from redbroker.base.durations import Span, in_unit
-from redbroker.base.errors import ErrorCode, KafkaError, did_you_mean
-from redbroker.base.units import SIZES, TIMES, size_bytes
+from redbroker.base.durations import Span, convert_to_unit
+from redbroker.base.errors import ErrorCode, KafkaError, suggest_similar_name
+from redbroker.base.units import SIZE_EXAMPLES, TIME_EXAMPLES, parse_size_bytes
 from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, RULES, TOPIC_CONFIGS
 from redbroker.settings.kafka_configs.types import (
     LONG_MAX,
     NO_WHOLE_NUMBER,
     Config,
+    ConfigDescription,
     ConfigSource,
     ConfigType,
-    Described,
-    Source,
+    SourcedValue,
     Synonym,
     accept_any,
 )
@@ -42,8 +42,8 @@ SETTING_PARSERS: Mapping[ConfigType, Callable[[str], int | bool | str]] = {
 """How the value of a group config becomes that of a setting. The other types stay strings."""
 
 UNIT_HINTS = {
-    "ms": f" of milliseconds. Commands and the SDK also accept {TIMES}",
-    "bytes": f" of bytes. Commands and the SDK also accept {SIZES}",
+    "ms": f" of milliseconds. Commands and the SDK also accept {TIME_EXAMPLES}",
+    "bytes": f" of bytes. Commands and the SDK also accept {SIZE_EXAMPLES}",
 }
 """The end of the error for a string that is no number, by the last part of a config's name."""
 
@@ -63,15 +63,15 @@ def without_units(configs: Mapping[str, T]) -> dict[str, T | str]:
     for name, value in configs.items():
         with suppress(ValueError):
             if name.endswith(".ms") and isinstance(value, Span):
-                converted[name] = str(in_unit(value, "milliseconds"))
+                converted[name] = str(convert_to_unit(value, "milliseconds"))
             elif name.endswith(".bytes") and isinstance(value, str):
-                nbytes = size_bytes(value)
+                nbytes = parse_size_bytes(value)
                 if nbytes is not None:
                     converted[name] = str(nbytes)
     return converted
 
 
-def readable(table: Mapping[str, Config], stored: Mapping[str, str]) -> dict[str, str]:
+def keep_readable_configs(table: Mapping[str, Config], stored: Mapping[str, str]) -> dict[str, str]:
     """Return the stored configs that are in `table`, with valid values. A later version may have stored others.
 
     An invalid value is replaced by "no limit" if the config has such a value, so that nothing is deleted. Otherwise the
@@ -89,9 +89,9 @@ def readable(table: Mapping[str, Config], stored: Mapping[str, str]) -> dict[str
     return configs
 
 
-def parse_configs(configs: Mapping[str, ConfigValue | None]) -> dict[str, str]:
+def parse_topic_configs(configs: Mapping[str, ConfigValue | None]) -> dict[str, str]:
     """Check and normalise the configs of a topic. Raises INVALID_CONFIG."""
-    parsed = {name: parse_config(name, value) for name, value in configs.items()}
+    parsed = {name: parse_topic_config(name, value) for name, value in configs.items()}
 
     def get_number(name: str) -> int:
         return int(parsed.get(name) or TOPIC_CONFIGS[name].default or 0)
@@ -104,7 +104,7 @@ def parse_configs(configs: Mapping[str, ConfigValue | None]) -> dict[str, str]:
     return parsed
 
 
-def parse_config(name: str, value: ConfigValue | None) -> str:
+def parse_topic_config(name: str, value: ConfigValue | None) -> str:
     """Check and normalise the value of a topic config. Raises INVALID_CONFIG."""
     return _parse_value(TOPIC_CONFIGS, "topic", name, value)
 
@@ -166,7 +166,9 @@ def _get_config(table: Mapping[str, Config], resource: str, name: str) -> Config
         misspelt = str(name)
         if resource == "topic":  # users confuse them with broker configs, such as log.retention.hours
             misspelt = misspelt.removeprefix("log.")
-        raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} is not a {resource} config{did_you_mean(misspelt, table)}")
+        raise KafkaError(
+            ErrorCode.INVALID_CONFIG, f"{name} is not a {resource} config{suggest_similar_name(misspelt, table)}"
+        )
     return config
 
 
@@ -179,7 +181,7 @@ def _parse_value(table: Mapping[str, Config], resource: str, name: str, value: C
     if value is None:
         raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} needs a value.")
     try:
-        return config.check(as_text(value).strip())
+        return config.check(format_config_value(value).strip())
     except ValueError as error:
         reason = str(error)
         if reason == NO_WHOLE_NUMBER and isinstance(value, str):
@@ -190,7 +192,7 @@ def _parse_value(table: Mapping[str, Config], resource: str, name: str, value: C
         raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} = {value!r:.100} is wrong: {reason}.") from None
 
 
-def as_text(value: object) -> str:
+def format_config_value(value: object) -> str:
     """Format a value as Kafka writes it: `true`, `5` or `a,b`. Raises ValueError for a type that Kafka lacks."""
     if isinstance(value, bool):
         return str(value).lower()
@@ -204,7 +206,7 @@ def as_text(value: object) -> str:
 # --- values in effect -----------------------------------------------------------------------------------------
 
 
-def topic_default(name: str, dynamic: Mapping[str, str], static: Mapping[str, str]) -> str:
+def resolve_topic_default(name: str, dynamic: Mapping[str, str], static: Mapping[str, str]) -> str:
     """Return the value of a topic config for topics that do not set it.
 
     It comes from the dynamic broker configs, else from the static ones, else from Kafka's default.
@@ -218,18 +220,18 @@ def topic_default(name: str, dynamic: Mapping[str, str], static: Mapping[str, st
     return config.default or ""
 
 
-def topic_defaults(dynamic: Mapping[str, str], static: Mapping[str, str]) -> dict[str, str]:
+def resolve_topic_defaults(dynamic: Mapping[str, str], static: Mapping[str, str]) -> dict[str, str]:
     """Return the values of all topic configs for topics that do not set them.
 
     `min.insync.replicas` is missing if no broker config sets it: then the number of Redis replicas decides.
     """
-    values = {name: topic_default(name, dynamic, static) for name in TOPIC_CONFIGS}
+    values = {name: resolve_topic_default(name, dynamic, static) for name in TOPIC_CONFIGS}
     if "min.insync.replicas" not in {*dynamic, *static}:
         del values["min.insync.replicas"]
     return values
 
 
-def static_configs(settings: object, **extra_configs: str) -> dict[str, str]:
+def build_static_configs(settings: object, **extra_configs: str) -> dict[str, str]:
     """Return a worker's settings as broker and group configs, but only those that differ from Kafka's defaults.
 
     `extra_configs` adds configs that are not settings, with `_` for `.`: `node_id` for node.id, `listeners`, …
@@ -240,11 +242,11 @@ def static_configs(settings: object, **extra_configs: str) -> dict[str, str]:
     for config in configs.values():
         value = getattr(settings, config.setting) if config.setting else None
         if value is not None:
-            values[config.name] = as_text(value)
+            values[config.name] = format_config_value(value)
     return {name: value for name, value in values.items() if value != configs[name].default}
 
 
-def group_settings(configs: Mapping[str, str]) -> dict[str, int | bool | str]:
+def to_group_settings(configs: Mapping[str, str]) -> dict[str, int | bool | str]:
     """Convert a group's configs to the settings that they override for this group, by the names of the settings."""
     overrides = {}
     for name, value in configs.items():
@@ -260,20 +262,20 @@ def group_settings(configs: Mapping[str, str]) -> dict[str, int | bool | str]:
 
 def describe_topic(
     overrides: Mapping[str, str], dynamic: Mapping[str, str], static: Mapping[str, str]
-) -> list[Described]:
+) -> list[ConfigDescription]:
     """Describe all topic configs, with value and sources, for a topic that sets `overrides`."""
     described = []
     for config in TOPIC_CONFIGS.values():
         sources = _list_sources(config.synonyms, dynamic, static)
-        value = topic_default(config.name, dynamic, static)
+        value = resolve_topic_default(config.name, dynamic, static)
         if config.name in overrides:
             value = overrides[config.name]
-            sources = [Source(config.name, value, ConfigSource.TOPIC), *sources]
+            sources = [SourcedValue(config.name, value, ConfigSource.TOPIC), *sources]
         described.append(_describe_config(config, sources)._replace(value=value))
     return described
 
 
-def describe_broker(dynamic: Mapping[str, str], static: Mapping[str, str]) -> list[Described]:
+def describe_broker(dynamic: Mapping[str, str], static: Mapping[str, str]) -> list[ConfigDescription]:
     """Describe all broker configs, with value and sources, and the unknown ones that clients have set."""
     unknown_configs = [_define_unknown_config(name) for name in dynamic if name not in BROKER_CONFIGS]
     described = []
@@ -291,29 +293,29 @@ def _define_unknown_config(name: str) -> Config:
 
 def describe_group(
     overrides: Mapping[str, str], dynamic: Mapping[str, str], static: Mapping[str, str]
-) -> list[Described]:
+) -> list[ConfigDescription]:
     """Describe all group configs, with value and sources, for a group that sets `overrides`."""
     described = []
     for config in GROUP_CONFIGS.values():
         sources = []
         if config.name in overrides:
-            sources.append(Source(config.name, overrides[config.name], ConfigSource.GROUP))
+            sources.append(SourcedValue(config.name, overrides[config.name], ConfigSource.GROUP))
         if config.setting:
             rule_name = RULES[config.setting]
             if rule_name in dynamic:
-                sources.append(Source(rule_name, dynamic[rule_name], ConfigSource.DYNAMIC_DEFAULT_BROKER))
+                sources.append(SourcedValue(rule_name, dynamic[rule_name], ConfigSource.DYNAMIC_DEFAULT_BROKER))
         broker_name = config.synonyms[0].name if config.synonyms else config.name
         if broker_name in static:
-            sources.append(Source(broker_name, static[broker_name], ConfigSource.STATIC_BROKER))
-        sources.append(Source(broker_name, config.default, ConfigSource.DEFAULT))
+            sources.append(SourcedValue(broker_name, static[broker_name], ConfigSource.STATIC_BROKER))
+        sources.append(SourcedValue(broker_name, config.default, ConfigSource.DEFAULT))
         described.append(_describe_config(config, sources))
     return described
 
 
-def _describe_config(config: Config, sources: Sequence[Source]) -> Described:
+def _describe_config(config: Config, sources: Sequence[SourcedValue]) -> ConfigDescription:
     """Describe a config with the value of its first source. Without sources, it is unset."""
-    strongest = sources[0] if sources else Source(config.name, value=None, source=ConfigSource.DEFAULT)
-    return Described(
+    strongest = sources[0] if sources else SourcedValue(config.name, value=None, source=ConfigSource.DEFAULT)
+    return ConfigDescription(
         name=config.name,
         value=strongest.value,
         source=strongest.source,
@@ -326,7 +328,7 @@ def _describe_config(config: Config, sources: Sequence[Source]) -> Described:
 
 def _list_sources(
     synonyms: Sequence[Synonym], dynamic: Mapping[str, str], static: Mapping[str, str], first_name: str | None = None
-) -> list[Source]:
+) -> list[SourcedValue]:
     """Return each value that one of these broker configs has, the strongest first: dynamic, static, default.
 
     As in Kafka, the list begins with the config `first_name` (by default, the first synonym). Stronger values are left
@@ -342,5 +344,5 @@ def _list_sources(
     }
     sources = []
     for level, values in values_by_level.items():
-        sources += [Source(name, values[name], level) for name in names if name in values]
+        sources += [SourcedValue(name, values[name], level) for name in names if name in values]
     return list(dropwhile(lambda source: source.name != (first_name or names[0]), sources))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.base.units import counted
+from redbroker.base.units import format_count
 from redbroker.streams.operators.sink import Sink
 from redbroker.streams.records import Records
 from redbroker.streams.timestamps import format_time
@@ -27,7 +27,7 @@ def count_late(task: TaskContext, operation: str, records: Records, is_late: Seq
         ("late", operation),
         "%s came too late for %s in partition %d. The first has the time %s, and the stream time was moved to %s by %s."
         " Fix: correct the clock of its producer, or allow more time with grace= or history=.",
-        counted(late_count, "record"),
+        format_count(late_count, "record"),
         operation,
         task.partition,
         format_time(records.times_ms[first_index]),
@@ -44,8 +44,8 @@ class LateRecords:
         self._operation = aggregation.store
         self._sink: Sink | None = None
         if aggregation.late_topic is not None:
-            key = aggregation.key.for_others()
-            value = aggregation.value.for_others()
+            key = aggregation.key.adapt_for_other_apps()
+            value = aggregation.value.adapt_for_other_apps()
             self._sink = Sink(task, aggregation.late_topic, key, value)
 
     async def report(self, records: Records, is_late: Sequence[bool]) -> None:

@@ -13,7 +13,7 @@ from redbroker.streams.operator import Operator
 from redbroker.streams.stream_time import add_time_headers
 from redbroker.streams.values.any_value import mark_plain_text
 from redbroker.streams.values.serdes import SchemaSerde
-from redbroker.streams.values.windowed_key import WindowedSerde, key_of
+from redbroker.streams.values.windowed_key import WindowedSerde, extract_inner_key
 
 if TYPE_CHECKING:
     from redbroker.base.types import TopicPartition
@@ -88,7 +88,7 @@ class Sink(Operator):
     def choose_partitions(self, records: Records, keys: Sequence[bytes | None]) -> Iterable[TopicPartition]:
         """Return the partition for each of the encoded keys. A window goes where its key goes."""
         choose_partition = self._outputs.get_partitioner(self.topic, internal=self.internal)
-        deciding_keys = map(key_of, keys) if isinstance(self._key, WindowedSerde) else keys
+        deciding_keys = map(extract_inner_key, keys) if isinstance(self._key, WindowedSerde) else keys
         return map(choose_partition, deciding_keys)
 
 

@@ -14,8 +14,8 @@ import logging
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
-from redbroker.base.background import shielded
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.background import await_shielded
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine.log.log import Append
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 SEQUENCE_MODULUS = 1 << 31
 """Sequences have 31 bits, and 0 follows the greatest."""
@@ -83,7 +83,7 @@ class Delivery:
     async def finish(self) -> None:
         """Wait until everything is delivered. Raises what prevents it."""
         if self._task is not None:
-            await shielded(self._task)
+            await await_shielded(self._task)
 
     def cancel(self) -> None:
         """Stop. The next owner of the task continues."""
@@ -185,7 +185,7 @@ class Delivery:
         """
         headers = list(map(read_header, batches))
         producer_id = headers[0].producer_id
-        newest_range = await self._engine.log.last_sequences(topic, partition.partition, producer_id)
+        newest_range = await self._engine.log.load_last_sequences(topic, partition.partition, producer_id)
         if newest_range is None:
             return batches
         _, last_appended = newest_range

@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.engine.log.compression import AutoCompression, compressed_batch
+from redbroker.engine.log.compression import AutoCompression, build_compressed_batch
 from redbroker.streams.outputs.ahead import count_bytes
 from redbroker.streams.outputs.delivery import SEQUENCE_MODULUS, TopicMissing
 from redbroker.streams.values.own_types import get_partitioning_bytes
-from redbroker.wire.partitioner import partition_of
-from redbroker.wire.record_set import join_columns
-from redbroker.wire.records import batch_of_payload
-from redbroker.wire.validation import too_large
+from redbroker.wire.partitioner import choose_partition
+from redbroker.wire.record_set import encode_columns
+from redbroker.wire.records import build_batch_from_payload
+from redbroker.wire.validation import format_too_large
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -90,7 +90,7 @@ class Outputs:
         default = TopicPartition(topic, self._partition % partition_count)
         partition_by_key: dict[bytes | None, TopicPartition] = {None: default}
 
-        def choose_partition(key: bytes | None) -> TopicPartition:
+        def choose_destination(key: bytes | None) -> TopicPartition:
             partition = partition_by_key.get(key)
             if partition is None:
                 if len(partition_by_key) > CACHED_KEYS_MAX:
@@ -98,12 +98,12 @@ class Outputs:
                     partition_by_key[None] = default
                 assert key is not None
                 deciding_bytes = get_partitioning_bytes(key) if internal else key
-                partition = TopicPartition(topic, partition_of(deciding_bytes, partition_count))
+                partition = TopicPartition(topic, choose_partition(deciding_bytes, partition_count))
                 partition_by_key[key] = partition
             return partition
 
-        self._partitioners[topic] = partition_count, choose_partition
-        return choose_partition
+        self._partitioners[topic] = partition_count, choose_destination
+        return choose_destination
 
     def assign_sort_times(self, topic: str, now_ms: Sequence[int]) -> list[int]:
         """Return the times by which the reader of an internal topic sorts the next records, and remember the last one.
@@ -129,7 +129,7 @@ class Outputs:
             for key, value, record_headers in zip(keys, values, headers, strict=False):
                 nbytes = _estimate_max_size((key,), (value,), (record_headers,))
                 if nbytes > limit + RECORD_BYTES:
-                    raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, too_large("A record", nbytes, limit, topic))
+                    raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, format_too_large("A record", nbytes, limit, topic))
         records = self._records
         for partition, record in zip(partitions, zip(keys, values, times_ms, headers, strict=True), strict=True):
             records[partition].append(record)
@@ -189,7 +189,7 @@ class Outputs:
         """Encode records as one batch of the task's producer, from `sequence` on, compressed as the topic says."""
         keys, values, times_ms, headers = columns
         headers_by_index = {index: record_headers for index, record_headers in enumerate(headers) if record_headers}
-        payload = join_columns(values, keys, headers_by_index, range(len(keys)), times_ms)
+        payload = encode_columns(values, keys, headers_by_index, range(len(keys)), times_ms)
         count = len(keys)
         max_ms = max(times_ms)
         producer_fields: dict[str, Any] = {
@@ -199,9 +199,9 @@ class Outputs:
         }
         topic = self._topics.get(partition.topic)
         if topic is None:  # deleted: `Delivery` creates it again
-            return batch_of_payload(payload, count, count - 1, times_ms[0], max_ms, **producer_fields)
+            return build_batch_from_payload(payload, count, count - 1, times_ms[0], max_ms, **producer_fields)
         compression = self._compression[partition]
-        return compressed_batch(payload, count, times_ms[0], max_ms, topic, compression, **producer_fields)
+        return build_compressed_batch(payload, count, times_ms[0], max_ms, topic, compression, **producer_fields)
 
     def saved(self) -> None:
         """Do nothing: `Commits` passes the entries to `Delivery`."""

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from statistics import median_high
 from typing import TYPE_CHECKING
 
-from redbroker.base.types import record_name
+from redbroker.base.types import format_record_position
 from redbroker.streams.timestamps import format_time
 
 if TYPE_CHECKING:
@@ -145,7 +145,7 @@ class TimestampGuard:
             ("ahead", record.topic, is_ignored),
             "%s has the time %s, but was written by %s. %s Fix: correct the clock of its producer. In a test, call"
             " advance first.",
-            record_name(record.topic, record.partition, record.offset),
+            format_record_position(record.topic, record.partition, record.offset),
             format_time(time_ms),
             format_time(written_ms),
             "It counts, but closes no windows." if is_ignored else "It can make the records after it late.",

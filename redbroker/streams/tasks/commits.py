@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.base.background import shielded, stop
+from redbroker.base.background import await_shielded, cancel_and_wait
 from redbroker.engine.streams.stored_task import Changes, StoredTask
 from redbroker.streams.outputs.delivery import Delivery
 
@@ -74,7 +74,7 @@ class Commits:
     @property
     def number(self) -> int:
         """The number of the last commit."""
-        return self._stored.number
+        return self._stored.commit_number
 
     @property
     def undelivered(self) -> int:
@@ -138,7 +138,7 @@ class Commits:
     async def wait_until_stored(self) -> None:
         """Wait until Redis has the last commit. Raises what prevents it."""
         if self._running is not None:
-            await shielded(self._running)
+            await await_shielded(self._running)
 
     async def finish(self) -> None:
         """Wait until the last commit is stored, and its outputs are delivered. Raises what prevents it."""
@@ -148,7 +148,7 @@ class Commits:
     async def cancel(self) -> None:
         """Stop everything. The next owner continues after the last commit."""
         self._delivery.cancel()
-        await stop(self._running)
+        await cancel_and_wait(self._running)
 
     async def _commit(
         self, changes: Changes, entries: list[bytes], trimmed_count: int, positions: Mapping[str, Position]

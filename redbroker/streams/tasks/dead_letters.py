@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from pydantic_core import to_json
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.retry_topics import KEPT, RESUME
+from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS
 from redbroker.base.types import ConsumerRecord
 from redbroker.engine.log.log import Read
 from redbroker.streams.context import TaskContext
@@ -38,7 +38,9 @@ SEARCHED_BYTES = 8 << 20
 """Among so many of the last records of its partition, one that a join has stored is looked for."""
 REPORTED_MAX = 10_000
 ANY_VALUE = object()
-KEPT_HEADERS: Headers = [(KEPT, b"it may have other results, or still wait in a join, so results could come twice")]
+KEPT_HEADERS: Headers = [
+    (KEPT_HEADER, b"it may have other results, or still wait in a join, so results could come twice")
+]
 
 
 class DeadLetterContext(TaskContext, Protocol):
@@ -94,7 +96,7 @@ class DeadLetters:
         needs_time = self._task.subtopology.reaches_windows(source) and any(origin.timestamp for origin in origins)
         if source.has_row_changes or needs_time or len(record.value or b"") > VALUE_BYTES_MAX:
             return KEPT_HEADERS
-        return list(zip(RESUME, (source.topic.encode(), record.key, record.value), strict=True))
+        return list(zip(RESUME_HEADERS, (source.topic.encode(), record.key, record.value), strict=True))
 
     async def report_left_out(
         self, results: Sequence[FailedResult], cause: tuple[Source, ConsumerRecord] | None

@@ -11,9 +11,9 @@ from redbroker.streams.functions import call_for_each_row
 from redbroker.streams.records import Headers, Records
 from redbroker.streams.stream_time import remove_internal_headers
 from redbroker.streams.timestamps import convert_to_epoch_ms
-from redbroker.streams.values.any_value import ANY, decode_value, without_ids
+from redbroker.streams.values.any_value import ANY, decode_value, remove_schema_ids
 from redbroker.streams.values.serdes import SchemaSerde
-from redbroker.wire.schema_ids import with_id
+from redbroker.wire.schema_ids import prepend_header_id
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
@@ -77,10 +77,10 @@ def _decode_run(source: Source, records: Sequence[ConsumerRecord]) -> Records:
     if SchemaSerde in (type(source.key), type(source.value)) and any(headers):
         # The id of a schema can be in a header. Decoders expect it in front of the data.
         if type(source.key) is SchemaSerde:
-            raw_keys = tuple(map(with_id, raw_keys, headers, repeat("key")))
+            raw_keys = tuple(map(prepend_header_id, raw_keys, headers, repeat("key")))
         if type(source.value) is SchemaSerde:
-            raw_values = tuple(map(with_id, raw_values, headers, repeat("value")))
-        headers = tuple(without_ids(record_headers, source.key, source.value) for record_headers in headers)
+            raw_values = tuple(map(prepend_header_id, raw_values, headers, repeat("value")))
+        headers = tuple(remove_schema_ids(record_headers, source.key, source.value) for record_headers in headers)
     if source.value.decode is ANY.decode and any(headers):
         values = list(map(decode_value, repeat(source.value), raw_values, headers))
     else:

@@ -24,7 +24,7 @@ from itertools import chain, groupby, islice, repeat
 from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING
 
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.streams.timestamps import convert_to_epoch_ms
 from redbroker.streams.values.any_value import decode_value
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from redbroker.streams.topology import Source
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 LIVE_MS = 1_000
 """Records that are not older than this are live."""

@@ -12,9 +12,9 @@ import zlib
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.base.types import record_name
+from redbroker.base.types import format_record_position
 from redbroker.streams.values.windowed_key import WindowedSerde
-from redbroker.wire.partitioner import partition_of
+from redbroker.wire.partitioner import choose_partition
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 PARTITIONERS: dict[str, Callable[[bytes, int], int]] = {
-    "murmur2": partition_of,  # Java, the SDK, and internal topics
+    "murmur2": choose_partition,  # Java, the SDK, and internal topics
     "crc32": lambda key, partitions: zlib.crc32(key) % partitions,  # librdkafka
 }
 FIRST_RECORDS = 2_000
@@ -82,7 +82,7 @@ class PartitionerCheck:
                     " other records. Either producers use different partitioners, or the topic has got more partitions."
                     " Fix: call .repartition() on the streams, read tables as app.stream(…).repartition().to_table(),"
                     " and reset the app. For new records, librdkafka has partitioner=murmur2_random.",
-                    record_name(topic, partition, record.offset),
+                    format_record_position(topic, partition, record.offset),
                     self._compute_partition(self._name or "murmur2", record.key),
                     self._name or "murmur2",
                 )
@@ -92,7 +92,7 @@ class PartitionerCheck:
 
     def _compute_partition(self, name: str, key: bytes) -> int:
         """Return the partition that the partitioner `name` chooses for a key. An unknown name counts as murmur2."""
-        return PARTITIONERS.get(name, partition_of)(key, self._partition_count)
+        return PARTITIONERS.get(name, choose_partition)(key, self._partition_count)
 
     def accept(self) -> None:
         """Do nothing: keys are checked before their batch, whatever becomes of it."""

@@ -7,16 +7,16 @@ import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
-from redbroker.engine.streams.stored_state import StoreSize, store_size, total
+from redbroker.engine.streams.stored_state import StoreSize, measure_store, sum_sizes
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.streams.tasks.task import Task
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 MEASURE_S = 30.0
 FIRST_S = 1.0
@@ -47,6 +47,6 @@ class StoreSizes:
         for task in list(self._tasks.values()):
             stores = dict.fromkeys(name for node in task.subtopology.nodes for name in node.stores)
             for name in stores:
-                size = await store_size(self._engine.storage, task.keys, name, stores)
-                sizes[name] = total([size, sizes.get(name, StoreSize(0, 0))])
+                size = await measure_store(self._engine.storage, task.keys, name, stores)
+                sizes[name] = sum_sizes([size, sizes.get(name, StoreSize(0, 0))])
         self.by_store = sizes

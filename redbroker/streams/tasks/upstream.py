@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from operator import ge
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.keys import TaskKeys
 from redbroker.streams.stream_time import Limit, StreamTime, read_cause
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from redbroker.streams.topology import Subtopology
 
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 STUCK_S = 15.0
 """After so long, the log names a task for which others wait."""

@@ -17,7 +17,7 @@ from pydantic_core import from_json
 
 from redbroker.base.value_limits import ITEMS_MAX, check_json
 from redbroker.streams.values.serdes import JSON, SchemaSerde, Serde
-from redbroker.wire.schema_ids import with_id, without_id
+from redbroker.wire.schema_ids import prepend_header_id, remove_id_header
 
 if TYPE_CHECKING:
     from redbroker.streams.records import Headers
@@ -64,22 +64,22 @@ def decode_value(serde: Serde, data: bytes | None, headers: Headers) -> Any:
     JSON.
     """
     if headers and type(serde) is SchemaSerde:
-        return serde.decode(with_id(data, headers, serde.schema.part))
+        return serde.decode(prepend_header_id(data, headers, serde.schema.part))
     if data is None or serde.decode is not _decode or TEXT_PLAIN not in headers:
         return serde.decode(data)
     parsed = _parse_json_or_none(check_json(data))
     return parsed if isinstance(parsed, dict | list) else _decode_text(data)
 
 
-def without_ids(headers: Headers, *serdes: Serde) -> Headers:
+def remove_schema_ids(headers: Headers, *serdes: Serde) -> Headers:
     """Return the headers of a record without the ids of the schemas with which it was decoded."""
     for serde in serdes:
         if type(serde) is SchemaSerde:
-            headers = without_id(headers, serde.schema.part)
+            headers = remove_id_header(headers, serde.schema.part)
     return headers
 
 
-def reads_as_text(text: str) -> bool:
+def is_read_as_string(text: str) -> bool:
     """Return whether a string comes back unchanged from an untyped topic, even without a `content-type` header."""
     try:
         return bool(_decode(text.encode()) == text)
@@ -115,7 +115,7 @@ def _set_content_type(value: Any, data: bytes | None, headers: Headers) -> Heade
         return headers
     if isinstance(_parse_json_or_none(value), dict):  # the application has called json.dumps, and means an object
         return headers
-    if reads_as_text(value):  # only its first character is like JSON
+    if is_read_as_string(value):  # only its first character is like JSON
         return headers
     return [*headers, TEXT_PLAIN]
 

@@ -28,11 +28,17 @@ import orjson
 from pydantic import BaseModel
 from pydantic_core import from_json, to_json
 
-from redbroker.base.callables import signature_of
+from redbroker.base.callables import resolve_signature
 from redbroker.streams.values.serdes import JSON, TEXT, Serde
 from redbroker.streams.values.shapes import BLANKS, CONTAINER_TYPES, SCALAR_TYPES, append_shape, apply_trailing_shape
-from redbroker.streams.values.stored_fields import ChangedClass, checked, warn_once
-from redbroker.streams.values.windowed_key import TYPE_MARK, WindowedKey, key_of, windowed, without_type
+from redbroker.streams.values.stored_fields import ChangedClass, add_class_check, warn_once
+from redbroker.streams.values.windowed_key import (
+    TYPE_MARK,
+    WindowedKey,
+    extract_inner_key,
+    make_windowed_serde,
+    remove_type_name,
+)
 
 ALWAYS_KNOWN_TYPES = (
     bool,
@@ -60,7 +66,7 @@ encode_json, decode_json = JSON
 class ResultSerde(Serde):
     """Encodes values that functions return."""
 
-    def for_others(self) -> Self:
+    def adapt_for_other_apps(self) -> Self:
         """Return the serde for a topic that other applications read: plain JSON, without type names and shapes."""
         encode_without_shapes = remove_shapes(self).encode
 
@@ -86,9 +92,9 @@ def remove_shapes(serde: Serde) -> Serde:
 class KeySerde(Serde):
     """Encodes keys that functions return."""
 
-    def for_others(self) -> Self:
+    def adapt_for_other_apps(self) -> Self:
         """Return the serde for a topic that other applications read: without the name of the key's type."""
-        return type(self)(lambda key: without_type(self.encode(key)), self.decode)
+        return type(self)(lambda key: remove_type_name(self.encode(key)), self.decode)
 
 
 class Types:
@@ -299,7 +305,7 @@ class Types:
         known_type = self._get_known_types().get(name)
         if known_type is not None:
             if known_type not in self._checked_serdes:
-                self._checked_serdes[known_type] = checked(self._get_serde(known_type), name)
+                self._checked_serdes[known_type] = add_class_check(self._get_serde(known_type), name)
             return self._checked_serdes[known_type]
         if not self._functions:
             return fallback
@@ -320,7 +326,7 @@ class Types:
         return field_orders
 
     def _get_serde(self, value_type: type) -> Serde:
-        return windowed(self.key) if value_type is WindowedKey else self._serializer(value_type)
+        return make_windowed_serde(self.key) if value_type is WindowedKey else self._serializer(value_type)
 
     def _get_known_types(self) -> dict[str, type]:
         """Return the known types by name, and collect them first if necessary.
@@ -377,7 +383,7 @@ def get_annotated_types(annotated: Any, name: str | None = None) -> list[Any]:
     except Exception:  # for example, a name that is only imported for type checkers
         if not isinstance(annotated, type | FunctionType | MethodType):
             return []
-        signature = signature_of(annotated)
+        signature = resolve_signature(annotated)
         annotations = {parameter.name: parameter.annotation for parameter in signature.parameters.values()}
         annotations["return"] = signature.return_annotation
     if name is None:
@@ -429,5 +435,5 @@ def get_partitioning_bytes(key: bytes) -> bytes:
     goes.
     """
     if key.startswith(TYPE_MARK + b"WindowedKey:"):
-        key = key_of(without_type(key)) or b""
-    return without_type(key) or b""
+        key = extract_inner_key(remove_type_name(key)) or b""
+    return remove_type_name(key) or b""

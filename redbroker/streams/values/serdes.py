@@ -19,12 +19,12 @@ class Serde(NamedTuple):
     encode: Callable[[Any], bytes | None]
     decode: Callable[[bytes | None], Any]
 
-    def for_others(self) -> Self:
+    def adapt_for_other_apps(self) -> Self:
         """Return the serde for a topic that other applications read. Subclasses leave out RedBroker's type names."""
         return self
 
 
-class OwnSerde(Serde):
+class CustomSerde(Serde):
     """The serde of a topic that has serializers of its own, or a schema. Stores and internal topics use another one."""
 
 
@@ -33,7 +33,7 @@ class RegistrySchema(Protocol):
 
     part: str
 
-    def is_missing(self, records: Iterable[Any]) -> bool:
+    def needs_load(self, records: Iterable[Any]) -> bool:
         """Return whether a schema that these records need is not loaded yet."""
 
     async def load(self, records: Iterable[Any]) -> None:
@@ -43,7 +43,7 @@ class RegistrySchema(Protocol):
         """Register the schema with which records are encoded."""
 
 
-class SchemaSerde(OwnSerde):
+class SchemaSerde(CustomSerde):
     """`decode` needs `schema.load` before it, and `encode` needs `schema.register`."""
 
     schema: RegistrySchema
@@ -134,7 +134,7 @@ BYTES = Serde(lambda value: value, lambda data: data)
 """Bytes stay what they are."""
 
 
-def with_text(keys: Serde) -> Serde:
+def add_string_encoding(keys: Serde) -> Serde:
     """Return a serde for keys that are bytes, which also encodes strings.
 
     It is needed because bytes that a function returns as a key are decoded as a string later.

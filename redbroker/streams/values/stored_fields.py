@@ -33,7 +33,7 @@ def warn_once(message: str) -> None:
     log.warning("%s", message)
 
 
-def checked(serde: Serde, name: str) -> Serde:
+def add_class_check(serde: Serde, name: str) -> Serde:
     """Return a serde whose `decode` raises `ChangedClass` if a stored value does not fit its class any more.
 
     `name` is what the errors call the value.

@@ -10,7 +10,7 @@ from typing import Any, Generic, NamedTuple, Self, TypeVar
 
 from redbroker.streams.values.serdes import Serde
 
-__all__ = ["TYPE_MARK", "WindowedKey", "WindowedSerde", "key_of", "windowed", "without_type"]
+__all__ = ["TYPE_MARK", "WindowedKey", "WindowedSerde", "extract_inner_key", "make_windowed_serde", "remove_type_name"]
 
 K = TypeVar("K")
 TYPE_MARK = b"\xffis "
@@ -37,12 +37,12 @@ class WindowedKey(NamedTuple, Generic[K]):
 class WindowedSerde(Serde):
     """Encodes a `WindowedKey`. Sinks use only its key to choose the partition."""
 
-    def for_others(self) -> Self:
+    def adapt_for_other_apps(self) -> Self:
         """Return the serde for a topic that other applications read: without the name of the key's type."""
-        return type(self)(lambda window: without_type(self.encode(window)), self.decode)
+        return type(self)(lambda window: remove_type_name(self.encode(window)), self.decode)
 
 
-def windowed(key: Serde) -> WindowedSerde:
+def make_windowed_serde(key: Serde) -> WindowedSerde:
     """Return the serde of windowed keys (`key@start/end`), given the serde `key` of the keys within them."""
 
     def encode(value: Any) -> bytes | None:
@@ -62,11 +62,11 @@ def windowed(key: Serde) -> WindowedSerde:
     return WindowedSerde(encode, decode)
 
 
-def without_type(key: bytes | None) -> bytes | None:
+def remove_type_name(key: bytes | None) -> bytes | None:
     """Remove the type name from an encoded key, if it has one. The result is what a topic with such keys has."""
     return key if key is None or not key.startswith(TYPE_MARK) else key.partition(b":")[2]
 
 
-def key_of(encoded: bytes | None) -> bytes | None:
+def extract_inner_key(encoded: bytes | None) -> bytes | None:
     """Return the key within an encoded `WindowedKey`, without start and end."""
     return None if encoded is None else encoded[: encoded.rindex(b"@")]

@@ -13,7 +13,7 @@ from redbroker.admin.remote.producer import PortProducer
 from redbroker.admin.remote.through_port import ThroughPort
 from redbroker.admin.reports import catalog
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.broker.quotas import overdrawn
+from redbroker.broker.quotas import make_overdrawn_error
 from redbroker.remote import brokers, channel, login
 from redbroker.settings.config import Settings
 from tests.support.command import command
@@ -209,7 +209,7 @@ def test_quotas_slow_a_command_down(teams: Teams, monkeypatch: pytest.MonkeyPatc
         if name not in ("produce", "create_topics") or name in rejected:
             return await ask(self, name, *limit, **fields)
         rejected.add(name)
-        error = overdrawn() if name == "produce" else KafkaError(ErrorCode.THROTTLING_QUOTA_EXCEEDED)
+        error = make_overdrawn_error() if name == "produce" else KafkaError(ErrorCode.THROTTLING_QUOTA_EXCEEDED)
         return api.error_response(channel._build_message(api.request, fields), error, api.high)
 
     monkeypatch.setattr(channel.Channel, "ask", limited)

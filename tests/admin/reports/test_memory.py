@@ -12,7 +12,7 @@ from redbroker.admin.reports import memory
 from redbroker.admin.reports.applications import described
 from redbroker.admin.reports.memory import OUTBOX, measure_stores
 from redbroker.engine import Engine
-from redbroker.engine.redis.permissions import acl_rules
+from redbroker.engine.redis.permissions import format_acl_rules
 from redbroker.engine.streams import stored_state
 from redbroker.settings.config import Settings
 from tests.support.clusters import a_cluster
@@ -132,7 +132,7 @@ def test_of_many_keys_only_a_sample_is_read(valkey: Server, monkeypatch: pytest.
 def test_what_redis_refuses_is_named_and_has_no_number(valkey: Server) -> None:
     asyncio.run(fill(valkey.url))
     valkey.command("SET", "cache:1", "x")
-    valkey.command("ACL", "SETUSER", "limited", ">secret", *acl_rules("rb", worker=True).split())
+    valkey.command("ACL", "SETUSER", "limited", ">secret", *format_acl_rules("rb", worker=True).split())
     url = valkey.url.replace("//", "//limited:secret@")
     try:
         parts, notes = parts_of(url)

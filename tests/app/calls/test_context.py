@@ -8,7 +8,7 @@ import pytest
 
 from redbroker.app.app import RedBroker
 from redbroker.app.calls.context import Context
-from redbroker.app.retries import Retry, history_of
+from redbroker.app.retries import Retry, parse_history
 from redbroker.client.types import ConsumerRecord, Sent
 
 
@@ -60,7 +60,7 @@ async def test_a_handler_can_be_called_with_a_context_of_a_test() -> None:
         return Sent(topic, 0, 0, 0)
 
     record = ConsumerRecord("orders", 0, 7, 0, "ann", "tea")
-    ctx = Context(record, history_of(record), "billing", send)
+    ctx = Context(record, parse_history(record), "billing", send)
     await ctx.send("invoices", "3.50", key=ctx.key)
     assert (sent, ctx.attempt) == ([("invoices", "3.50", "ann")], 1)
     with pytest.raises(RuntimeError, match=r"Fix: test the handler with app\.test"):

@@ -13,10 +13,10 @@ from unittest import mock
 import pytest
 
 from redbroker.app.calls.context import Context
-from redbroker.app.calls.handler import LATE_MAX, Handler
+from redbroker.app.calls.handler import LATE_CALLS_MAX, Handler
 from redbroker.app.calls.threads import Threads
 from redbroker.app.retries import History
-from redbroker.base.error_text import line_of
+from redbroker.base.error_text import format_error_location
 from redbroker.client.clock import ManualClock
 
 if TYPE_CHECKING:
@@ -204,15 +204,15 @@ async def test_timeout_s_uses_the_clock_of_the_app() -> None:
     clock.advance(1)
     with pytest.raises(TimeoutError, match=r"hangs took longer than timeout_s \(30\)") as late:
         await running
-    assert line_of(late.value).startswith(" (test_handler.py:")
-    assert line_of(late.value).endswith(" in hangs)")
+    assert format_error_location(late.value).startswith(" (test_handler.py:")
+    assert format_error_location(late.value).endswith(" in hangs)")
     assert late.value.__suppress_context__
 
 
 async def test_calls_that_never_return_are_limited() -> None:
     free = threading.Event()
     handler = Handler(lambda value: free.wait(), 0.01, threads=(threads := Threads()))
-    for _ in range(0, LATE_MAX, 50):
+    for _ in range(0, LATE_CALLS_MAX, 50):
         handler.check_threads()
         found = await asyncio.gather(*(handler.run("tea", CONTEXT) for _ in range(50)), return_exceptions=True)
         assert {type(each) for each in found} == {TimeoutError}

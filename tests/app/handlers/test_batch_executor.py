@@ -74,7 +74,7 @@ async def test_a_slow_batch_pauses_only_its_partition_and_is_reported(valkey: Se
         seen[partition] += numbers
 
     async with app:
-        topic = await host_of(app).declared.sender.existing_topic("orders")
+        topic = await host_of(app).declared.sender.ensure_topic("orders")
         for partition in seen:
             await append(app.connection, topic, *(b"%d" % each for each in range(3_000)), partition=partition)
         await until(lambda: len(seen[1]) == 3_000 and not app.health()["healthy"])

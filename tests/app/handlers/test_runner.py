@@ -11,7 +11,7 @@ import pytest
 from redbroker.app.app import RedBroker
 from redbroker.app.calls.context import Context
 from redbroker.app.handlers.runner import IN_FLIGHT
-from redbroker.app.retries import Retry, headers_after
+from redbroker.app.retries import Retry, build_failure_headers
 from redbroker.base.types import TopicPartition
 from redbroker.client.clock import Clock
 from redbroker.client.connection import Connection
@@ -216,7 +216,7 @@ async def test_a_record_of_another_group_in_a_retry_topic_is_ignored(valkey: Ser
     async with app:
         await app.connection.engine.topics.create("orders.eu.billing.retry-1", 1)
         for group, due_ms in (("billing", 9_999_999_999_999), ("eu.billing", 0)):
-            headers = headers_after(record, ValueError(), group, due_ms)
+            headers = build_failure_headers(record, ValueError(), group, due_ms)
             await app.send_bytes("orders.eu.billing.retry-1", group.encode(), headers=headers)
         await until(lambda: seen == ["eu.billing"])
 
@@ -451,7 +451,9 @@ async def test_retries_from_a_clock_that_is_ahead_wait_only_for_their_pause() ->
     app.topic("orders", value=str, partitions=1).subscribe(group="g", retry=Retry(attempts=2))(seen.append)
     async with app.test() as t:
         ahead_ms = t.clock.now_ms() + 800_000
-        headers = headers_after(ConsumerRecord("orders", 0, 0, 0, None, b""), ValueError(), "g", ahead_ms + 10_000)
+        headers = build_failure_headers(
+            ConsumerRecord("orders", 0, 0, 0, None, b""), ValueError(), "g", ahead_ms + 10_000
+        )
         sends = [app.send_bytes("orders.g.retry-1", b"a", headers=headers, timestamp_ms=ahead_ms) for _ in range(3)]
         await asyncio.gather(*sends)
         await t.advance(9)

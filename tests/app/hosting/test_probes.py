@@ -19,7 +19,7 @@ from prometheus_client import REGISTRY, Gauge
 from redbroker import RedBroker, SettingsError
 from redbroker.app.hosting.metrics import AppMetrics
 from redbroker.app.hosting.probes import routes, server, state
-from redbroker.settings.config import Settings, host_and_port
+from redbroker.settings.config import Settings, parse_host_and_port
 from tests.support.apps import host_of, instance_of
 from tests.support.failures import configured
 from tests.support.programs import run_program
@@ -218,7 +218,7 @@ def test_a_port_in_use_and_a_wrong_address_name_the_fix(monkeypatch: pytest.Monk
             RedBroker().run(http=wrong)
     with pytest.raises(SettingsError, match="app_http = '8080' is wrong: expected HOST:PORT"):
         Settings(app_http="8080")
-    assert host_and_port("[::1]:8080") == ("::1", 8080)
+    assert parse_host_and_port("[::1]:8080") == ("::1", 8080)
 
 
 async def test_only_run_opens_the_port(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:

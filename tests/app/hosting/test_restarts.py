@@ -142,7 +142,7 @@ async def test_a_stop_lets_a_failed_subscription_finish_its_other_records(
 
 
 async def test_threads_that_hang_end_the_restarts(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(restarts, "LATE_MAX", 3)
+    monkeypatch.setattr(restarts, "LATE_CALLS_MAX", 3)
     monkeypatch.setattr(restarts, "BACKOFF_S", 0.001)
     app = RedBroker(connection)
     released = threading.Event()

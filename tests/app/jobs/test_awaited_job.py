@@ -16,7 +16,7 @@ from redbroker.app.jobs.queue import Queue
 from redbroker.app.jobs.sent_job import SentJob
 from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
-from redbroker.jobs.repeated import repeated
+from redbroker.jobs.repeated import call_with_retries
 from tests.support.servers import Server
 
 SOON_S = 8.0
@@ -137,7 +137,7 @@ async def test_the_wait_continues_after_a_restart_of_redis() -> None:
             server.kill()
             await asyncio.sleep(1.2)
             await asyncio.to_thread(server.start)
-            await repeated(lambda: other.connection.engine.results.store(early.id, b'="done"'))
+            await call_with_retries(lambda: other.connection.engine.results.store(early.id, b'="done"'))
             assert await waiting[0] == "done"
             assert not waiting[1].done()
             server.kill()

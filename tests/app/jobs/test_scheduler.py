@@ -17,7 +17,7 @@ from tests.support.waiting import until
 
 
 async def test_there_is_a_pause_if_the_next_time_has_passed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(redis_store, "next_ms", lambda every, tz, after_ms: after_ms - 1)
+    monkeypatch.setattr(redis_store, "find_next_time_ms", lambda every, tz, after_ms: after_ms - 1)
     clock = ManualClock()
     async with Engine.in_memory(Settings(), clock.now_ms) as engine:
         topic = await engine.topics.ensure("reports")
@@ -27,7 +27,7 @@ async def test_there_is_a_pause_if_the_next_time_has_passed(monkeypatch: pytest.
         running = asyncio.create_task(Scheduler(redis_store.RedisStore(engine, "reports"), clock, lambda: topic).run())
 
         async def sent() -> int:
-            return len(await engine.delayed.next(topic, 0, 1_000))
+            return len(await engine.delayed.list_waiting(topic, 0, 1_000))
 
         for jobs in (2, 4, 6):
 

@@ -358,11 +358,11 @@ async def test_a_cancellation_that_no_replica_has_confirmed_can_be_repeated(
     app = RedBroker(valkey.url, acks=1)
     queue = app.queue("q")
     async with app.sending():
-        monkeypatch.setattr(type(app.connection.engine.durability), "copies", lambda *_: 2)
+        monkeypatch.setattr(type(app.connection.engine.durability), "required_copies", lambda *_: 2)
         began_s = asyncio.get_running_loop().time()
         first = await queue.send(b"x", result=True, delay="1h", unique="u")
         assert asyncio.get_running_loop().time() < began_s + 1  # acks=1 waits for no replica
         assert await error_of(first.cancel()) is ErrorCode.REQUEST_TIMED_OUT
-        monkeypatch.setattr(type(app.connection.engine.durability), "copies", lambda *_: 1)
+        monkeypatch.setattr(type(app.connection.engine.durability), "required_copies", lambda *_: 1)
         assert await first.cancel()
         assert (await queue.send(b"y", unique="u")).is_new

@@ -20,7 +20,7 @@ from pydantic import BaseModel, Field
 
 from redbroker.app.jobs.job import Job
 from redbroker.app.jobs.signature import Signature, UnknownCall
-from redbroker.jobs.records import function_of
+from redbroker.jobs.records import parse_function_name
 
 if TYPE_CHECKING:
     from collections import OrderedDict as OnlyForCheckers
@@ -47,7 +47,7 @@ def called(function: Any, *args: Any, **kwargs: Any) -> Any:
     """What the function returns in a worker."""
     signature = Signature(function, "f")
     value = signature.encode(args, kwargs)
-    assert function_of(value) == "f"
+    assert parse_function_name(value) == "f"
     by_position, by_name = signature.bind(signature.decode(value), "the job")
     return function(*by_position, **by_name)
 
@@ -126,15 +126,19 @@ def test_jobs_of_other_versions_and_other_languages() -> None:
 
     signature = Signature(function, "größe")
     foreign = b'{"arguments": {"box": {"width": 1, "new": 2}}, "function": "f"}'
-    assert (function_of(foreign), signature.decode(foreign)) == ("f", {"box": Box(1)})
-    assert function_of(b'{"function":"gr\\u00f6\\u00dfe"}') == function_of(signature.encode((Box(1),), {})) == "größe"
+    assert (parse_function_name(foreign), signature.decode(foreign)) == ("f", {"box": Box(1)})
+    assert (
+        parse_function_name(b'{"function":"gr\\u00f6\\u00dfe"}')
+        == parse_function_name(signature.encode((Box(1),), {}))
+        == "größe"
+    )
     with pytest.raises(UnknownCall, match="do not fit größe: dry_run: there is no such name"):
         signature.decode(b'{"function":"f","arguments":{"box":{"width":1},"dry_run":true}}')
     with pytest.raises(ValueError, match="not JSON"):
         signature.decode(b'{"function":"f",')
     for value in None, b"", b"[]", b'{"function":1}', b"\xff", b'{"function":"\xff"}', b'{"function":"f':
         with pytest.raises(ValueError, match="so a job is JSON such as"):
-            function_of(value)
+            parse_function_name(value)
 
 
 def test_only_the_class_job_is_the_job() -> None:

@@ -31,7 +31,7 @@ ROOT = Path(__file__).parents[3]
 @pytest.fixture(autouse=True)
 def _close_apps() -> Iterator[None]:
     yield
-    for each in list(blocking.OPEN):
+    for each in list(blocking.OPEN_CLIENTS):
         each.close()
 
 

@@ -195,7 +195,7 @@ async def test_no_offset_is_committed_for_a_partition_that_was_lost_meanwhile(va
         async def lose() -> None:
             buffer.forget(FIRST)
 
-        buffer.begin(ConsumerRecord("orders", 0, 0, 0, None, b"1")).delay(DelayedJob(0, lose))
+        buffer.begin(ConsumerRecord("orders", 0, 0, 0, None, b"1")).add_delayed_job(DelayedJob(0, lose))
         with pytest.raises(KafkaError, match="was lost while delayed jobs were stored"):
             await buffer.commit({FIRST: OffsetAndMetadata(1)}, None)
         assert await app.connection.engine.offsets.fetch("g") == {}

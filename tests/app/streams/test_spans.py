@@ -23,7 +23,7 @@ def exporter(monkeypatch: pytest.MonkeyPatch) -> InMemorySpanExporter:
     exporter = InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(trace, "get_tracer_provider", lambda: provider)
-    monkeypatch.setattr(tracing, "tracer", lambda api: provider.get_tracer("redbroker"))
+    monkeypatch.setattr(tracing, "get_tracer", lambda api: provider.get_tracer("redbroker"))
     return exporter
 
 

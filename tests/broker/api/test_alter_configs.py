@@ -50,7 +50,7 @@ async def test_the_configs_in_the_request_replace_all_others(worker: DirectWorke
 async def test_the_configs_of_a_group_are_replaced(worker: DirectWorker) -> None:
     await worker.engine.topics.configs.change_group("g", {"consumer.session.timeout.ms": "50000"})
     assert await alter(worker, a_resource(GROUP, "g", consumer_heartbeat_interval_ms="6000")) == ["NONE"]
-    assert dict(worker.engine.topics.configs.of_group("g")) == {"consumer.heartbeat.interval.ms": "6000"}
+    assert dict(worker.engine.topics.configs.get_group_configs("g")) == {"consumer.heartbeat.interval.ms": "6000"}
 
 
 async def test_configs_that_only_a_later_version_knows_stay(worker: DirectWorker) -> None:

@@ -7,8 +7,8 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.alter_user_scram_credentials import API
-from redbroker.security.scram import Mechanism, matches
-from redbroker.security.users import find, users_of
+from redbroker.security.scram import Mechanism, password_matches
+from redbroker.security.users import find_credential, unpack_users
 from tests.support.logins import set_password
 from tests.support.worker import DirectWorker
 
@@ -40,10 +40,10 @@ async def test_users_are_created_changed_and_deleted(workers: list[DirectWorker]
     one, other = workers
     assert await alter(one, [], [upsertion("alice", SHA_256), upsertion("bob", SHA_512)]) == {"alice": 0, "bob": 0}
     assert await alter(other, [Deletion("bob", SHA_512)], [upsertion("alice", SHA_512)]) == {"bob": 0, "alice": 0}
-    assert set(users_of(other.engine.security.users)) == {"alice"}
+    assert set(unpack_users(other.engine.security.users)) == {"alice"}
     for mechanism in Mechanism:
-        credential = find(other.engine.security.users, mechanism, "alice")
-        assert credential and matches(mechanism, credential, "pencil")
+        credential = find_credential(other.engine.security.users, mechanism, "alice")
+        assert credential and password_matches(mechanism, credential, "pencil")
 
 
 async def test_errors_are_those_of_kafka(worker: DirectWorker) -> None:
@@ -79,7 +79,7 @@ async def test_errors_are_those_of_kafka(worker: DirectWorker) -> None:
 
 async def test_one_wrong_entry_does_not_stop_the_others(worker: DirectWorker) -> None:
     assert await alter(worker, [], [upsertion("alice"), upsertion("bob", 9)]) == {"alice": 0, "bob": 33}
-    assert set(users_of(worker.engine.security.users)) == {"alice"}
+    assert set(unpack_users(worker.engine.security.users)) == {"alice"}
 
 
 async def test_only_a_super_user_changes_a_super_user(worker: DirectWorker) -> None:

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from redbroker.broker.api import APIS, api_versions, load
+from redbroker.broker.api import APIS, api_versions, load_apis
 from redbroker.broker.dispatch import read_request, respond
 from redbroker.broker.server import Server
 from redbroker.broker.session import Session
@@ -19,7 +19,7 @@ from tests.support.raw import RawEngine
 from tests.support.servers import Server as Redis
 from tests.support.worker import DirectWorker
 
-load()
+load_apis()
 API = api_versions.API
 
 
@@ -39,7 +39,7 @@ async def ask(version: int, body: bytes, node_id: int = 7) -> bytes:
 
 def decoded(frame: bytes, version: int) -> Any:
     """Return the decoded body. It begins after the correlation id, because the header is always v0 (KIP-511)."""
-    response, end = schema.decoder(API.response, version, version >= 3)(frame, 4)
+    response, end = schema.get_decoder(API.response, version, version >= 3)(frame, 4)
     assert end == len(frame)
     return response
 

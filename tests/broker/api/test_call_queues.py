@@ -14,10 +14,10 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import call_queues, change_queue, report
 from redbroker.engine.keys import ResultKeys
 from redbroker.engine.log.log import Append
-from redbroker.jobs.call_format import CALLS_MAX, JSON_BYTES_MAX, format_of
+from redbroker.jobs.call_format import CALLS_MAX, JSON_BYTES_MAX, get_call_format
 from redbroker.jobs.listing import list_jobs
 from redbroker.jobs.redis_store import RedisStore
-from redbroker.jobs.removed import unfinished_ids
+from redbroker.jobs.removed import load_unfinished_ids
 from redbroker.jobs.store import Calls
 from redbroker.security.permissions import Permission
 from redbroker.wire.records import Record, build_batch
@@ -39,7 +39,7 @@ async def test_a_prefix_is_enough_for_each_call_and_none_reaches_another_team(wo
     for call in CALLS:
         assert not isinstance(await shop.call(call), ErrorCode), call
         assert await bank.call(call, queue="shop.jobs", topic=shop.topic) in DENIED, call
-        if "topic" in format_of(call).types:
+        if "topic" in get_call_format(call).types:
             assert await bank.call(call, topic=shop.topic) is ErrorCode.UNKNOWN_TOPIC_ID, call
 
 
@@ -109,7 +109,7 @@ async def test_wrong_batches_are_not_stored(shop: Team) -> None:
     ):
         assert await shop.call("add", data=batch) is await shop.call("schedule", data=batch) is code
     assert not await shop.engine.delayed.count(shop.topic, 0)
-    assert not await shop.engine.delayed.schedules(shop.topic)
+    assert not await shop.engine.delayed.load_schedules(shop.topic)
 
 
 async def test_wrong_arguments_are_rejected(shop: Team) -> None:
@@ -168,14 +168,14 @@ async def test_calls_count_for_quotas_but_jobs_can_always_end(shop: Team, call: 
 
 async def test_a_full_redis_gets_no_new_states(shop: Team, monkeypatch: pytest.MonkeyPatch) -> None:
     await shop.call("register")
-    monkeypatch.setattr(shop.engine.pressure, "rejection", lambda key: KafkaError(ErrorCode.KAFKA_STORAGE_ERROR))
+    monkeypatch.setattr(shop.engine.pressure, "get_rejection", lambda key: KafkaError(ErrorCode.KAFKA_STORAGE_ERROR))
     found = [await shop.call(call, id="f" * 16) for call in ("register", "begin", "note", "end", "read")]
     assert found == [ErrorCode.KAFKA_STORAGE_ERROR, True, False, None, None], "but the job can run and end"
     assert await shop.call("register") is ErrorCode.KAFKA_STORAGE_ERROR
     assert [await shop.call(call) for call in ("begin", "note", "end")] == [True, False, None]
     job = await shop.engine.results.read(ID)
     assert job and (job.value, job.progress) == (b"=1", None)
-    monkeypatch.setattr(shop.engine.pressure, "share", lambda key: 1.1)
+    monkeypatch.setattr(shop.engine.pressure, "get_used_share", lambda key: 1.1)
     assert [await shop.call(call, data=b"=2") for call in ("begin", "note", "end")] == [True, False, None]
     assert (await shop.engine.results.read(ID))[1:] == job[1:], "beyond maxmemory, no state grows"
 
@@ -187,7 +187,7 @@ async def test_a_sender_cannot_move_a_job_into_a_queue_that_it_may_read(shop: Te
     assert await other.call("register") is None
     assert (await other.call("read"))[1:3] == [None, "shop.other"]
     assert await other.call("read", queue="") is ErrorCode.TOPIC_AUTHORIZATION_FAILED
-    assert await shop.engine.results.queue_of(ID) == "shop.jobs"
+    assert await shop.engine.results.find_queue(ID) == "shop.jobs"
 
 
 async def test_only_a_job_with_its_unique_text_leaves_a_mark(shop: Team) -> None:
@@ -205,7 +205,7 @@ async def test_what_a_request_reads_has_a_limit(shop: Team) -> None:
     for number in range(11):
         await shop.call("schedule", name=str(number), data=a_batch(bytes(500_000)))
     assert len(await shop.call("scheduled")) == 9
-    assert len(await shop.engine.delayed.schedules(shop.topic)) == 11
+    assert len(await shop.engine.delayed.load_schedules(shop.topic)) == 11
 
 
 async def test_the_time_of_a_call_counts_for_the_quota(shop: Team, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -296,12 +296,12 @@ async def test_a_report_loads_only_the_jobs_that_it_shows_and_counts_them_for_th
 ) -> None:
     team = Team(shop.worker, "shop", await shop.worker.topic("shop.wide", partitions=3))
     ids = [f"{number:016}" for number in range(30)]
-    load = team.engine.delayed.next
+    load = team.engine.delayed.list_waiting
     counts = []
     await team.call("create")
     for at, id in enumerate(ids):
         await team.call("add", id=id, number=at % 3, delay_ms=60_000 * (at + 1), data=a_batch(b"x" * 10_000))
-    monkeypatch.setattr(team.engine.delayed, "next", lambda *args: counts.append(args[2]) or load(*args))
+    monkeypatch.setattr(team.engine.delayed, "list_waiting", lambda *args: counts.append(args[2]) or load(*args))
     await team.limit("consumer_byte_rate", 1_000)
     first, second = [await team.worker.send(report.API, 0, report="queue", name="shop.wide") for _ in "12"]
     assert ([each["id"] for each in orjson.loads(first.json)["next_delayed"]], sum(counts)) == (ids[:10], 10)
@@ -420,7 +420,7 @@ async def test_no_team_takes_over_a_result_that_was_stored_without_a_queue(shop:
     await shop.engine.results.store(ID, b"=secret")
     await shop.call("add", data=a_job(("job-id", ID.encode()), ("job-result", b"")), delay_ms=60_000)
     assert (await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="cancel", job=ID)).outcome == "done"
-    assert (await shop.call("read"), await shop.engine.results.queue_of(ID)) == (None, "")
+    assert (await shop.call("read"), await shop.engine.results.find_queue(ID)) == (None, "")
 
 
 async def test_removing_jobs_keeps_no_long_ids_and_decodes_a_limited_amount(shop: Team) -> None:
@@ -428,7 +428,7 @@ async def test_removing_jobs_keeps_no_long_ids_and_decodes_a_limited_amount(shop
     for id, headers in (("x" * 1_000, 0), ("f" * 16, 250_000), *((each, 200_000) for each in ids)):
         batch = a_job(("job-id", id.encode()), ("job-result", b""), *[("", b"")] * headers)
         await shop.engine.log.append([Append.of(shop.topic, 0, batch)], acks=1, timeout_ms=1_000)
-    assert await unfinished_ids(shop.engine, shop.topic, "shop.jobs") == ids[:3]
+    assert await load_unfinished_ids(shop.engine, shop.topic, "shop.jobs") == ids[:3]
 
 
 async def test_no_team_pays_for_the_state_of_another_one(worker: DirectWorker, shop: Team) -> None:

@@ -51,10 +51,10 @@ async def test_configs_of_a_group_apply_to_its_members(workers: list[DirectWorke
     assert (await beat(two, "a", joined.member_epoch)).heartbeat_interval_ms == 7_000
     group = await one.engine.groups.get("g")
     assert group is not None
-    assert group.sessions()["a"].timeout_ms == 50_000
+    assert group.build_sessions()["a"].timeout_ms == 50_000
     await one.engine.topics.configs.change_group("g", {}, configs)
     assert (await beat(one, "a", joined.member_epoch)).heartbeat_interval_ms == 5_000
-    assert (await one.engine.groups.get("g")).sessions()["a"].timeout_ms == 45_000  # type: ignore[union-attr]
+    assert (await one.engine.groups.get("g")).build_sessions()["a"].timeout_ms == 45_000  # type: ignore[union-attr]
 
 
 async def test_an_assignment_interval_delays_assignments(worker: DirectWorker) -> None:

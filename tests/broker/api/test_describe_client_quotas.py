@@ -8,7 +8,7 @@ import pytest
 
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.describe_client_quotas import ANY, API, DEFAULT, EXACT
-from redbroker.security.quotas import CONNECTIONS, PRODUCER_BYTES, QuotaEntity, names_of, pack_quotas
+from redbroker.security.quotas import CONNECTIONS, PRODUCER_BYTES, QuotaEntity, get_entity_names, pack_quotas
 from tests.support.worker import DirectWorker
 
 Component = API.request.struct("components")
@@ -35,7 +35,7 @@ async def test_filters(worker: DirectWorker, version: int) -> None:
         response = await describe(worker, *components, strict=strict, version=version)
         assert response.error_code == ErrorCode.NONE
         assert {each.value for entry in response.entries for each in entry.values} <= {5.0}
-        by_names = {frozenset(names_of(entity).items()): entity for entity in ALL}
+        by_names = {frozenset(get_entity_names(entity).items()): entity for entity in ALL}
         return {by_names[frozenset((e.entity_type, e.entity_name) for e in entry.entity)] for entry in response.entries}
 
     assert await found() == ALL

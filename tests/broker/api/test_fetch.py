@@ -129,7 +129,7 @@ async def test_of_an_empty_partition_only_the_aborted_list_of_read_uncommitted_i
 async def test_tagged_fields_with_default_values_are_omitted(worker: DirectWorker) -> None:
     await worker.topic()
     fetched = await fetch_one(worker, version=16)
-    bare = schema.encoder(API.response, 16, True)
+    bare = schema.get_encoder(API.response, 16, True)
     parts: list[bytes] = []
     bare(API.Response(responses=[API.response.struct("responses")(partitions=[fetched])]), parts.append)
     # Head: throttle 4, error 2, session 4, count 1, topic id 16, count 1. Partition: index 4, error 2, offsets 24,
@@ -168,7 +168,7 @@ async def test_many_requests_at_the_same_time_share_the_memory(worker: DirectWor
     await worker.topic(partitions=3)
     for index in range(3):
         await put(worker, a_batch(bytes(1000)), index)
-    worker.broker.reading = worker.engine.settings.frame_bytes_in_flight_max // 500
+    worker.broker.reading_fetch_count = worker.engine.settings.frame_bytes_in_flight_max // 500
     response = await fetch(worker, *[part(index) for index in range(3)])
     fetched = {each.partition_index: len(records_of(each)) for each in only(response, "responses").partitions}
     assert fetched == {0: 1, 1: 0, 2: 0}
@@ -421,7 +421,7 @@ async def test_records_that_compaction_has_deleted_are_not_counted(worker: Direc
     compacted = Append.of(topic, 0, a_batch(b"a", b"b", last_offset_delta=9))
     await worker.engine.log.append([compacted, compacted], acks=1, timeout_ms=1000)
     assert (await fetch_one(worker)).high_watermark == 20
-    assert worker.broker.metrics.topic("orders").records_out == 4
+    assert worker.broker.metrics.get_topic_stats("orders").records_out == 4
 
 
 # --- sessions -------------------------------------------------------------------------------------------------

@@ -124,7 +124,7 @@ async def test_configs_of_groups_can_be_changed(
 ) -> None:
     assert await alter(worker, RESOURCE(GROUP, group, [ENTRY(*edit)])) == [expected]
     kept = worker.engine.topics.configs
-    assert {name: dict(kept.of_group(name)) for name in kept.groups()} == (
+    assert {name: dict(kept.get_group_configs(name)) for name in kept.groups()} == (
         {"a:b": {"consumer.session.timeout.ms": "50000"}} if group == "a:b" else {}
     )
 

@@ -82,7 +82,7 @@ async def test_an_acknowledgement_of_very_many_ranges_ends_early(worker: DirectW
             await shop.call("acknowledge", endings=[["accept", at, at, 0] for at in range(first, first + 1_000, 2)])
             == []
         )
-    held = await shop.engine.shares.of(shop.topic, 0, "shop.jobs").all_held()
+    held = await shop.engine.shares.of(shop.topic, 0, "shop.jobs").load_all_held_offsets()
     assert held[:5_999] == [(at, at) for at in range(1, 11_999, 2)]
     assert await shop.call("acknowledge", endings=[["accept", 0, 2**40, 0]]) == [0]
     assert await shop.call("acknowledge", endings=[["accept", 11_999, 11_999, 0]]) == [], "it is still locked"

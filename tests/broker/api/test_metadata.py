@@ -152,7 +152,7 @@ async def test_a_leader_epoch_that_was_never_read_is_minus_1_and_not_0(
         return [KafkaError(ErrorCode.NOT_LEADER_OR_FOLLOWER)]
 
     await worker.topic(partitions=1)
-    monkeypatch.setattr(worker.engine.log, "leader_epochs", leader_epochs)
+    monkeypatch.setattr(worker.engine.log, "load_leader_epochs", leader_epochs)
     assert only(await ask(worker, "orders"), "topics", "partitions").leader_epoch == -1
 
 
@@ -184,13 +184,13 @@ async def test_the_epochs_of_a_topic_are_read_at_most_once_a_second(
 ) -> None:
     await worker.topic(partitions=5)
     reads = []
-    real = worker.engine.log.leader_epochs
+    real = worker.engine.log.load_leader_epochs
 
     async def leader_epochs(partitions: Any) -> Any:
         reads.append(len(partitions))
         return await real(partitions)
 
-    monkeypatch.setattr(worker.engine.log, "leader_epochs", leader_epochs)
+    monkeypatch.setattr(worker.engine.log, "load_leader_epochs", leader_epochs)
     await asyncio.gather(*(ask(worker, "orders") for _ in range(20)))
     await ask(worker, "orders")
     assert reads == [5]
@@ -243,7 +243,7 @@ async def test_kept_topics_are_always_those_that_would_be_encoded_now(
                 response = response_of(API, version, kept[8:])
                 assert len(response.topics) == 3
                 parts: list[bytes] = []
-                API.codec(version).encode(response, parts.append)
+                API.get_codec(version).encode(response, parts.append)
                 assert b"".join(parts) == kept[8 + (version >= API.flexible) :], "encoded as a whole"
 
 

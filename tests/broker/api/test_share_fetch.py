@@ -18,7 +18,7 @@ from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.reader import ShareReader
 from redbroker.engine.shares.shares import ShareLimits
 from redbroker.settings.config import Settings
-from redbroker.wire.records import read_headers
+from redbroker.wire.records import iter_batch_headers
 from tests.support.servers import Server
 from tests.support.signs import still_waits
 from tests.support.worker import DirectWorker, a_batch, records_of
@@ -291,7 +291,7 @@ async def test_the_records_have_their_offsets(worker: DirectWorker, topic: Topic
     await put(topic, worker, b"0", b"1")
     await put(topic, worker, b"2")
     response = await Member(worker, topic).fetch()
-    headers = read_headers(response.responses[0].partitions[0].records)
+    headers = iter_batch_headers(response.responses[0].partitions[0].records)
     assert [(each.base_offset, each.partition_leader_epoch) for each in headers] == [(0, 1), (2, 1)]
 
 

@@ -18,8 +18,8 @@ import pytest
 
 from redbroker.broker.audit import Audit, Event
 from redbroker.broker.connections import handshakes
-from redbroker.broker.connections.tls import Certificates, covers
-from redbroker.broker.listeners import listeners_of
+from redbroker.broker.connections.tls import Certificates, is_valid_for_host
+from redbroker.broker.listeners import load_checked_listeners
 from redbroker.broker.server import Server
 from redbroker.metrics import Metrics
 from redbroker.settings.config import Settings, SettingsError
@@ -218,7 +218,7 @@ async def test_clients_that_do_not_answer_do_not_keep_others_out(own: Certificat
 
 def load(settings: dict[str, Any]) -> Certificates:
     made = Settings(**{"listeners": LISTENER, **settings})
-    return Certificates(made, listeners_of(made))
+    return Certificates(made, load_checked_listeners(made))
 
 
 def test_mistakes_are_explained(authority: Authority, own: Certificate, tmp_path: Path) -> None:
@@ -261,7 +261,9 @@ def test_names_and_addresses_that_clients_accept(own: Certificate) -> None:
     [certificate, *_] = read_certificates("tls_cert_file", own.cert)
     accepted = ["127.0.0.1", "a.example.com", "A.Example.com."]
     assert [
-        host for host in (*accepted, "127.0.0.2", "example.com", "a.b.example.com") if covers(certificate, host)
+        host
+        for host in (*accepted, "127.0.0.2", "example.com", "a.b.example.com")
+        if is_valid_for_host(certificate, host)
     ] == accepted
 
 

@@ -15,7 +15,7 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 
-from redbroker.broker.listeners import console_mode
+from redbroker.broker.listeners import choose_console_mode
 from redbroker.broker.logins.passwords import FAILURE_S
 from redbroker.broker.server import Server, serving
 from redbroker.engine import Engine
@@ -70,8 +70,8 @@ async def ask(server: Server, path: str = "/topics", *user: str, **options: Any)
 )
 def test_an_update_opens_the_console_only_where_kafka_is_open(listeners: list[str], http_host: str, mode: str) -> None:
     settings = Settings(listeners=listeners, http_host=http_host, http_port=0, http_allow_anonymous=True)
-    assert console_mode(settings) == mode
-    assert console_mode(settings.model_copy(update={"console": "write"})) == "write"
+    assert choose_console_mode(settings) == mode
+    assert choose_console_mode(settings.model_copy(update={"console": "write"})) == "write"
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from redbroker.broker.http.prefix import read_prefix, strip_prefix_from_path, with_prefix
+from redbroker.broker.http.prefix import add_prefix_to_links, read_prefix, strip_prefix_from_path
 from tests.support.console import Site, running_console
 from tests.support.servers import Server
 
@@ -41,7 +41,7 @@ def test_the_proxy_may_remove_the_prefix_or_not() -> None:
 
 def test_text_that_looks_like_a_link_stays() -> None:
     page = '<a href="/topics" title="/topics">href=&#34;/topics&#34;</a>'
-    assert with_prefix(page, request("/", "/a")) == page.replace('href="/', 'href="/a/')
+    assert add_prefix_to_links(page, request("/", "/a")) == page.replace('href="/', 'href="/a/')
 
 
 def test_all_links_and_redirects_lead_through_the_proxy(valkey: Server) -> None:

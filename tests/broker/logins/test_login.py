@@ -100,7 +100,7 @@ async def test_a_password_of_an_unknown_user_costs_the_same_work(
         costs.append((mechanism, credential.iterations))
         return False
 
-    monkeypatch.setattr("redbroker.broker.logins.sasl.plain.matches", matches)
+    monkeypatch.setattr("redbroker.broker.logins.sasl.plain.password_matches", matches)
     strong = derive(Mechanism.SCRAM_SHA_512, PASSWORD, 8_192)
     await server.engine.security.change(users={"1:alice": None, "2:alice": strong.pack()})
     for name in ("alice", "unknown"):
@@ -120,7 +120,7 @@ async def test_clients_that_disconnect_do_not_wait_for_their_login(
         time.sleep(0.1)
         return password == PASSWORD
 
-    monkeypatch.setattr("redbroker.broker.logins.sasl.plain.matches", matches)
+    monkeypatch.setattr("redbroker.broker.logins.sasl.plain.password_matches", matches)
     for _ in range(30):
         async with login_client(server) as client:
             await client.begin("PLAIN")
@@ -271,7 +271,7 @@ async def test_requests_that_wait_end_with_their_user(valkey: Any) -> None:
             data = Data(name="orders", partition_data=[Part(index=0, records=a_batch())])
             client.send(produce.API, 12, acks=1, timeout_ms=1_000, topic_data=[data])
             tail = server.engine.log.partitions.get(topic, 0).keys.tail
-            await until(lambda: server.engine.notifications.awaited(tail))
+            await until(lambda: server.engine.notifications.is_awaited(tail))
             await set_password(server.engine, "alice", None)
             assert await client.client.closed(3)
         await until(lambda: not server.budget.held_bytes)

@@ -16,7 +16,7 @@ from redbroker.broker.logins import login as login_module
 from redbroker.broker.logins.login import Login, Logins
 from redbroker.broker.session import Session
 from redbroker.security.scram import Mechanism, derive
-from redbroker.security.users import field_of
+from redbroker.security.users import make_user_field
 from redbroker.settings.config import Settings
 from tests.support.logins import PASSWORD, scram_final
 from tests.support.raw import RawSecurity
@@ -46,7 +46,7 @@ def security() -> Any:
     """The user alice."""
     security = RawSecurity()
     credential = derive(Mechanism.SCRAM_SHA_256, PASSWORD)
-    security.users = {field_of(Mechanism.SCRAM_SHA_256, "alice"): credential.pack().encode()}
+    security.users = {make_user_field(Mechanism.SCRAM_SHA_256, "alice"): credential.pack().encode()}
     return security
 
 

@@ -75,7 +75,7 @@ async def scraped(served: list[Worker]) -> Samples:
     found: Samples = {}
     for worker in served:
         await worker.engine.groups.refresh_list()
-        for family in text_string_to_metric_families((await worker.exporter.text()).decode()):
+        for family in text_string_to_metric_families((await worker.exporter.render()).decode()):
             for sample in family.samples:
                 series = found.setdefault(sample.name, {})
                 labels = frozenset(sample.labels.items())
@@ -217,10 +217,10 @@ async def test_a_scrape_returns_the_last_known_metrics_while_redis_hangs(
     with Server() as own:
         async with workers(own.url, 1, metrics_timeout_ms=500, storage_timeout_ms=storage_timeout_ms) as served:
             await fill(served[0].engine, "orders", 1, 2, ago_s=0)
-            assert b"redbroker_redis_up 1" in await served[0].exporter.text()
+            assert b"redbroker_redis_up 1" in await served[0].exporter.render()
             with paused(own):
                 began = time.perf_counter()
-                text = await served[0].exporter.text()
+                text = await served[0].exporter.render()
                 assert time.perf_counter() - began < 2
             assert b"redbroker_redis_up 0" in text
             assert b'redbroker_partition_end_offset{topic="orders",partition="0"} 2' in text
@@ -250,7 +250,7 @@ async def test_a_thousand_partitions_and_a_hundred_groups_are_scraped_in_time(va
         beating = asyncio.create_task(pulse())
         for _ in range(5):
             began = time.perf_counter()
-            text = await served[0].exporter.text()
+            text = await served[0].exporter.render()
             took_ms.append((time.perf_counter() - began) * 1000)
         ended.set()
         await beating
@@ -333,7 +333,7 @@ async def test_a_deleted_topic_leaves_its_place_to_the_next(valkey: Server) -> N
             await topics.create(name)
             if name == "fourth":
                 await topics.delete("first")
-            metrics.topic(name).appended(1, 1)
+            metrics.get_topic_stats(name).count_appended(1, 1)
         await topics.delete("second")
         found = await scraped(served)
     assert found["redbroker_topic_records_in_total"] == {labels(topic="_other"): 1, labels(topic="fourth"): 1}

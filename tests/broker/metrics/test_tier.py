@@ -23,8 +23,8 @@ async def test_the_metrics_show_copies_reads_and_failures(valkey: Server, tmp_pa
         await put(engine, topic, 50)
         await copy(engine, topic)
         await read_all(engine, topic)
-        engine.tier.stats.failed("delete", KafkaError(ErrorCode.KAFKA_STORAGE_ERROR))
-        text = (await worker.exporter.text()).decode()
+        engine.tier.stats.note_failure("delete", KafkaError(ErrorCode.KAFKA_STORAGE_ERROR))
+        text = (await worker.exporter.render()).decode()
     found = {
         (sample.name, *sample.labels.values()): sample.value
         for family in text_string_to_metric_families(text)

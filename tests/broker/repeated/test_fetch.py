@@ -18,7 +18,7 @@ from redbroker.broker.connections import connection
 from redbroker.broker.repeated.fetch import Following, try_follow
 from redbroker.broker.requests.topic_lookup import UNKNOWN_TOPIC_ERRORS
 from redbroker.broker.server import Server, serving
-from redbroker.broker.state.fetch_sessions import WantedPartition
+from redbroker.broker.state.fetch_sessions import FetchedPartition
 from redbroker.engine import Engine
 from redbroker.engine.log import following as follower
 from redbroker.engine.log import reading
@@ -192,7 +192,7 @@ def tail_of(engine: Engine, name: str = "orders", number: int = 0) -> bytes:
 async def subscribed(engine: Engine, name: str = "orders", number: int = 0) -> None:
     """Let the worker subscribe to a log, as after the first wait for it."""
     engine.notifications.watch(tail_of(engine, name, number))
-    await until(lambda: engine.notifications.subscription(tail_of(engine, name, number)))
+    await until(lambda: engine.notifications.get_subscription(tail_of(engine, name, number)))
 
 
 async def append(engine: Engine, name: str = "orders", number: int = 0, value: bytes = b"v") -> None:
@@ -258,7 +258,7 @@ async def test_both_ways_return_the_same_bytes(
             assert not response.error_code and bool(response.session_id) is session
             assert sum(bool(each.records) for each in results(response)) == 1
     assert short.count(True) > 10 and short.count(False) > 3
-    assert sum(server.metrics.topic(name).records_out for name in TOPICS) == 2 * (4 + 40)
+    assert sum(server.metrics.get_topic_stats(name).records_out for name in TOPICS) == 2 * (4 + 40)
 
 
 @pytest.mark.parametrize("session", [False, True])
@@ -296,7 +296,7 @@ async def test_a_session_that_is_evicted_meanwhile_is_an_error(server: Server, s
         sessions = server.broker.fetch_sessions
         sessions.sessions_max = 1
         sessions.evict_after_s = 0
-        assert sessions.create([WantedPartition("orders", NULL_UUID, Part(0))], False)
+        assert sessions.create([FetchedPartition("orders", NULL_UUID, Part(0))], False)
 
     async with Both(server) as both:
         before = [(each.session_id, each.epoch) for each in both.consumers]
@@ -350,7 +350,7 @@ async def test_the_deletion_of_an_empty_topic_ends_the_wait_with_an_error(server
     await consumer.fetch(0)
     consumer.fields["max_wait_ms"] = 3_000
     answer = asyncio.create_task(consumer.fetch(0))
-    await until(lambda: engine.notifications.awaited(tail_of(engine, "orders", 0)))
+    await until(lambda: engine.notifications.is_awaited(tail_of(engine, "orders", 0)))
     await engine.topics.delete("orders")
     async with asyncio.timeout(2):
         assert (await answer).error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
@@ -422,7 +422,7 @@ async def test_a_wait_continues_if_the_records_of_an_notification_are_not_here_y
         assert await still_waits(answer, notifications)
         await append(server.engine)
         for waiting in server.broker.followers:
-            waiting.announced(*next((channel, known + 2 * size) for channel, known in waiting.known.items()))
+            waiting.note_counter(*next((channel, known + 2 * size) for channel, known in waiting.seen_counters.items()))
         assert await still_waits(answer, notifications)
         await append(server.engine)
         assert len((await answer).records) == 2 * size
@@ -467,7 +467,7 @@ async def test_a_client_that_does_not_wait_for_records_gets_its_response_at_once
 
 
 async def test_the_audit_log_contains_every_request(server: Server, short: list[bool]) -> None:
-    server.broker.audit.allowed = True
+    server.broker.audit.logs_allowed = True
     async with Both(server) as both:
         await both.ask(both.append)
     assert not short
@@ -476,10 +476,10 @@ async def test_the_audit_log_contains_every_request(server: Server, short: list[
 async def test_nothing_is_left_of_a_client_that_disconnects(server: Server) -> None:
     consumer, answer = await following(server)
     tail = tail_of(server.engine)
-    assert server.engine.notifications.awaited(tail)
+    assert server.engine.notifications.is_awaited(tail)
     consumer.close()
     await until(lambda: not server.connections)
-    assert not server.broker.followers and not server.engine.notifications.awaited(tail)
+    assert not server.broker.followers and not server.engine.notifications.is_awaited(tail)
     assert server.broker.budget.held_bytes == 0
     with pytest.raises(asyncio.IncompleteReadError):
         await answer

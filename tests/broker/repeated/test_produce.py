@@ -135,7 +135,7 @@ async def test_both_ways_return_the_same_bytes(server: Server, version: int) -> 
         assert answers[0] == answers[1], f"request {number}"
     repeats = max(connection._learned.repeat_count for connection in server.connections)
     assert repeats > 20 if version >= 5 else repeats == 0
-    first, second = (server.metrics.topic(name) for name in NAMES)
+    first, second = (server.metrics.get_topic_stats(name) for name in NAMES)
     assert (first.records_in, first.bytes_in) == (second.records_in, second.bytes_in) != (0, 0)
     for each in (repeating, plain):
         each.close()
@@ -160,7 +160,7 @@ async def test_several_requests_at_once_get_the_same_responses(server: Server) -
             assert repeating.without_names(answer) == plain.without_names(expected), f"request {number}"
         at += together
     assert max(connection._learned.repeat_count for connection in server.connections) > 20
-    first, second = (server.metrics.topic(name) for name in NAMES)
+    first, second = (server.metrics.get_topic_stats(name) for name in NAMES)
     assert (first.records_in, first.bytes_in, first.batches_in) == (
         second.records_in,
         second.bytes_in,

@@ -180,5 +180,5 @@ def test_the_user_with_most_unread_responses_loses_the_slowest_connection() -> N
     for receiver, holder, stalled, unread in zip(receivers, "abab", (1, 9, 2, 0), (80, 10, 80, 40), strict=True):
         receiver.user_or_machine = holder
         receiver.stalled = stalled
-        budget.count_unread(receiver, unread, 0.0)
+        budget.set_unread_bytes(receiver, unread, 0.0)
     assert [each.closed for each in receivers] == ["", "", "unread", ""]

@@ -79,11 +79,11 @@ def test_an_old_epoch_is_fenced_and_a_newer_one_unknown(claimed: int, current: i
 async def test_if_a_partition_cannot_be_read_its_last_known_epoch_is_returned(epochs: LeaderEpochs, log: Log) -> None:
     topic = a_topic()
     log.epochs["orders", 1] = KafkaError(ErrorCode.NOT_LEADER_OR_FOLLOWER)
-    assert await epochs.of([topic]) == [(5, UNKNOWN)]
+    assert await epochs.load([topic]) == [(5, UNKNOWN)]
     log.epochs["orders", 1] = 7
-    assert await epochs.of([topic]) == [(5, 7)]
+    assert await epochs.load([topic]) == [(5, 7)]
     log.epochs["orders", 0] = log.epochs["orders", 1] = KafkaError(ErrorCode.NOT_LEADER_OR_FOLLOWER)
-    assert await epochs.of([topic]) == [(5, 7)]
+    assert await epochs.load([topic]) == [(5, 7)]
 
 
 @pytest.mark.virtual_time
@@ -94,10 +94,10 @@ async def test_a_master_that_hangs_does_not_affect_the_epochs_of_others(
     monkeypatch.setattr(leader_epochs, "PARTITIONS_PER_CALL", 2)
     topic = a_topic(partitions=7)
     fresh = a_topic("fresh", 3)
-    await epochs.of([topic])
+    await epochs.load([topic])
     log.hanging = anyio.Event()
     log.epochs.update({("orders", index): 6 for index in range(7)})
-    assert await epochs.of([topic, fresh]) == [(6, 5, 6, 5, 6, 5, 6), (5, UNKNOWN, 5)]
+    assert await epochs.load([topic, fresh]) == [(6, 5, 6, 5, 6, 5, 6), (5, UNKNOWN, 5)]
     log.hanging.set()
     await anyio.wait_all_tasks_blocked()
     assert [epochs.get_cached(each) for each in (topic, fresh)] == [(6,) * 7, (5,) * 3]
@@ -109,7 +109,7 @@ async def test_requests_at_the_same_time_share_one_read(epochs: LeaderEpochs, lo
     returned: list[Any] = []
 
     async def ask() -> None:
-        returned.extend(await epochs.of([topic]))
+        returned.extend(await epochs.load([topic]))
 
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(ask)
@@ -129,10 +129,10 @@ async def test_a_topic_may_be_deleted_while_it_is_read(
     log.hanging = anyio.Event()
 
     async with anyio.create_task_group() as tasks:
-        tasks.start_soon(epochs.of, [topic])
+        tasks.start_soon(epochs.load, [topic])
         await anyio.wait_all_tasks_blocked()
         for _ in range(300):
-            await epochs.of([a_topic(partitions=1)])
+            await epochs.load([a_topic(partitions=1)])
         log.hanging.set()
     assert epochs.get_cached(topic) == (UNKNOWN, 5)
 
@@ -140,16 +140,16 @@ async def test_a_topic_may_be_deleted_while_it_is_read(
 async def test_an_epoch_is_never_lowered(epochs: LeaderEpochs, log: Log) -> None:
     topic = a_topic()
     log.epochs["orders", 0] = 9
-    assert await epochs.of([topic]) == [(9, 5)]
+    assert await epochs.load([topic]) == [(9, 5)]
     log.epochs["orders", 0] = 8
-    assert await epochs.of([topic]) == [(9, 5)]
+    assert await epochs.load([topic]) == [(9, 5)]
 
 
 async def test_a_topic_that_was_created_again_has_new_epochs(epochs: LeaderEpochs, log: Log) -> None:
     log.epochs["orders", 0] = 9
-    await epochs.of([a_topic()])
+    await epochs.load([a_topic()])
     log.epochs["orders", 0] = 1
-    assert await epochs.of([a_topic()]) == [(1, 5)]
+    assert await epochs.load([a_topic()]) == [(1, 5)]
 
 
 async def test_cached_epochs_are_not_read_again_unless_the_topic_has_new_partitions(
@@ -157,16 +157,16 @@ async def test_cached_epochs_are_not_read_again_unless_the_topic_has_new_partiti
 ) -> None:
     monkeypatch.setattr(leader_epochs, "MAX_AGE_S", 60.0)
     topic = a_topic()
-    await epochs.of([topic])
-    assert await epochs.of([topic]) == [(5, 5)]
+    await epochs.load([topic])
+    assert await epochs.load([topic]) == [(5, 5)]
     assert log.reads == [1, 1]
-    assert await epochs.of([Topic("orders", topic.id, 3)]) == [(5, 5, 5)]
+    assert await epochs.load([Topic("orders", topic.id, 3)]) == [(5, 5, 5)]
     assert log.reads == [1, 1, 2, 1]
 
 
 async def test_many_topics_are_read_in_several_calls(epochs: LeaderEpochs, log: Log) -> None:
     many = [a_topic(f"t{number}", 1400) for number in range(3)]
-    assert await epochs.of(many) == [(5,) * 1400] * 3
+    assert await epochs.load(many) == [(5,) * 1400] * 3
     assert sorted(log.reads) == [100, 100, 1000, 1000, 1000, 1000]
 
 
@@ -174,7 +174,7 @@ async def test_epochs_of_deleted_topics_are_dropped(epochs: LeaderEpochs, topics
     living = a_topic("living")
     topics["living"] = living
     for _ in range(300):
-        await epochs.of([a_topic(), living])
+        await epochs.load([a_topic(), living])
     assert len(epochs._cache) < 150
     assert epochs.get_cached(living) == (5, 5)
 
@@ -182,9 +182,9 @@ async def test_epochs_of_deleted_topics_are_dropped(epochs: LeaderEpochs, topics
 async def test_unexpected_exceptions_of_a_read_are_raised(epochs: LeaderEpochs, log: Log) -> None:
     log.epochs["orders", 0] = "not a number"  # type: ignore[assignment]
     with pytest.raises(TypeError):
-        await epochs.of([a_topic()])
+        await epochs.load([a_topic()])
     log.epochs["orders", 0] = 6
-    assert await epochs.of([a_topic()]) == [(6, 5)]
+    assert await epochs.load([a_topic()]) == [(6, 5)]
 
 
 async def test_after_an_update_the_epochs_of_the_topic_are_read_again(
@@ -192,12 +192,12 @@ async def test_after_an_update_the_epochs_of_the_topic_are_read_again(
 ) -> None:
     monkeypatch.setattr(leader_epochs, "MAX_AGE_S", 60.0)
     topic = a_topic()
-    assert await epochs.of([topic]) == [(5, 5)]
+    assert await epochs.load([topic]) == [(5, 5)]
     log.epochs["orders", 1] = 6
     epochs.update(topic, 0, 5)
-    assert await epochs.of([topic]) == [(5, 5)]
+    assert await epochs.load([topic]) == [(5, 5)]
     epochs.update(topic, 1, 6)
-    assert await epochs.of([topic]) == [(5, 6)]
+    assert await epochs.load([topic]) == [(5, 6)]
     assert log.reads == [1, 1, 1, 1]
 
 
@@ -207,11 +207,11 @@ async def test_an_update_is_returned_while_the_master_hangs(
 ) -> None:
     monkeypatch.setattr(leader_epochs, "READ_TIMEOUT_S", 0.05)
     topic = a_topic()
-    await epochs.of([topic])
+    await epochs.load([topic])
     log.hanging = anyio.Event()
-    assert await epochs.of([topic]) == [(5, 5)]
+    assert await epochs.load([topic]) == [(5, 5)]
     epochs.update(topic, 1, 8)
-    assert await epochs.of([topic]) == [(5, 8)]
+    assert await epochs.load([topic]) == [(5, 8)]
     log.hanging.set()
 
 
@@ -219,15 +219,15 @@ async def test_an_update_during_a_read_is_not_lost(
     epochs: LeaderEpochs, log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     topic = a_topic()
-    await epochs.of([topic])
+    await epochs.load([topic])
     monkeypatch.setattr(leader_epochs, "MAX_AGE_S", 60.0)
     epochs._cache[topic.id].read_at = float("-inf")
     async with anyio.create_task_group() as group:
-        group.start_soon(epochs.of, [topic])
+        group.start_soon(epochs.load, [topic])
         while len(log.reads) < 4:
             await anyio.lowlevel.checkpoint()
         epochs.update(topic, 1, 8)  # by a Fetch during the read
-    assert await epochs.of([topic]) == [(5, 8)]
+    assert await epochs.load([topic]) == [(5, 8)]
 
 
 async def test_other_tasks_run_while_the_reads_of_many_partitions_begin(
@@ -236,8 +236,8 @@ async def test_other_tasks_run_while_the_reads_of_many_partitions_begin(
     monkeypatch.setattr(leader_epochs, "PARTITIONS_PER_TURN", 4)
     begun = []
     by_master = log.by_master
-    monkeypatch.setattr(log, "by_master", lambda some: begun.append(sum(log.reads)) or by_master(some))
-    assert await epochs.of([a_topic(partitions=10)]) == [(5,) * 10]
+    monkeypatch.setattr(log, "group_by_master", lambda some: begun.append(sum(log.reads)) or by_master(some))
+    assert await epochs.load([a_topic(partitions=10)]) == [(5,) * 10]
     assert begun == [0, 4, 8]
 
 
@@ -258,5 +258,5 @@ async def test_a_request_for_very_many_partitions_accepts_older_epochs_only_if_e
     ):
         monkeypatch.setattr(leader_epochs, "monotonic", lambda now_s=now_s: now_s)
         log.reads.clear()
-        await epochs.of(asked)
+        await epochs.load(asked)
         assert sum(log.reads) == read

@@ -14,7 +14,7 @@ from redbroker.client.connection import Connection
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.engine.log.log import StoredBatch
 from redbroker.engine.log.reading import AbortedTransaction
-from redbroker.wire.markers import marker_batch
+from redbroker.wire.markers import build_marker_batch
 from redbroker.wire.records import Record, build_batch, read_header
 from tests.support.reading import FIRST, append, orders, reader, values
 from tests.support.transactions import begun
@@ -28,7 +28,7 @@ def visible(*batches: tuple[int, bytes], aborted: list[tuple[int, int]]) -> list
         if value:
             batch = build_batch([Record(0, 1, None, value)], producer_id=producer_id, transactional=producer_id > 0)
         else:
-            batch = marker_batch(producer_id, 0, commits=False, now_ms=1)
+            batch = build_marker_batch(producer_id, 0, commits=False, now_ms=1)
         stored.append(StoredBatch(batch, offset, offset + 1, 1))
     found = hide_aborted(stored, [AbortedTransaction(*each, -1, -1) for each in aborted])
     assert [each.next_offset for each in found] == list(range(1, len(batches) + 1))

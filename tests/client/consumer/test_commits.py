@@ -224,7 +224,7 @@ async def test_a_commit_is_not_retried_after_another_member_had_the_partition(
                 await other.commit({FIRST: 3})
             with contextlib.suppress(KafkaError):  # unless it has joined again already
                 await connection.engine.groups.heartbeat("billing", member.member_id, member.epoch)
-            await member.next_response()
+            await member.wait_for_heartbeat()
             await until(lambda: FIRST in consumer.assignment())
             raise KafkaError(ErrorCode.COORDINATOR_NOT_AVAILABLE, "not now")
 

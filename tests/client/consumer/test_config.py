@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from redbroker.client.config import configure
+from redbroker.client.config import build_configs
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.settings.config import SettingsError
 
 
 def config(policy: str) -> ConsumerConfig:
-    found, _ = configure(ConsumerConfig, None, {"auto.offset.reset": policy, "group.id": "billing"}, {})
+    found, _ = build_configs(ConsumerConfig, None, {"auto.offset.reset": policy, "group.id": "billing"}, {})
     assert (found.group_id, found.auto_offset_reset) == ("billing", policy)
     return found
 
@@ -56,7 +56,7 @@ def test_other_values_of_auto_offset_reset_are_rejected(policy: str) -> None:
 
 
 def test_values_of_isolation_level() -> None:
-    found, _ = configure(ConsumerConfig, None, {"isolation.level": "read_committed"}, {})
+    found, _ = build_configs(ConsumerConfig, None, {"isolation.level": "read_committed"}, {})
     assert found.isolation_level == "read_committed"
     with pytest.raises(SettingsError, match=r"isolation_level = 'serializable' is wrong: .*read_committed"):
-        configure(ConsumerConfig, None, {"isolation.level": "serializable"}, {})
+        build_configs(ConsumerConfig, None, {"isolation.level": "serializable"}, {})

@@ -17,7 +17,7 @@ from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
 from redbroker.client.consumer import membership
 from redbroker.client.consumer.consumer import Consumer, RebalanceListener
-from redbroker.machines.assignors import NONE
+from redbroker.machines.assignors import NO_PARTITIONS
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.reconciliation import LEAVE_STATIC
 from tests.support.errors import raises_code
@@ -203,7 +203,7 @@ async def test_a_response_that_waited_for_a_blocked_event_loop_does_not_extend_t
                 response = await handle(*words)
                 if not overdue:
                     block_loop(0.6)
-                    asyncio.get_running_loop().call_soon(lambda: overdue.append(consumer.membership.overdue))
+                    asyncio.get_running_loop().call_soon(lambda: overdue.append(consumer.membership.is_session_overdue))
                 return response
 
             monkeypatch.setattr(connection.engine.groups, "consumer_heartbeat", late)
@@ -239,7 +239,7 @@ async def test_a_member_that_waits_for_a_killed_one_logs_it(
         0,
         rebalance_timeout_ms=60_000,
         topics=("orders",),
-        owned=NONE,
+        owned=NO_PARTITIONS,
     )
     await connection.engine.groups.consumer_heartbeat("billing", killed)
     async with reader(connection, "orders", group_id="billing"):
@@ -330,7 +330,7 @@ async def test_a_killed_static_member_joins_again_after_its_session_expired(
             "pod-0",
             rebalance_timeout_ms=1_000,
             topics=("orders",),
-            owned=NONE,
+            owned=NO_PARTITIONS,
         )
         async with Connection(valkey.unix_url, group_consumer_session_timeout_ms=500) as other:
             await other.engine.topics.find(topic.name)
@@ -372,7 +372,7 @@ async def test_a_static_member_is_fenced_if_another_one_takes_its_instance_id(
                         "pod-0",
                         rebalance_timeout_ms=1_000,
                         topics=("orders",),
-                        owned=NONE,
+                        owned=NO_PARTITIONS,
                     ),
                 )
             with raises_code(ErrorCode.FENCED_INSTANCE_ID, match="another"):

@@ -253,7 +253,7 @@ async def test_a_member_whose_epoch_a_failover_has_lost_stores_its_results_once(
         assert consumer.membership is not None
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(1):
-                await consumer.membership.next_response()  # if it has joined again
+                await consumer.membership.wait_for_heartbeat()  # if it has joined again
                 await until(lambda: consumer._partitions and consumer._partitions[FIRST].has_position)
         await store(*arguments)
 

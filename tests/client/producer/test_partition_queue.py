@@ -149,7 +149,7 @@ def test_rejected_records_fail_and_do_not_block_the_next_ones(script: list[int])
 async def test_batches_in_flight_are_limited_for_each_topic_and_master(monkeypatch: pytest.MonkeyPatch) -> None:
     log = ScriptedLog([TIMED_OUT, STORED, NO_LEADER])
     held = []
-    monkeypatch.setattr(log, "master_of", lambda topic, number: number // 20)
+    monkeypatch.setattr(log, "get_master", lambda topic, number: number // 20)
     state = state_for(log)
     value = bytes(1 << 19)
     places = [*((TOPIC, number) for number in range(21)), (Topic("other", UUID(int=2), 1), 0)]

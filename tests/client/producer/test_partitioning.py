@@ -5,14 +5,14 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from redbroker.client.producer.partitioning import choose_sticky_queue, partition_of_key
-from redbroker.wire.partitioner import partition_of
+from redbroker.client.producer.partitioning import choose_partition_for_key, choose_sticky_queue
+from redbroker.wire.partitioner import choose_partition
 
 
 def test_a_cached_partition_is_the_one_of_the_hash() -> None:
     for key in (b"", b"21", b"foobar", b"x" * 65):
-        assert [partition_of_key(key, count) for count in (1, 7, 7)] == [
-            partition_of(key, count) for count in (1, 7, 7)
+        assert [choose_partition_for_key(key, count) for count in (1, 7, 7)] == [
+            choose_partition(key, count) for count in (1, 7, 7)
         ]
 
 

@@ -23,7 +23,7 @@ from redbroker.client.producer.producer import Producer
 from redbroker.engine.slots import key_slot
 from redbroker.settings.config import SettingsError
 from redbroker.wire.compression import CODECS
-from redbroker.wire.partitioner import partition_of
+from redbroker.wire.partitioner import choose_partition
 from redbroker.wire.records import Record, iter_records, read_header
 from tests.support.engines import read_partition
 from tests.support.failures import paused
@@ -67,7 +67,7 @@ async def test_many_records_keep_the_order_of_their_partition(valkey: Server, co
             values = [int(record.value or b"") for record in records]
             assert values == sorted(values)
             for record in records:
-                assert partition == partition_of(record.key or b"", 3)
+                assert partition == choose_partition(record.key or b"", 3)
                 assert places[int(record.value or b"")][:3] == ("t", partition, record.offset)
     assert {sent.partition for sent in places} == {0, 1, 2}
 
@@ -487,7 +487,7 @@ async def test_a_producer_pauses_while_redis_fills_up(small: Server) -> None:
     async with Producer(small.unix_url, num_partitions=1, throttle_ms_max=10_000, **settings) as producer:
         pressure = producer._engine.pressure
         await pressure.check()
-        assert pressure.active  # an empty server uses a tenth of its memory: the pause is about a second
+        assert pressure.is_memory_short  # an empty server uses a tenth of its memory: the pause is about a second
         await producer.send("t", b"1", partition=0)
         later = producer.send_nowait("t", b"2", partition=0)
         with pytest.raises(KafkaError, match="1 records are not stored"):

@@ -10,7 +10,7 @@ import asyncio
 import json
 import sys
 
-from redbroker.schemas.registry import Registry, mock_client
+from redbroker.schemas.registry import Registry, get_mock_client
 from tests.clients.schemas import dialog, referee
 from tests.support import kafka_jars
 
@@ -23,7 +23,7 @@ async def main(url: str | None = None) -> None:
         return
     if isinstance(classes := kafka_jars.libraries("schemas", *referee.LIBRARIES), str):
         sys.exit(classes)
-    cases = await referee.judged(referee.drawn(1, 120), Registry("mock://", 30, mock_client()), classes)
+    cases = await referee.judged(referee.drawn(1, 120), Registry("mock://", 30, get_mock_client()), classes)
     referee.RECORDED.write_text("".join(json.dumps(each, separators=(",", ":")) + "\n" for each in cases))
 
 

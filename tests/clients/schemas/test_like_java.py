@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from redbroker.schemas.registry import Registry, mock_client
+from redbroker.schemas.registry import Registry, get_mock_client
 from tests.clients.schemas import referee
 from tests.support import kafka_jars
 from tests.support.tools import fetched
@@ -24,7 +24,7 @@ async def check_all(cases: list[referee.Case], registry: Registry) -> None:
 
 
 def in_memory() -> Any:
-    return Registry("mock://", 30, mock_client())
+    return Registry("mock://", 30, get_mock_client())
 
 
 async def test_with_recorded_answers() -> None:

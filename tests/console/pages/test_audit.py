@@ -18,7 +18,7 @@ from redbroker.broker.session import Session
 from redbroker.engine import Engine
 from redbroker.engine.audit.stored_audit import Line, Part
 from redbroker.engine.keys import MetaKeys, SecurityKeys
-from redbroker.engine.redis.permissions import acl_rules
+from redbroker.engine.redis.permissions import format_acl_rules
 from redbroker.security.acls import CLUSTER_NAME, Operation, ResourceType
 from redbroker.settings.config import Settings
 from tests.support.console import Site, allow, as_alice, running_console
@@ -202,9 +202,9 @@ def test_it_says_what_it_cannot_show(site: Site, valkey: Server, monkeypatch: py
     store(site, Part.DENIED, Line(NOON_MS, 1_200, {"event": "dropped"}))
     assert "1,200 events before 2026-01-31 12:00:00.000 could not be stored" in site.text("/audit?user=bob")
     assert "earlier version" not in site.text("/audit")
-    monkeypatch.setattr("redbroker.engine.metadata.workers.ANNOUNCED", ())
+    monkeypatch.setattr("redbroker.engine.metadata.workers.PUBLISHED_LEVELS", ())
     site.run(older_worker)
-    valkey.command("ACL", "SETUSER", "apps", ">secret", *acl_rules("rb", worker=False).split())
+    valkey.command("ACL", "SETUSER", "apps", ">secret", *format_acl_rules("rb", worker=False).split())
     try:
         with running_console(valkey.url.replace("//", "//apps:secret@")) as limited:
             assert limited.post("/topics/orders/configs", config="retention.ms", value="5000").status_code == 303

@@ -38,7 +38,7 @@ from redbroker.security.acls import AclBinding
 from redbroker.security.permissions import Permission
 from redbroker.security.quotas import PRODUCER_BYTES, QuotaEntity, pack_quotas
 from redbroker.security.scram import Mechanism, derive
-from redbroker.security.users import field_of
+from redbroker.security.users import make_user_field
 from redbroker.settings.config import Settings
 from tests.broker.http.calls import port_of
 from tests.console.test_templates import CHECK, HOSTILE, OPEN_ALL, OUT_OF_SIGHT, PHONE
@@ -51,7 +51,7 @@ from tests.support.transactions import TransactionalProducer
 
 ACL = acl("ann", "read", topic="orders")
 TABLES: dict[str, Any] = {
-    "users": {field_of(Mechanism.SCRAM_SHA_256, "ann"): derive(Mechanism.SCRAM_SHA_256, "old").pack()},
+    "users": {make_user_field(Mechanism.SCRAM_SHA_256, "ann"): derive(Mechanism.SCRAM_SHA_256, "old").pack()},
     "acls": ACL,
     "quotas": pack_quotas({(QuotaEntity("ann"), PRODUCER_BYTES): 5.0}),
 }
@@ -198,7 +198,7 @@ async def test_a_console_that_checks_no_right_changes_nothing(valkey: Valkey, ow
 def test_hostile_names_stay_text_and_their_forms_work_on_a_phone(valkey: Valkey, chromium: Any) -> None:
     name = "user:" + HOSTILE  # Kafka's requests accept names that the forms do not
     tables = {
-        "users": {field_of(Mechanism.SCRAM_SHA_256, name): min(TABLES["users"].values())},
+        "users": {make_user_field(Mechanism.SCRAM_SHA_256, name): min(TABLES["users"].values())},
         "acls": acl(f"User:{name}", "read", group=name),
         "quotas": pack_quotas({(QuotaEntity(name, name), PRODUCER_BYTES): 5.0}),
     }

@@ -93,7 +93,7 @@ def test_a_partition_that_cannot_be_read_hides_no_transaction(site: Site, monkey
     async def producers(_: Log, wanted: list[Any], limit: int) -> list[KafkaError]:
         return [KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, "Redis did not reply.") for _ in wanted]
 
-    monkeypatch.setattr(Log, "producers", producers)
+    monkeypatch.setattr(Log, "load_producers", producers)
     assert Person(site).rows("/transactions")[0].endswith("see its page")
     text = text_of(Person(site).get("/transaction?id=shop"))
     assert "shop Abort" in text

@@ -10,8 +10,8 @@ import pytest
 
 from redbroker.console.pages import users
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES, QuotaEntity, pack_quotas
-from redbroker.security.scram import Mechanism, derive, matches
-from redbroker.security.users import field_of, users_of
+from redbroker.security.scram import Mechanism, derive, password_matches
+from redbroker.security.users import make_user_field, unpack_users
 from tests.console.users import PASSWORD, PASSWORDS, Person, acl, audit_lines, store, text_of, with_acls
 from tests.support.console import Site
 from tests.support.servers import Server
@@ -26,7 +26,7 @@ def site(valkey: Server) -> Iterator[Site]:
 
 
 def having_passwords(*names: str) -> dict[str, str]:
-    return {field_of(Mechanism.SCRAM_SHA_256, name): OLD for name in names}
+    return {make_user_field(Mechanism.SCRAM_SHA_256, name): OLD for name in names}
 
 
 def test_a_user_is_created_changed_and_deleted_in_a_browser(
@@ -50,14 +50,14 @@ def test_a_user_is_created_changed_and_deleted_in_a_browser(
     send("Create", PASSWORD, PASSWORD + "x", "The two passwords differ")
     assert tab.input_value("[name=password]") == ""
     send("Create", PASSWORD, PASSWORD, "The user is created.")
-    first = users_of(store(site).users)["shop"]
-    assert [matches(*each, PASSWORD) for each in first.items()] == [True, True]
+    first = unpack_users(store(site).users)["shop"]
+    assert [password_matches(*each, PASSWORD) for each in first.items()] == [True, True]
 
     tab.get_by_text("Change the password").click()
     tab.select_option("[name=mechanism]", "SCRAM-SHA-512")
     send("Replace the password", PASSWORD + "2", PASSWORD + "2", "The password is changed.")
-    [(mechanism, second)] = users_of(store(site).users)["shop"].items()  # the old password is valid nowhere
-    assert (mechanism, matches(mechanism, second, PASSWORD + "2")) == (Mechanism.SCRAM_SHA_512, True)
+    [(mechanism, second)] = unpack_users(store(site).users)["shop"].items()  # the old password is valid nowhere
+    assert (mechanism, password_matches(mechanism, second, PASSWORD + "2")) == (Mechanism.SCRAM_SHA_512, True)
     assert tab.input_value("[name=mechanism]") == "SCRAM-SHA-512"
 
     tab.get_by_role("link", name="Delete").click()

@@ -15,10 +15,10 @@ import typer
 
 from redbroker import Admin, TopicPartition
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.cli.application import application
+from redbroker.cli.application import build_application
 from redbroker.engine import Engine
 from redbroker.engine.audit import changes
-from redbroker.engine.audit.changes import Unlogged
+from redbroker.engine.audit.changes import UnloggedChanges
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.topics import Topics
 from redbroker.engine.redis.storage import RedisStorage
@@ -86,7 +86,7 @@ def test_every_command_that_changes_something_leaves_a_note(
 def test_every_command_is_known_here() -> None:
     names = {
         " ".join(words)
-        for words, found in commands(typer.main.get_command(application([])), [])
+        for words, found in commands(typer.main.get_command(build_application([])), [])
         if not hasattr(found, "commands")
     }
     tested = {name for name in names if any(f"{line} ".startswith(f"{name} ") for line in CHANGES)}
@@ -170,7 +170,7 @@ def test_notes_that_a_killed_worker_has_taken_are_not_lost(valkey: Server, monke
         async with Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
             engine.changes.author = "root@ops-1"
             await engine.changes.record("delete topic", topic="orders")
-            killed, other = (Unlogged(engine.storage, MetaKeys("rb")) for _ in range(2))
+            killed, other = (UnloggedChanges(engine.storage, MetaKeys("rb")) for _ in range(2))
             [note] = await killed.take()
             assert not await other.take()
             killed._calls -= 1  # the reply was lost

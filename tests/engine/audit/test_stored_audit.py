@@ -12,7 +12,7 @@ from redbroker.engine import Engine
 from redbroker.engine.audit import stored_audit
 from redbroker.engine.audit.stored_audit import BYTES_MAX, DROPPED, Line, Part, estimate_memory
 from redbroker.engine.keys import SecurityKeys
-from redbroker.engine.redis.permissions import acl_rules
+from redbroker.engine.redis.permissions import format_acl_rules
 from redbroker.settings.config import Settings
 from tests.support.failures import configured, paused
 from tests.support.servers import Server
@@ -127,7 +127,7 @@ async def test_a_full_redis_stores_changes_and_the_rest_waits_or_is_counted(
                 assert not await stored.send()
         assert len(await numbers(engine, Part.CLIENTS)) == 6
         assert not await numbers(engine, Part.LOGINS)
-        waited = stored.waiting
+        waited = stored.waiting_count
         assert waited < 1_000
     assert await stored.send()
     lines, _ = await stored.read(Part.LOGINS)
@@ -137,7 +137,7 @@ async def test_a_full_redis_stores_changes_and_the_rest_waits_or_is_counted(
 
 
 async def test_the_user_of_workers_has_all_permissions_and_that_of_apps_has_none(valkey: Server) -> None:
-    valkey.command("ACL", "SETUSER", "audited", ">secret", *acl_rules("rb", worker=False).split())
+    valkey.command("ACL", "SETUSER", "audited", ">secret", *format_acl_rules("rb", worker=False).split())
     try:
         async with Engine.open(Settings(storage_url=valkey.url.replace("//", "//audited:secret@"))) as engine:
             engine.stored_audit.add(Part.CLIENTS, line(1))
@@ -145,7 +145,7 @@ async def test_the_user_of_workers_has_all_permissions_and_that_of_apps_has_none
             for part in Part:
                 with pytest.raises(KafkaError, match="may not use a key"):
                     await engine.stored_audit.read(part)
-            valkey.command("ACL", "SETUSER", "audited", *acl_rules("rb", worker=True).split())
+            valkey.command("ACL", "SETUSER", "audited", *format_acl_rules("rb", worker=True).split())
             assert await engine.stored_audit.send()
             assert await numbers(engine, Part.CLIENTS) == [1]
     finally:

@@ -18,8 +18,8 @@ from redbroker.engine import Engine
 from redbroker.engine.groups.groups import RECHECK_S
 from redbroker.engine.groups.maintenance import Maintenance
 from redbroker.engine.groups.offsets import Commit
-from redbroker.engine.transactions.members import abort_of_members
-from redbroker.machines.assignors import NONE
+from redbroker.engine.transactions.members import abort_member_transactions
+from redbroker.machines.assignors import NO_PARTITIONS
 from redbroker.machines.classic_group import ClassicGroup, Heartbeat, JoinGroupResponse, Leave, LeaveGroup, SyncGroup
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.group import Delayed
@@ -349,7 +349,7 @@ async def test_members_stay_if_redis_had_too_few_replicas(engine: Engine, valkey
     with configured(valkey, "min-replicas-to-write", "1"):
         assert await error_of(member.heartbeat()) is ErrorCode.COORDINATOR_NOT_AVAILABLE
         await asyncio.sleep(0.5)
-    await until_called(Maintenance, "round")  # before the next heartbeat
+    await until_called(Maintenance, "run_round")  # before the next heartbeat
     assert await member.heartbeat()
 
 
@@ -379,7 +379,7 @@ async def test_members_stay_if_the_worker_was_paused(engine: Engine) -> None:
     await member.enter()
     await asyncio.sleep(0.2)
     block_loop(1.3)
-    await until_called(Maintenance, "round")
+    await until_called(Maintenance, "run_round")
     assert await member.heartbeat()
 
 
@@ -390,16 +390,16 @@ async def test_members_stay_if_the_worker_was_paused_during_maintenance(
     await engine.workers.register("h", 1)
     member = Member(engine.groups, "g", "a", session_timeout_ms=500)
     await member.enter()
-    ended = partial(abort_of_members, engine.transactions)
+    ended = partial(abort_member_transactions, engine.transactions)
     maintenance = Maintenance(engine.groups, engine.offsets, engine.workers, engine.settings, ended)
-    await maintenance.round()
+    await maintenance.run_round()
     maintenance._refresh_s = 0
 
     async def pause() -> None:
         block_loop(1.3)
 
     monkeypatch.setattr(engine.groups, "refresh_list", pause)
-    await maintenance.round()
+    await maintenance.run_round()
     assert await member.heartbeat()
 
 
@@ -532,7 +532,7 @@ async def test_a_group_that_two_workers_create_at_the_same_time_has_both_members
 ) -> None:
     async with opened(valkey) as one, opened(valkey) as two:
         other = Member(two.groups, "g", "b")
-        add = one.groups.listed.add
+        add = one.groups.group_list.add
 
         async def slowly(*words: Any, **options: Any) -> None:
             await add(*words, **options)
@@ -540,7 +540,7 @@ async def test_a_group_that_two_workers_create_at_the_same_time_has_both_members
             await other.enter()
             await one.groups.get("g")  # as DescribeGroups does
 
-        monkeypatch.setattr(one.groups.listed, "add", slowly)
+        monkeypatch.setattr(one.groups.group_list, "add", slowly)
         await one.groups.step("g", Member(one.groups, "g", "a").join_event())
         group = await two.groups.get("g")
         assert group is not None and other.member_id in group.members
@@ -663,12 +663,12 @@ async def test_a_deleted_group_is_not_listed_again(valkey: Server) -> None:
         member = Member(one.groups, "g", "a")
         await member.enter()
         assert await other.groups.get("g") is not None
-        text = one.groups.listed.summaries["g"]
+        text = one.groups.group_list.summaries["g"]
         await one.groups.handle("g", LeaveGroup((Leave(member.member_id),)))
         assert await one.groups.delete(["g"]) == [None]
         for engine in (one, other):
             await engine.groups.refresh_list()
-            await engine.groups.listed.update("g", text)  # by maintenance that began before the deletion
+            await engine.groups.group_list.update("g", text)  # by maintenance that began before the deletion
             assert await engine.groups.list() == []
 
         await other.offsets.commit("g", [Commit("orders", 0, 1)])  # its cached list still has the group
@@ -678,7 +678,7 @@ async def test_a_deleted_group_is_not_listed_again(valkey: Server) -> None:
 async def test_a_summary_that_cannot_be_read_hides_no_group(valkey: Server) -> None:
     async with Engine.open(Settings(storage_url=valkey.url)) as engine:
         for name in ("a", "b"):
-            await engine.groups.listed.add(name, None)
+            await engine.groups.group_list.add(name, None)
         valkey.command("HSET", "rb:{meta}:groups", "a", '{"later": 1}')
         assert {each.name: each.state for each in await engine.groups.list()} == {"a": "Unknown", "b": "Empty"}
 
@@ -688,7 +688,7 @@ async def test_a_summary_that_cannot_be_read_hides_no_group(valkey: Server) -> N
 
 def heartbeat(member_id: str, epoch: int = 0, **fields: Any) -> ConsumerHeartbeat:
     if not epoch:
-        fields = {"rebalance_timeout_ms": 5_000, "topics": ("orders",), "owned": NONE, **fields}
+        fields = {"rebalance_timeout_ms": 5_000, "topics": ("orders",), "owned": NO_PARTITIONS, **fields}
     return ConsumerHeartbeat(member_id, epoch, **fields)
 
 
@@ -798,7 +798,9 @@ async def test_an_empty_share_group_stays(valkey: Server) -> None:
             return [each.state for each in await engine.groups.list()] == ["Empty"]
 
         await until(expired)
-        await engine.groups.consumer_heartbeat("readers", ConsumerHeartbeat("a", 0, topics=("orders",), owned=NONE))
+        await engine.groups.consumer_heartbeat(
+            "readers", ConsumerHeartbeat("a", 0, topics=("orders",), owned=NO_PARTITIONS)
+        )
         await engine.groups.consumer_heartbeat("readers", ConsumerHeartbeat("a", -1))
 
         async def deleted() -> bool:

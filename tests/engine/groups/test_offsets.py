@@ -295,7 +295,7 @@ async def test_an_offset_can_have_more_elements(engine: Engine, valkey: Server) 
     entry = json.loads(valkey.command("HGET", "rb:{g:g}:offsets", "orders:0"))
     valkey.command("HSET", "rb:{g:g}:offsets", "orders:0", json.dumps([*entry, {"added": "later"}]))
     assert (await engine.offsets.fetch("g", [ORDERS]))[ORDERS].offset == 42
-    [(_, _, found)] = await engine.offsets.entries("g")
+    [(_, _, found)] = await engine.offsets.load_entries("g")
     assert found.offset == 42
 
 

@@ -14,7 +14,7 @@ from redbroker import RedBroker
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.health.expiry import Expiry
-from redbroker.engine.log.offset_ranges import take_resending
+from redbroker.engine.log.offset_ranges import take_resend_lease
 from redbroker.settings.config import Settings
 from tests.engine.health.test_pressure import put
 from tests.engine.transactions.test_markers import TransactionalProducer
@@ -68,7 +68,7 @@ async def test_only_the_listed_keys_have_an_expiry(engine: Engine, server: Serve
     await producer.end()
     await put(engine, deleted)
     await engine.topics.delete("deleted")
-    await take_resending(engine.storage, engine.log.partitions.get(topic, 0), "me", 60_000)
+    await take_resend_lease(engine.storage, engine.log.partitions.get(topic, 0), "me", 60_000)
     async with app:
         await work.options(delay="1h", unique="a").send(0)
         assert await (await work.options(delay="1h").send(0)).cancel()

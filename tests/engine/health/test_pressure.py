@@ -11,7 +11,7 @@ import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
-from redbroker.engine.health.pressure import memory_share
+from redbroker.engine.health.pressure import parse_memory_share
 from redbroker.engine.log.log import Append, Appended, Read, ReadResult
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.slots import key_slot
@@ -57,15 +57,15 @@ async def test_producers_are_slowed_down_then_rejected_until_retention_frees_mem
     caplog.set_level(logging.WARNING)
     topic = await engine.topics.create("t", configs={"retention.ms": "-1"})
     await engine.pressure.check()
-    assert not engine.pressure.active
-    assert engine.log.throttle_ms(topic, 0) == 0
+    assert not engine.pressure.is_memory_short
+    assert engine.log.get_throttle_ms(topic, 0) == 0
     pauses = []
     for _ in range(400):
         result = await put(engine, topic)
         if isinstance(result, KafkaError):
             break
         await engine.pressure.check()
-        pauses.append(engine.log.throttle_ms(topic, 0))
+        pauses.append(engine.log.get_throttle_ms(topic, 0))
     assert code_of(result) is ErrorCode.KAFKA_STORAGE_ERROR
     assert result.retriable
     assert "memory.refuse.share" in result.message
@@ -79,7 +79,7 @@ async def test_producers_are_slowed_down_then_rejected_until_retention_frees_mem
     await engine.topics.configure("t", {"retention.ms": "1"})
     await engine.janitor.trim()
     await engine.pressure.check()
-    assert not engine.pressure.active
+    assert not engine.pressure.is_memory_short
     assert isinstance(await put(engine, topic), Appended)
     messages = [record.getMessage() for record in caplog.records if "maxmemory" in record.getMessage()]
     assert [line.partition(": ")[2] for line in messages] == [
@@ -133,8 +133,8 @@ async def test_compaction_does_not_start_without_free_memory(engine: Engine) -> 
 
 
 def test_the_used_memory_excludes_what_redis_excludes() -> None:
-    assert memory_share(b"used_memory:90\r\nmaxmemory:100\r\nmem_not_counted_for_evict:10\r\n") == 0.8
-    assert memory_share(b"used_memory:90\r\nmaxmemory:0\r\n") is None
+    assert parse_memory_share(b"used_memory:90\r\nmaxmemory:100\r\nmem_not_counted_for_evict:10\r\n") == 0.8
+    assert parse_memory_share(b"used_memory:90\r\nmaxmemory:0\r\n") is None
 
 
 async def test_an_unreachable_master_keeps_its_level_and_does_not_delay_the_others() -> None:
@@ -172,7 +172,7 @@ async def test_many_workers_check_less_often_until_a_master_could_fill_up(full: 
         async def pause_s(maxmemory: str) -> float:
             full.command("CONFIG", "SET", "maxmemory", maxmemory)
             await engine.pressure.check()
-            return round(engine.pressure.pause_s, 1)
+            return round(engine.pressure.check_interval_s, 1)
 
         assert await pause_s("64gb") == 0.5
         registered = ((n, b'{"id": %d, "host": "127.0.0.1", "port": %d}' % (n, n)) for n in range(1_000))

@@ -9,7 +9,7 @@ import pytest
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
-from redbroker.engine.health.status import Counted
+from redbroker.engine.health.status import RecordCount
 from redbroker.engine.log.log import Append, Read
 from redbroker.engine.metadata.topic import Topic
 from redbroker.settings.config import Settings
@@ -53,7 +53,7 @@ async def test_transactions_hide_offsets(engine: Engine, seed: int) -> None:
     [bounds] = await engine.log.bounds([(topic, 0)])
     end = bounds.log_end_offset  # type: ignore[union-attr]
     spans = [(choose.randint(0, end), choose.randint(0, end)) for _ in range(30)] + [(0, end), (end - 1, end)]
-    found = await engine.status.count([(topic, 0, first, last) for first, last in spans])
+    found = await engine.status.count_records([(topic, 0, first, last) for first, last in spans])
     expected = [len([offset for offset in received if first <= offset < last]) for first, last in spans]
     assert [each and each.records for each in found] == expected
     assert [each and each.first_ms for each in found] == [1000 if count else None for count in expected]
@@ -67,8 +67,8 @@ async def test_many_calls_count_a_long_log_and_few_count_the_rest_by_offsets(val
             await writer.write((b"k", b"v"))
             await writer.end(commit=True)
         whole = [(topic, 0, 0, 1200)]
-        assert await engine.status.count(whole) == [Counted(600, 1000)]
-        assert await engine.status.count(whole, 1) == [Counted(250 + 700, 1000)]
+        assert await engine.status.count_records(whole) == [RecordCount(600, 1000)]
+        assert await engine.status.count_records(whole, 1) == [RecordCount(250 + 700, 1000)]
 
 
 @pytest.mark.parametrize("field", ["next", "epoch", "written"])
@@ -77,7 +77,7 @@ async def test_a_damaged_partition_is_an_error_for_no_other(valkey: Server, fiel
         topic = await engine.topics.create("orders", 2)
         await plain(engine, topic, 3)
         valkey.command("HSET", "rb:{orders:1}:state", field, "damaged")
-        whole, damaged = await engine.status.partitions([(topic, 0), (topic, 1)])
+        whole, damaged = await engine.status.load_partitions([(topic, 0), (topic, 1)])
         assert (whole and whole.log_end_offset, damaged) == (3, None)
         bounds = await engine.log.bounds([(topic, 0), (topic, 1)])
         read = await engine.log.read([Read(topic, each, 0, 1_000) for each in (0, 1)], max_bytes=1_000)

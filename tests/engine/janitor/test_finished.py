@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from redbroker.base.errors import ErrorCode, KafkaError, raised
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.engine import Engine
 from redbroker.engine.health.pressure import Pressure
 from redbroker.engine.log.log import Append, Read
@@ -30,16 +30,16 @@ async def engine(request: pytest.FixtureRequest) -> AsyncIterator[Engine]:
 
 async def stored(engine: Engine, topic: Topic) -> list[int]:
     """The values of the records that a consumer receives."""
-    [bounds] = map(raised, await engine.log.bounds([(topic, 0)]))
+    [bounds] = map(value_or_raise, await engine.log.bounds([(topic, 0)]))
     found = []
     offset = bounds.log_start_offset
     while offset < bounds.high_watermark:
-        [result] = map(raised, await engine.log.read([Read(topic, 0, offset, 1 << 20)], max_bytes=1 << 20))
+        [result] = map(value_or_raise, await engine.log.read([Read(topic, 0, offset, 1 << 20)], max_bytes=1 << 20))
         for each in result.batches:
             if not read_header(each.batch).control:
                 found += [int(one.value) for one in iter_records(each.batch) if each.base_offset + one.offset >= offset]
         offset = result.batches[-1].next_offset
-    [counted] = await engine.status.count([(topic, 0, bounds.log_start_offset, bounds.high_watermark)], 100)
+    [counted] = await engine.status.count_records([(topic, 0, bounds.log_start_offset, bounds.high_watermark)], 100)
     assert counted is not None and counted.records == len(found)
     return found
 
@@ -63,7 +63,7 @@ async def test_a_full_memory_is_freed_if_few_jobs_must_be_copied(
     for value in range(jobs):
         await put(engine, topic, value)
     await finish(engine, topic, but={0, 5, 9})
-    monkeypatch.setattr(Pressure, "rejection", lambda *_: KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, "It is full."))
+    monkeypatch.setattr(Pressure, "get_rejection", lambda *_: KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, "It is full."))
     await delete(engine, topic)
     assert await stored(engine, topic) == ([0, 5, 9, jobs - 1] if is_deleted else list(range(jobs)))
 
@@ -78,7 +78,7 @@ async def test_an_unfinished_job_keeps_only_its_own_batch(engine: Engine) -> Non
     for _ in range(2):
         await delete(engine, topic)
         assert await stored(engine, topic) == [3, 20, 21]
-    [bounds] = map(raised, await engine.log.bounds([(topic, 0)]))
+    [bounds] = map(value_or_raise, await engine.log.bounds([(topic, 0)]))
     assert bounds.high_watermark == 41 and bounds.nbytes < 400
 
     ben = Member(engine, topic, "ben")
@@ -96,7 +96,7 @@ async def test_few_finished_jobs_are_no_reason_to_copy_many_younger_ones(engine:
     for number in range(10):
         await put(engine, topic, number)
     young = build_batch([Record(index, 5_000, None, b"%d" % (10 + index), []) for index in range(20)])
-    raised(*await engine.log.append([Append.of(topic, 0, young)], acks=-1, timeout_ms=5_000))
+    value_or_raise(*await engine.log.append([Append.of(topic, 0, young)], acks=-1, timeout_ms=5_000))
     await finish(engine, topic, but={0})
     await delete(engine, topic)
     assert await stored(engine, topic) == list(range(30)) and engine.janitor.stats.compactions == 0

@@ -64,19 +64,19 @@ async def test_workers_share_the_partitions_and_take_over_from_each_other(valkey
     settings = Settings(storage_url=valkey.url, num_partitions=16)
     async with Engine.open(settings) as one, Engine.open(settings) as two, Engine.open(settings) as client:
         await one.topics.create("t")
-        assert len(await one.janitor.own_partitions()) == 16, "without workers, each process cleans all partitions"
+        assert len(await one.janitor.list_led_partitions()) == 16, "without workers, each process cleans all partitions"
         await one.workers.register("127.0.0.1", 1)
         await two.workers.register("127.0.0.1", 2)
         for engine in (one, two, client):
             await engine.topics.reload()
             await engine.workers.refresh()
-        shares = [{str(each.name) for each in await engine.janitor.own_partitions()} for engine in (one, two)]
+        shares = [{str(each.name) for each in await engine.janitor.list_led_partitions()} for engine in (one, two)]
         assert len(shares[0] | shares[1]) == 16
         assert not shares[0] & shares[1]
-        assert not await client.janitor.own_partitions()
+        assert not await client.janitor.list_led_partitions()
         await two.workers.deregister()
         await one.workers.refresh()
-        assert len(await one.janitor.own_partitions()) == 16
+        assert len(await one.janitor.list_led_partitions()) == 16
 
 
 async def test_a_compaction_is_due_by_dirty_ratio_or_age_but_not_for_the_last_batch_alone(valkey: Any) -> None:
@@ -94,10 +94,10 @@ async def test_a_compaction_is_due_by_dirty_ratio_or_age_but_not_for_the_last_ba
         await put(engine, topic, 5)
         assert await engine.janitor.check_dirty_ratio(partition) is None, "only a third is dirty"
         await engine.topics.configure("t", {"min.cleanable.dirty.ratio": "0.1"})
-        await engine.janitor.own_partitions()
+        await engine.janitor.list_led_partitions()
         assert await engine.janitor.check_dirty_ratio(partition) is not None
         await engine.topics.configure("t", {"min.cleanable.dirty.ratio": "1", "max.compaction.lag.ms": "1"})
-        await engine.janitor.own_partitions()
+        await engine.janitor.list_led_partitions()
         assert await engine.janitor.check_dirty_ratio(partition) is not None, "older than max.compaction.lag.ms"
 
 
@@ -119,7 +119,7 @@ async def test_log_memory_returns_the_memory_of_each_partition(valkey: Any) -> N
     async with Engine.open(Settings(storage_url=valkey.url, num_partitions=2)) as engine:
         topic = await engine.topics.create("t")
         await put(engine, topic, 1_000)
-        full, empty = await engine.log.memory(topic)
+        full, empty = await engine.log.measure_memory(topic)
         assert full > 150_000 > 10_000 > empty > 0
 
 

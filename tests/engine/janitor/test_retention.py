@@ -270,7 +270,7 @@ async def test_a_paused_worker_does_not_delete_what_was_copied_meanwhile(
         await copy(worker, on)
         return off
 
-    monkeypatch.setattr(worker.topics, "current", current)
+    monkeypatch.setattr(worker.topics, "load_current", current)
     await worker.janitor.retention.step(worker.log.partitions.get(off, 0))
     topic = worker.topics.get("t") or topic
     assert (await local_range(worker, topic))[1:] == (120, 120)

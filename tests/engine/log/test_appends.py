@@ -213,7 +213,7 @@ async def test_a_batch_may_follow_one_that_was_sent_to_a_worker_that_hangs(
 ) -> None:
     await put(log, topic, produced(0))
     assert outcomes([await put(log, topic, produced(2))]) == [ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER]
-    log.worker_gone()
+    log.note_worker_gone()
     assert outcomes([await put(log, topic, produced(n)) for n in (2, 1, 2)]) == [ErrorCode.NOT_LEADER_OR_FOLLOWER, 1, 2]
     monkeypatch.setattr(log._appends, "_clock", lambda: asyncio.get_running_loop().time() + appends.WORKER_GONE_S)
     assert outcomes([await put(log, topic, produced(4))]) == [ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER]

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine.log.log import Append, Appended, Bounds, EpochEnd, Log, Read, ReadResult, values
+from redbroker.engine.log.log import Append, Appended, Bounds, EpochEnd, Log, Read, ReadResult, gather_results
 from redbroker.engine.log.partition import LogState, Partition
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.redis.storage import RedisStorage
@@ -44,7 +44,7 @@ async def test_partitions_are_grouped_by_their_master(cluster: Cluster) -> None:
     async with log_at(cluster) as log:
         topic = a_topic(partitions=20)
         partitions = [(topic, number) for number in range(20)]
-        groups = log.by_master(partitions)
+        groups = log.group_by_master(partitions)
         masters = [
             {cluster.master_of(key_slot(b"rb:{orders:%d}:log" % number)) for _, number in group} for group in groups
         ]
@@ -71,13 +71,13 @@ async def test_leader_epochs_of_many_partitions_need_a_script_only_if_they_have_
             return await bounds(partitions)
 
         monkeypatch.setattr(log, "bounds", slowly)
-        groups = log.by_master(partitions)
+        groups = log.group_by_master(partitions)
         assert len(groups) == 3
         for turn in range(2):
             found = {
                 each: epoch
                 for group in groups
-                for each, epoch in zip(group, await log.leader_epochs(group), strict=True)
+                for each, epoch in zip(group, await log.load_leader_epochs(group), strict=True)
             }
             expected = [each.leader_epoch for each in await bounds(partitions)]
             assert [found[each] for each in partitions] == expected
@@ -368,14 +368,14 @@ async def test_a_topic_that_is_deleted_during_a_read_is_unknown(
     await put(log, topic, a_batch(3))
     await fail_over(storage)
     await put(log, topic, a_batch(3))
-    read_state = log.partitions.state
+    read_state = log.partitions.load_state
 
     async def state_before_deletion(partition: Partition, fail_fast: bool) -> LogState:
         state = await read_state(partition, fail_fast)
         await log.drop_partitions(topic)
         return state
 
-    monkeypatch.setattr(log.partitions, "state", state_before_deletion)
+    monkeypatch.setattr(log.partitions, "load_state", state_before_deletion)
     assert (await get(log, topic, 0)).code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
 
@@ -442,7 +442,7 @@ async def test_many_partitions_need_few_calls_unless_a_proxy_rejects_several_slo
         called.clear()
         valkey.command("HSET", log.partitions.get(topic, 7).keys.state, "rid", "another master")
         valkey.command("HSET", log.partitions.get(topic, 8).keys.state, "epoch", 5)
-        epochs: list[Any] = await log.leader_epochs([(topic, number) for number in range(100)])
+        epochs: list[Any] = await log.load_leader_epochs([(topic, number) for number in range(100)])
         assert epochs.pop(7) > 5 and epochs == [1] * 7 + [5] + [1] * 91
         assert called.count("read_state") == (100 if "ERR" in rejects else 1)
         assert ("read_leader_epochs" in called) is ("CROSSSLOT" not in rejects)
@@ -481,7 +481,7 @@ async def test_producers_of_a_deleted_topic_are_stored_under_names_that_older_wo
         topic = Topic("orders", uuid.uuid4(), 1, {}, created_ms)
         await log.open_partitions(topic)
         assert await storage.call(b"x", "HGET", "rb:{orders:0}:producers", f"{9:016x}") is None
-        log.worker_gone()  # now an unknown producer must begin with sequence 0
+        log.note_worker_gone()  # now an unknown producer must begin with sequence 0
         if created_ms != 2_000:
             batch = a_batch(producer_id=9, producer_epoch=0, base_sequence=created_ms - 1_000)
             assert isinstance(await put(log, topic, batch), Appended)
@@ -603,7 +603,7 @@ async def test_memory_matches_what_redis_uses(
                 append = Append.of(topic, 0, batch)
                 for _ in range(0, count, 10):
                     await log.append([append] * 10, acks=1, timeout_ms=5_000)
-            [nbytes] = await log.memory(topic)
+            [nbytes] = await log.measure_memory(topic)
             assert nbytes == pytest.approx(used_memory(server) - before, rel=0.1)
 
 
@@ -626,6 +626,6 @@ async def test_other_requests_run_while_many_calls_begin() -> None:
             await asyncio.sleep(0)
 
     task = asyncio.create_task(other())
-    assert await values(call(number) for number in range(1_000)) == list(range(1_000))
+    assert await gather_results(call(number) for number in range(1_000)) == list(range(1_000))
     await task
     assert len(seen) >= 5

@@ -30,7 +30,7 @@ async def watched(log: Log, monkeypatch: pytest.MonkeyPatch) -> list[int]:
         await put(log, TOPIC, a_batch(128, size=MIB // 128), number)
         await put(log, TOPIC, a_batch(), number)
     await log.bounds([(TOPIC, number) for number in range(PARTITIONS)])
-    entries = log.partitions.entries
+    entries = log.partitions.request_entries
     replies = []
     pending = []
 
@@ -39,7 +39,7 @@ async def watched(log: Log, monkeypatch: pytest.MonkeyPatch) -> list[int]:
         pending.append(sum(not each.done() for each in replies))
         return replies[-1]
 
-    monkeypatch.setattr(log.partitions, "entries", counted)
+    monkeypatch.setattr(log.partitions, "request_entries", counted)
     monkeypatch.setattr(read_rounds, "TURN_S", 60)
     return pending
 

@@ -59,7 +59,7 @@ async def test_a_producer_continues_in_a_topic_that_is_created_again(engine: Eng
 
     topic = await engine.topics.create("orders", 1)
     assert (await put(engine, topic, batch(0))).base_offset == 0
-    engine.log.worker_gone()  # from now on, an unknown producer must begin with sequence 0
+    engine.log.note_worker_gone()  # from now on, an unknown producer must begin with sequence 0
     await engine.topics.delete("orders")
     topic = await engine.topics.create("orders", 1)
     assert [(await put(engine, topic, batch(number))).base_offset for number in (5, 6)] == [0, 1]
@@ -144,7 +144,7 @@ async def test_offsets_move_only_if_they_are_still_known(engine: Engine) -> None
     both = [Commit("orders", 0, 5), Commit("orders", 1, 6)]
     assert await engine.offsets.move("g", both, [b"", b""]) is None
     assert [each.name for each in await engine.groups.list()] == ["g"]
-    known = [entry for _, entry, _ in sorted(await engine.offsets.entries("g"))]
+    known = [entry for _, entry, _ in sorted(await engine.offsets.load_entries("g"))]
     await engine.offsets.commit("g", [Commit("orders", 1, 7)])
     moved = [Commit("orders", 0, 0), Commit("orders", 1, 0)]
     assert await engine.offsets.move("g", moved, known) == TopicPartition("orders", 1)

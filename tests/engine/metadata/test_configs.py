@@ -12,9 +12,9 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.configs import Configs
 from redbroker.settings.cluster_rules import ClusterRules
 from redbroker.settings.config import DEFAULTS, Settings
-from redbroker.settings.fields import fields_of
+from redbroker.settings.fields import collect_fields
 from redbroker.settings.kafka_configs.tables import RULES
-from redbroker.settings.kafka_configs.values import as_text
+from redbroker.settings.kafka_configs.values import format_config_value
 
 
 def configs(**settings: Any) -> Configs:
@@ -110,8 +110,12 @@ async def test_a_group_config_overrides_the_rule_of_the_cluster_and_this_overrid
 
 
 def test_each_rule_is_a_broker_config_that_accepts_its_default():
-    assert RULES.keys() == fields_of(ClusterRules).keys()
-    rules = {config: as_text(DEFAULTS[name]).encode() for name, config in RULES.items() if DEFAULTS[name] is not None}
+    assert RULES.keys() == collect_fields(ClusterRules).keys()
+    rules = {
+        config: format_config_value(DEFAULTS[name]).encode()
+        for name, config in RULES.items()
+        if DEFAULTS[name] is not None
+    }
     worker = configs()
     assert not worker.read(rules, {})
     assert worker.broker.keys() == rules.keys()

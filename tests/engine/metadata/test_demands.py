@@ -11,7 +11,7 @@ from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata import demands
 from redbroker.engine.metadata.demands import exchange_demands
 from redbroker.engine.redis.storage import RedisStorage
-from redbroker.security.quota_rates import fair_part
+from redbroker.security.quota_rates import compute_fair_part
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -74,7 +74,7 @@ async def test_the_totals_lead_to_fair_parts(
                 valkey.command("DEL", KEYS.demand_totals)
             own = amount if amount <= parts[node_id] else math.inf
             others = await exchange_demands(storage, KEYS, node_id, {"a": own}, PAUSE_S)
-            parts[node_id] = fair_part(rate, own, others.get("a", ()), count)
+            parts[node_id] = compute_fair_part(rate, own, others.get("a", ()), count)
     for node_id, amount in enumerate(wanted):
-        fair = fair_part(rate, amount, wanted[:node_id] + wanted[node_id + 1 :], count)
+        fair = compute_fair_part(rate, amount, wanted[:node_id] + wanted[node_id + 1 :], count)
         assert min(amount, parts[node_id]) == pytest.approx(min(amount, fair), rel=0.05)

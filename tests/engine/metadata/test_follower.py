@@ -129,7 +129,7 @@ async def test_a_change_arrives_without_its_notification_also_after_a_failed_rea
 
     async def failing_once(*words):
         if failures:
-            follower.stretch = lambda: 10_000  # the pause after a failure is not stretched
+            follower.interval_multiplier = lambda: 10_000  # the pause after a failure is not stretched
             raise failures.pop()
         return await run(*words)
 

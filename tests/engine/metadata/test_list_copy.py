@@ -84,7 +84,7 @@ async def test_groups_and_transactional_ids_note_their_changes(valkey, whole_rea
     async with Engine.open(settings) as reader, Engine.open(settings) as writer:
         for name in ("first", "second", "third"):
             whole_reads.clear()
-            await writer.groups.listed.add(name, None)
+            await writer.groups.group_list.add(name, None)
             await writer.transactions.init_producer(name, 1_000)
             if name == "third":
                 await writer.groups.remove_from_list("first")
@@ -92,7 +92,7 @@ async def test_groups_and_transactional_ids_note_their_changes(valkey, whole_rea
             await reader.groups.refresh_list()
             ids = await reader.transactions.refresh_list()
             assert len(whole_reads) == (2 if name == "first" else 0)
-        assert reader.groups.listed.summaries.keys() == ids.keys() == {"second", "third"}
+        assert reader.groups.group_list.summaries.keys() == ids.keys() == {"second", "third"}
 
 
 async def test_the_storage_in_memory_has_the_changes_too(whole_reads):

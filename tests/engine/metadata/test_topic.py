@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import Topic, check_name, new_topic_id
-from redbroker.settings.kafka_configs.values import topic_defaults
+from redbroker.settings.kafka_configs.values import resolve_topic_defaults
 
 
 @given(st.text(max_size=260) | st.from_regex(r"[A-Za-z0-9._-]{0,260}", fullmatch=True))
@@ -52,7 +52,7 @@ def test_redis_keeps_the_whole_log_unless_records_are_copied(configs, tiered, co
 
 
 def test_a_default_cannot_make_a_tiered_topic_compacted():
-    defaults = topic_defaults({"log.cleanup.policy": "compact"}, {})
+    defaults = resolve_topic_defaults({"log.cleanup.policy": "compact"}, {})
     tiered, plain = (Topic("orders", uuid.uuid4(), 1, configs, defaults=defaults) for configs in (TIERED, {}))
     assert (tiered.compacted, plain.compacted) == (False, True)
     assert not tiered.deleting

@@ -17,7 +17,7 @@ from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.topic import pack_topic, unpack_topic
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_hash
-from redbroker.settings.kafka_configs.values import topic_defaults
+from redbroker.settings.kafka_configs.values import resolve_topic_defaults
 from tests.engine.metadata.test_topics import KEYS, TIERED, Opened, worker
 from tests.support.errors import error_of
 
@@ -56,13 +56,13 @@ async def assert_equals_redis(topics, storage):
     await topics.reload()
     stored, configs, of_groups = [parse_hash(await storage.call(key, "HGETALL", key)) for key in DATA[:3]]
     broker = {name: value.decode() for name, value in configs.items()}
-    wanted = {name: unpack_topic(name, value, topic_defaults(broker, {})) for name, value in stored.items()}
+    wanted = {name: unpack_topic(name, value, resolve_topic_defaults(broker, {})) for name, value in stored.items()}
     assert dict(topics.all()) == wanted
     assert topics._by_id == {topic.id: topic for topic in wanted.values()}
     assert {n: t.retention_ms for n, t in topics.all().items()} == {n: t.retention_ms for n, t in wanted.items()}
     assert topics._find_colliding("d.e") == next((name for name in ("d.e", "d_e") if name in wanted), None)
     assert topics.configs.broker == broker
-    assert {f"{n}:g": v.encode() for n, v in topics.configs.of_group("g").items()} == of_groups
+    assert {f"{n}:g": v.encode() for n, v in topics.configs.get_group_configs("g").items()} == of_groups
 
 
 async def act(topics, choices):

@@ -116,12 +116,12 @@ async def test_the_heartbeat_of_a_worker_removes_dead_ones(storage, valkey):
     await alive.refresh()
     assert len(alive.live()) == 2
     age(valkey, dead.node_id, 10_001)
-    assert await alive.missing() == {}
+    assert await alive.find_missing() == {}
     await alive.refresh()
     assert alive.live() == (Worker(0, "h", 1),)
-    assert list(await alive.missing()) == ["h:2"]
+    assert list(await alive.find_missing()) == ["h:2"]
     await dead.refresh()  # it joins again
-    assert await alive.missing() == {}
+    assert await alive.find_missing() == {}
 
 
 async def test_workers_see_when_the_certificates_of_others_end(storage):
@@ -215,7 +215,7 @@ async def test_which_workers_are_missing(storage, valkey, story):
         for each in alive:
             await started[each].refresh()
     await app.refresh()
-    assert list(await app.missing()) == [f"h:{port}" for port in expected]
+    assert list(await app.find_missing()) == [f"h:{port}" for port in expected]
     assert valkey.command("PTTL", KEYS.missing) < 0
     for port in alive:
         assert not await app.forget(f"h:{port}")
@@ -235,7 +235,7 @@ async def test_what_is_stored_about_missing_workers_has_a_limit(storage, valkey,
     for each in others:
         age(valkey, each.node_id, TIMEOUT_MS + 1)
     await alive.refresh()
-    assert len(await alive.missing()) == 3
+    assert len(await alive.find_missing()) == 3
 
 
 async def test_a_worker_that_was_removed_by_mistake_joins_again_with_its_id(storage, valkey, caplog):
@@ -364,16 +364,16 @@ async def test_a_worker_that_left_is_reported_for_a_while_but_leads_nothing(stor
     await one.refresh()
     await two.deregister()
     await one.refresh()
-    assert [worker.node_id for worker in one.reported("")] == [0, 1]
+    assert [worker.node_id for worker in one.list_for_clients("")] == [0, 1]
     assert [worker.node_id for worker in one.live()] == [0]
     assert {one.leader("t", partition).node_id for partition in range(20)} == {0}
     await two.register("h", 2)
     await one.refresh()
-    assert [worker.node_id for worker in one.reported("")] == [0, 1]
+    assert [worker.node_id for worker in one.list_for_clients("")] == [0, 1]
     await two.deregister()
     await one.refresh()
     monkeypatch.setattr(module, "GONE_S", 0.0)
-    assert [worker.node_id for worker in one.reported("")] == [0]
+    assert [worker.node_id for worker in one.list_for_clients("")] == [0]
 
 
 async def test_a_running_worker_sends_heartbeats_and_sees_changes(storage, valkey):
@@ -406,7 +406,7 @@ async def test_a_worker_without_redis_sends_its_clients_to_the_others(monkeypatc
             with paused(server):
                 await until(lambda: one.live() == (Worker(1, "h", 2),))
                 assert one.leader("t", 0) == one.coordinator("g") == Worker(1, "h", 2)
-                assert [worker.node_id for worker in one.reported("")] == [0, 1]  # the other may be dead by now
+                assert [worker.node_id for worker in one.list_for_clients("")] == [0, 1]  # the other may be dead by now
             await until(lambda: len(one.live()) == len(two.live()) == 2)
             group.cancel_scope.cancel()
         await storage.close()
@@ -465,7 +465,9 @@ async def test_clients_of_a_listener_use_the_workers_that_have_it(storage):
     await one.register("h", 1, None, [("inside", "h", 1)])
     await both.refresh()
     assert [(each.node_id, each.host, each.port) for each in both.live("inside")] == [(0, "127.0.0.1", 1), (1, "h", 1)]
-    assert [(each.node_id, each.host, each.port) for each in both.reported("public")] == [(0, "kafka.example.com", 2)]
+    assert [(each.node_id, each.host, each.port) for each in both.list_for_clients("public")] == [
+        (0, "kafka.example.com", 2)
+    ]
     assert [str(each) for each in both.live()] == ["inside=127.0.0.1:1 public=kafka.example.com:2", "h:1"]
     assert {both.leader("orders", partition, "public").node_id for partition in range(50)} == {0}
     assert {both.leader("orders", partition).node_id for partition in range(50)} == {0, 1}
@@ -581,7 +583,7 @@ async def test_other_tasks_run_while_a_worker_finds_its_partitions(storage, monk
     await second.register("127.0.0.1", 2)
     await first.register("127.0.0.1", 1)
     topic = SimpleNamespace(name="t", partitions=100)
-    finding = asyncio.create_task(first.led([topic]))
+    finding = asyncio.create_task(first.find_led_partitions([topic]))
     while not finding.done():
         turns.append(await asyncio.sleep(0))
     assert len(turns) >= 10
@@ -594,14 +596,14 @@ async def test_a_worker_remembers_its_partitions_until_they_or_the_workers_chang
     await second.register("127.0.0.1", 2)
     await first.register("127.0.0.1", 1)
     topic, grown = (SimpleNamespace(name="t", partitions=count) for count in (100, 200))
-    led = await first.led([topic])
+    led = await first.find_led_partitions([topic])
     with monkeypatch.context() as patch:
         patch.delattr(module.Rendezvous, "owns")
-        assert await first.led([topic]) == led
-    assert len(led) < len(await first.led([grown])) < 200
+        assert await first.find_led_partitions([topic]) == led
+    assert len(led) < len(await first.find_led_partitions([grown])) < 200
     await second.deregister()
     await first.refresh()
-    assert len(await first.led([topic])) == 100
+    assert len(await first.find_led_partitions([topic])) == 100
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from redbroker.engine.quorum.voter_file import VoterFile
 from redbroker.engine.quorum.voter_port import CommandError
 from redbroker.engine.quorum.voter_server import STEP_MAX, VoterServer
 from redbroker.machines.quorum.state import QuorumState, Shard
-from redbroker.machines.quorum.voter import digest_of
+from redbroker.machines.quorum.voter import compute_state_digest
 
 STATE = QuorumState("c1", {1: "a:1", 2: "b:1", 3: "c:1"}, (Shard("d:1", ("d:1",), {"d:1": "run"}),)).to_json().encode()
 NOW_MS = 1e9
@@ -142,7 +142,7 @@ async def test_a_state_is_sent_only_to_those_who_lack_it(voter: VoterServer) -> 
     plain = ["c1", 2, 0, "", 0, 0, 1, STATE.decode()]
     assert await run(voter, "STATUS") == plain, "workers up to 0.6 need exactly these"
     assert await run(voter, "STATUS other") == [*plain, False]
-    assert await run(voter, "STATUS", digest_of(STATE.decode())) == [*plain[:-1], 0, False]
+    assert await run(voter, "STATUS", compute_state_digest(STATE.decode())) == [*plain[:-1], 0, False]
 
 
 async def test_a_voter_is_current_only_just_after_it_has_confirmed_a_heartbeat(

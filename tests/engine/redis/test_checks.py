@@ -17,7 +17,7 @@ from redbroker.engine.redis.checks import (
 )
 from redbroker.engine.storage import StorageError
 from redbroker.settings.config import Settings
-from redbroker.settings.kafka_configs.values import topic_defaults
+from redbroker.settings.kafka_configs.values import resolve_topic_defaults
 
 GOOD_INFO = {"redis_version": "7.2.4", "connected_slaves": "1", "aof_enabled": "1", "aof_last_write_status": "ok"}
 GOOD_CONFIG = {
@@ -115,7 +115,7 @@ def test_topics_that_need_more_copies_than_exist_are_one_risk():
 
 
 def test_a_high_default_is_not_reported_as_a_config_of_topics():
-    topics = [Topic("a", uuid.uuid4(), 1, {}, defaults=topic_defaults({"min.insync.replicas": "7"}, {}))]
+    topics = [Topic("a", uuid.uuid4(), 1, {}, defaults=resolve_topic_defaults({"min.insync.replicas": "7"}, {}))]
     assert topics[0].min_insync_replicas == 7
     assert check_topics(topics, Durability(Settings(), 1)) == []
     [finding] = check_topics(topics, Durability(Settings(), 1), {"min.insync.replicas": "7"})

@@ -17,7 +17,7 @@ from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.redis.target import Access, Target
 from redbroker.engine.storage import Address, StorageError, parse_info
 from redbroker.machines.quorum.state import QuorumState, Shard
-from redbroker.machines.quorum.voter import digest_of
+from redbroker.machines.quorum.voter import compute_state_digest
 from redbroker.settings.config import Settings
 from tests.support.background import running
 from tests.support.clusters import SLOTS, Cluster, a_master, a_sentinel
@@ -121,7 +121,7 @@ class FakeVoter:
             await asyncio.Event().wait()
         master = f"127.0.0.1:{self.version}"
         state = QuorumState(self.cluster_id, {}, (Shard(master, (master,), {}),)).to_json()
-        same = arguments == [digest_of(state)]
+        same = arguments == [compute_state_digest(state)]
         self.states_sent += not same
         fields = [self.cluster_id, self.number, 1, "1:a", 0, 1, self.version, 0 if same else state]
         return fields if self.old else [*fields, self.current]

@@ -17,7 +17,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from redbroker.engine.redis import embedded
-from redbroker.engine.redis.embedded import EmbeddedServer, server_binary
+from redbroker.engine.redis.embedded import EmbeddedServer, find_server_binary
 from redbroker.engine.storage import StorageError
 from tests.support.waiting import until
 
@@ -393,7 +393,7 @@ async def test_no_second_server_starts_in_a_locked_folder(server, folder, monkey
 
 
 def test_a_platform_without_a_server_is_reported(monkeypatch):
-    assert server_binary().is_file()
+    assert find_server_binary().is_file()
     monkeypatch.setattr("importlib.util.find_spec", lambda _: None)
     with pytest.raises(StorageError, match="no server for this platform"):
-        server_binary()
+        find_server_binary()

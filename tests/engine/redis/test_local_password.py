@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from redbroker.engine.redis.connection import open_connection
-from redbroker.engine.redis.local_password import ensure_password, password_for, publish, withdraw
+from redbroker.engine.redis.local_password import ensure_password, link_password, password_for, unlink_password
 from redbroker.engine.redis.target import Access, parse_target
 from redbroker.engine.storage import Address, StorageError
 from redbroker.settings.config import Settings
@@ -23,7 +23,7 @@ def password(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     """The password of a cluster whose second voter has a link."""
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     ensure_password(file := tmp_path / "password")
-    publish(file, [2])
+    link_password(file, [2])
     return file.read_text()
 
 
@@ -32,7 +32,7 @@ def test_the_password_belongs_to_the_port_while_the_cluster_runs(password: str, 
     assert len(password) == 32
     assert password_for(VOTERS) == password
     assert password_for([Address("10.0.0.1", 2), VOTERS[0]]) == ""
-    withdraw([1, 2])
+    unlink_password([1, 2])
     assert password_for(VOTERS) == ""
 
 

@@ -14,7 +14,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.redis import neighbours
-from redbroker.engine.redis.permissions import acl_rules
+from redbroker.engine.redis.permissions import format_acl_rules
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.operations.doctor.findings import examine
 from redbroker.settings.config import Settings
@@ -30,7 +30,7 @@ DROP = "for _, k in ipairs(redis.call('KEYS', '*')) do if redis.call('TTL', k) >
 @pytest.fixture(scope="module")
 def running() -> Iterator[Server]:
     with Server("--maxmemory", str(LIMIT), "--maxmemory-policy", "volatile-lru") as server:
-        server.command("ACL", "SETUSER", "app", ">secret", *acl_rules("rb", worker=True).split())
+        server.command("ACL", "SETUSER", "app", ">secret", *format_acl_rules("rb", worker=True).split())
         yield server
 
 
@@ -55,7 +55,7 @@ async def test_a_cache_does_not_count_as_full_but_what_cannot_be_evicted_does(se
     url = server.url.replace("//", "//app:secret@") if case == "no permissions" else server.url
     async with Engine.open(Settings(storage_url=url, memory_check_ms=60_000)) as engine:
         assert int(server.info("used_memory")) > 0.9 * LIMIT
-        assert not (engine.pressure.active or engine.pressure.filling.is_set())
+        assert not (engine.pressure.is_memory_short or engine.pressure.filling.is_set())
         assert not [each for each in (await examine(engine.settings))[1] if "of maxmemory" in each.sentence]
         topic = await engine.topics.create("t", 1, {"retention.ms": "-1"})
         while not isinstance(result := await put(engine, topic), KafkaError):
@@ -69,7 +69,7 @@ async def test_a_cache_does_not_count_as_full_but_what_cannot_be_evicted_does(se
         await engine.topics.configure("t", {"retention.ms": "1"})
         await engine.janitor.trim()
         await engine.pressure.check()
-        assert not engine.pressure.active
+        assert not engine.pressure.is_memory_short
 
 
 @pytest.mark.parametrize(

@@ -89,8 +89,8 @@ async def test_a_late_reply_to_an_append_does_not_hide_a_later_notification(
     await asyncio.sleep(0)
     await storage.call(ONE, "SPUBLISH", ONE, "2 20")
     assert await other
-    notifications.announce(ONE, 1, 10)
-    assert notifications.end(ONE) == 2
+    notifications.notify_locally(ONE, 1, 10)
+    assert notifications.get_end_offset(ONE) == 2
     assert await notifications.wait({ONE: 10}, 1, 0.1) is True
 
 
@@ -115,8 +115,8 @@ async def test_an_notification_between_read_and_wait_is_not_missed(
 async def test_an_append_of_the_same_worker_ends_a_wait_without_redis(notifications: RedisNotifications) -> None:
     wait = waiting(notifications, {ONE: 5}, 1)
     await asyncio.sleep(0)
-    notifications.announce(ONE, 1, 6)
-    notifications.announce(b"no waiter", 1, 6)
+    notifications.notify_locally(ONE, 1, 6)
+    notifications.notify_locally(b"no waiter", 1, 6)
     assert wait.done() is False and await wait is True
 
 
@@ -131,7 +131,7 @@ async def test_a_message_of_a_group_ends_waits_for_a_newer_version(
     await asyncio.sleep(0)
     await storage.call(wake, "SPUBLISH", wake, f"CompletingRebalance {before + 5}")
     assert await asyncio.gather(*waits) == [True, True, True]
-    assert notifications.end(wake) == -1
+    assert notifications.get_end_offset(wake) == -1
     assert not later.done()
     assert await notifications.wait({wake: before}, 1, 0.1) is True  # it arrived before the wait
     await storage.call(wake, "SPUBLISH", wake, f"Dead {before + 6}")
@@ -162,7 +162,7 @@ async def test_notifications_of_another_database_are_ignored(valkey: Server, own
         for _ in range(2):
             await others.run(script("store_result"), (ONE,), (b"", b"!", 1_000))
         await asyncio.sleep(0.05)
-        assert not wait.done() and notifications.counter(ONE) == 0
+        assert not wait.done() and notifications.get_counter(ONE) == 0
         await storage.run(script("store_result"), (ONE,), (b"", b"!", 1_000))
         assert await wait is True
 

@@ -14,7 +14,7 @@ import redbroker.engine
 from redbroker import Consumer, Producer
 from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
-from redbroker.engine.redis.permissions import acl_rules, script_commands, voter_rules
+from redbroker.engine.redis.permissions import format_acl_rules, format_voter_rules, script_commands
 from redbroker.engine.scripts import LUA
 from redbroker.engine.storage import StorageError
 from redbroker.settings.config import Settings
@@ -61,7 +61,9 @@ async def test_the_acl_has_every_command_in_the_code(valkey: Server) -> None:
     named = sum(len(re.findall(r"redis\.p?call\(\s*'[A-Z]+'", path.read_text())) for path in LUA.rglob("*.lua"))
     assert calls == named + 1
     known = commands_of(valkey)
-    allowed = {rule[1:].upper().replace("|", " ") for rule in acl_rules("rb", worker=True).split() if rule[0] == "+"}
+    allowed = {
+        rule[1:].upper().replace("|", " ") for rule in format_acl_rules("rb", worker=True).split() if rule[0] == "+"
+    }
     assert allowed <= known
     containers = {name.partition(" ")[0] for name in known if " " in name}
     needed = {word for word in sent_by_python() if word in known} - containers - NOT_SENT
@@ -71,7 +73,7 @@ async def test_the_acl_has_every_command_in_the_code(valkey: Server) -> None:
 
 async def test_voters_have_every_command_in_their_code(valkey: Server) -> None:
     known = commands_of(valkey)
-    allowed = {rule[1:].upper().replace("|", " ") for rule in voter_rules().split() if rule[0] == "+"}
+    allowed = {rule[1:].upper().replace("|", " ") for rule in format_voter_rules().split() if rule[0] == "+"}
     assert allowed <= known
     containers = {name.partition(" ")[0] for name in known if " " in name}
     needed = {word for word in sent_by_python(voters=True) if word in known} - containers
@@ -82,9 +84,9 @@ async def test_voters_have_every_command_in_their_code(valkey: Server) -> None:
 
 
 async def test_apps_cannot_read_the_users_of_the_kafka_port() -> None:
-    assert "~x:* ~x-security:* %R~rb-copies* resetchannels &x:* -@all" in acl_rules("x", worker=True)
-    assert "~x:* %R~rb-copies* resetchannels &x:* -@all" in acl_rules("x", worker=False)
-    assert "config" not in acl_rules("x", worker=True), "CONFIG GET returns the passwords of Redis"
+    assert "~x:* ~x-security:* %R~rb-copies* resetchannels &x:* -@all" in format_acl_rules("x", worker=True)
+    assert "~x:* %R~rb-copies* resetchannels &x:* -@all" in format_acl_rules("x", worker=False)
+    assert "config" not in format_acl_rules("x", worker=True), "CONFIG GET returns the passwords of Redis"
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 
 from redbroker import Consumer, Producer, RedBroker
 from redbroker.engine import Engine
-from redbroker.engine.redis.permissions import acl_rules
+from redbroker.engine.redis.permissions import format_acl_rules
 from redbroker.engine.storage import StorageError
 from redbroker.operations.doctor.findings import examine
 from redbroker.settings.config import Settings
@@ -18,7 +18,7 @@ from tests.support.command import command
 from tests.support.rewriting_proxy import error, proxy_to
 from tests.support.servers import Server, started
 
-RULES = acl_rules("rb", worker=False).split()
+RULES = format_acl_rules("rb", worker=False).split()
 COMMANDS = [rule[1:] for rule in RULES if rule[0] == "+"]
 REMOVABLE = sorted({name.partition("|")[0].upper() for name in COMMANDS} - {"PING"})  # `Server` needs it
 

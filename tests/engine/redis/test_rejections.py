@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from redbroker.engine.health.rejections import REJECTIONS, reason_of
+from redbroker.engine.health.rejections import REJECTIONS, parse_rejection_reason
 from redbroker.engine.redis.inspection import inspect
 from tests.engine.redis.replicated import BINARIES
 from tests.support.clusters import a_cluster
@@ -69,5 +69,5 @@ async def test_a_cluster_without_a_slot_rejects_writes_on_all_masters() -> None:
     ],
 )
 def test_reasons_that_need_a_full_disk_or_a_large_one(reply: Any, reason: str | None) -> None:
-    assert reason_of(reply) == reason
+    assert parse_rejection_reason(reply) == reason
     assert reason is None or reason in REJECTIONS

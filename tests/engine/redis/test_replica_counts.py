@@ -168,12 +168,15 @@ async def test_a_new_replica_counts_for_the_partitions_of_its_master_when_it_is_
             second = await asyncio.to_thread(cluster.add_replica, rich)
             copying = 0
             async with asyncio.timeout(20):
-                while durability.copies(topic, slot_of(here)) == 2:
+                while durability.required_copies(topic, slot_of(here)) == 2:
                     copying += second.info("master_link_status") == "down"
                     assert await put(engine, here) is ErrorCode.NONE
             assert second.info("master_link_status") == "up"
             assert copying > 10
-            assert (durability.copies(topic, slot_of(here)), durability.copies(topic, slot_of(there))) == (3, 2)
+            assert (
+                durability.required_copies(topic, slot_of(here)),
+                durability.required_copies(topic, slot_of(there)),
+            ) == (3, 2)
             assert str(durability) == "2 to 3 copies (1 to 2 replicas by the cluster)"
             assert f"{rich.address} has a new replica: acks=all now waits for 3 copies" in caplog.text
             await asyncio.gather(accepted(engine, here), accepted(engine, there))
@@ -184,13 +187,13 @@ async def test_a_new_replica_counts_for_the_partitions_of_its_master_when_it_is_
 
             for _ in cluster.migrate_key_by_key(slot_of(here), poor):
                 pass
-            await until(lambda: durability.copies(topic, slot_of(here)) == 2)
+            await until(lambda: durability.required_copies(topic, slot_of(here)) == 2)
             second.stop()
             await accepted(engine, here)
             second.cont()
             for _ in cluster.migrate_key_by_key(slot_of(here), rich):
                 pass
-            await until(lambda: durability.copies(topic, slot_of(here)) == 3)
+            await until(lambda: durability.required_copies(topic, slot_of(here)) == 3)
 
             second.stop()
             assert await rejected(engine, here)
@@ -212,9 +215,9 @@ async def test_the_count_does_not_fall_when_servers_stop(binary: str) -> None:
         here = next(n for n in range(100) if slot_of(n) < SLOTS // 3)
         async with Engine.open(Settings(storage_url=cluster.url, metadata_refresh_ms=100)) as engine:
             await engine.topics.create("orders", 1 + here)
-            await until(lambda: engine.durability.copies(None, 0) == 3)
+            await until(lambda: engine.durability.required_copies(None, 0) == 3)
             counts = set()
-            engine.storage.masters.on_refresh(lambda _: counts.add(engine.durability.copies(None, 0)))
+            engine.storage.masters.on_refresh(lambda _: counts.add(engine.durability.required_copies(None, 0)))
 
             def dead(node: Server) -> bool:
                 nodes = witness.command("CLUSTER", "NODES").decode().splitlines()
@@ -232,7 +235,7 @@ async def test_the_count_does_not_fall_when_servers_stop(binary: str) -> None:
             assert await rejected(engine, here)
             async with Engine.open(Settings(storage_url=cluster.url)) as late:
                 # Redis 7.0 does not report which master the old one will follow. Each of the others has one replica.
-                assert late.durability.copies(None, 0) == (3 if binary == valkey_binary() else 2)
+                assert late.durability.required_copies(None, 0) == (3 if binary == valkey_binary() else 2)
             master.start()
             await accepted(engine, here)
             assert (counts, engine.durability.replicas_min) == ({3}, 1)

@@ -78,8 +78,8 @@ async def test_two_copies_acknowledge_nothing_while_the_third_is_promoted(monkey
 
 
 async def test_replicas_that_had_acknowledged_nothing_at_the_start_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    listed = discovery.replication_clients
-    monkeypatch.setattr(discovery, "replication_clients", lambda info: dict.fromkeys(listed(info), 0))
+    listed = discovery.parse_replication_clients
+    monkeypatch.setattr(discovery, "parse_replication_clients", lambda info: dict.fromkeys(listed(info), 0))
     with a_master(2) as (master, promoted, _):
         async with Engine.open(Settings(storage_url=master.url, min_insync_replicas=2)) as engine:
             await accepted(engine)

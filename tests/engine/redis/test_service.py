@@ -17,7 +17,7 @@ from redbroker.engine.redis.service.library import library
 from redbroker.engine.storage import StorageError
 from redbroker.operations.doctor.findings import examine
 from redbroker.settings.config import Settings
-from redbroker.wire.markers import marker_batch
+from redbroker.wire.markers import build_marker_batch
 from redbroker.wire.records import read_header
 from tests.engine.log.logs import a_batch, a_topic, get, log_at, put
 from tests.support.clusters import Cluster
@@ -143,12 +143,12 @@ async def test_a_waiting_consumer_notices_a_shorter_log(service: Service) -> Non
         lost = await write(log, 10)
         channel = log.partitions.get(TOPIC, 0).keys.tail
         log._notifications.watch(channel)
-        await until(lambda: log._notifications.subscription(channel))
+        await until(lambda: log._notifications.get_subscription(channel))
         assert (await get(log, TOPIC, 15, epoch=lost.leader_epoch)).batches == []
         service.fail_over()
-        subscription = log._notifications.subscription(channel)
+        subscription = log._notifications.get_subscription(channel)
         log._storage.masters.refresh_soon()  # type: ignore[attr-defined]
-        await until(lambda: log._notifications.subscription(channel) != subscription, 5)
+        await until(lambda: log._notifications.get_subscription(channel) != subscription, 5)
         assert (await get(log, TOPIC, 15, epoch=lost.leader_epoch)).code is ErrorCode.FENCED_LEADER_EPOCH
 
 
@@ -192,7 +192,7 @@ async def test_a_full_service_rejects_records_but_serves_reads_and_markers(servi
         service.master.command("CONFIG", "SET", "maxmemory", 1)
         full = await put(log, TOPIC, a_batch())
         assert isinstance(full, KafkaError) and full.code is ErrorCode.KAFKA_STORAGE_ERROR
-        marker = marker_batch(7, 0, commits=True, now_ms=1)
+        marker = build_marker_batch(7, 0, commits=True, now_ms=1)
         await log.append([Append(TOPIC, 0, marker, read_header(marker), b"commit 1 pay")], acks=1, timeout_ms=1000)
         assert (await get(log, TOPIC, 0)).last_stable_offset == 3
 

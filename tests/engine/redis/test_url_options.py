@@ -22,7 +22,7 @@ from redbroker.engine.redis.exposure import check_encryption
 from redbroker.engine.redis.target import Target, parse_target
 from redbroker.engine.redis.url_options import KNOWN_OPTIONS, log_once
 from redbroker.engine.storage import Address, StorageError
-from redbroker.engine.storage_url import storage_name
+from redbroker.engine.storage_url import format_storage_name
 from redbroker.settings.config import Settings
 from tests.support.certificates import Authority
 from tests.support.clusters import TlsServer
@@ -186,7 +186,7 @@ def test_no_password_is_shown(sign: str, caplog: pytest.LogCaptureFixture) -> No
                 shown = repr(parse_target(settings)) + format_log_dir(settings)
             except StorageError as error:
                 shown = str(error)
-            assert "Zq7" not in shown + storage_name(settings.storage_url) + caplog.text, settings.storage_url
+            assert "Zq7" not in shown + format_storage_name(settings.storage_url) + caplog.text, settings.storage_url
 
 
 @pytest.mark.needs("redis-server", "openssl")
@@ -218,4 +218,4 @@ async def test_the_options_of_tls_with_a_server(tmp_path: Path) -> None:
 def test_a_damaged_url_is_refused_without_its_password(url: str) -> None:
     with pytest.raises(StorageError) as refusal:
         parse_target(Settings().model_copy(update={"storage_url": url}))
-    assert "secret" not in refusal.value.message + storage_name(url)
+    assert "secret" not in refusal.value.message + format_storage_name(url)

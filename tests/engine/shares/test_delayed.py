@@ -40,16 +40,16 @@ async def add(engine: Engine, topic: Topic, number: int, delay_ms: int = 0, id: 
 async def test_the_next_records_are_listed(engine: Engine, topic: Topic) -> None:
     now_ms = int(time.time() * 1000)
     member = Member(engine, topic)
-    assert await engine.delayed.next(topic, 0, 5) == []
+    assert await engine.delayed.list_waiting(topic, 0, 5) == []
     assert await member.read() == []
     await add(engine, topic, 0)  # it is due, so it leaves the list
     for number in (3, 2, 1):
         await add(engine, topic, number, number * 60_000, unique="é" * 100 if number == 2 else "")
     assert [value for value, _ in await collect([member], 1)] == [0]
-    found = await engine.delayed.next(topic, 0, 2)
+    found = await engine.delayed.list_waiting(topic, 0, 2)
     assert [(round((each.due_ms - now_ms) / 60_000), each.unique) for each in found] == [(1, ""), (2, "é" * 100)]
     assert [each.batch for each in found] == [a_record(1), a_record(2)]
-    assert len({each.id for each in await engine.delayed.next(topic, 0, 5)}) == 3
+    assert len({each.id for each in await engine.delayed.list_waiting(topic, 0, 5)}) == 3
 
 
 @pytest.mark.parametrize(
@@ -209,10 +209,10 @@ async def test_each_time_of_a_schedule_is_used_once(engine: Engine, topic: Topic
     assert await waiting
     assert not await engine.delayed.schedule(topic, "report", nightly)
     assert await engine.delayed.schedule(topic, "report", nightly, nightly._replace(text="0 2 * * *"))
-    assert await engine.delayed.next_schedules(topic) == {"report": nightly}
+    assert await engine.delayed.load_next_schedules(topic) == {"report": nightly}
     fired = await asyncio.gather(*(engine.delayed.fire(topic, "report", nightly, 2000, a_record(7)) for _ in range(5)))
     assert sorted(fired) == [False] * 4 + [True]
-    assert (await engine.delayed.schedules(topic))["report"].next_ms == 2000
+    assert (await engine.delayed.load_schedules(topic))["report"].next_ms == 2000
     assert await Member(engine, topic).next() == [7]
     assert await engine.delayed.unschedule(topic, "report", id="0123456789abcdef")
     assert await engine.delayed.unschedule(topic, "report", id="0123456789abcdef")  # the same call
@@ -221,7 +221,7 @@ async def test_each_time_of_a_schedule_is_used_once(engine: Engine, topic: Topic
 
 
 async def test_only_schedules_that_are_due_are_read(engine: Engine, topic: Topic) -> None:
-    assert await engine.delayed.due_schedules(topic) == (mock.ANY, None, {})
+    assert await engine.delayed.load_due_schedules(topic) == (mock.ANY, None, {})
     now_ms = await engine.delayed.now_ms(topic)
     assert abs(now_ms - time.time() * 1000) < 5000
     later = Schedule("UTC 1h", now_ms + 3_600_000, a_record(1))
@@ -230,9 +230,9 @@ async def test_only_schedules_that_are_due_are_read(engine: Engine, topic: Topic
     assert await engine.delayed.schedule(topic, "due", due)
     assert await engine.delayed.find_schedule(topic, "later") == later
     assert await engine.delayed.find_schedule(topic, "other") is None
-    assert await engine.delayed.due_schedules(topic) == (mock.ANY, 0, {"due": due})
+    assert await engine.delayed.load_due_schedules(topic) == (mock.ANY, 0, {"due": due})
     assert await engine.delayed.fire(topic, "due", due, now_ms + 7_200_000, a_record(2))
-    _, wait_ms, found = await engine.delayed.due_schedules(topic)
+    _, wait_ms, found = await engine.delayed.load_due_schedules(topic)
     assert found == {}
     assert 3_500_000 < (wait_ms or 0) <= 3_600_000
 
@@ -314,4 +314,6 @@ async def test_an_id_with_another_unique_key_does_not_replace_a_record(engine: E
     id = new_id()
     for number, unique in enumerate(("a", "b", "")):
         await add(engine, topic, number, 60_000, id, unique)
-    assert [(each.unique, each.batch) for each in await engine.delayed.next(topic, 0, 5)] == [("a", a_record(0))]
+    assert [(each.unique, each.batch) for each in await engine.delayed.list_waiting(topic, 0, 5)] == [
+        ("a", a_record(0))
+    ]

@@ -297,21 +297,21 @@ async def test_an_acknowledgement_applies_to_the_records_that_the_member_still_h
 async def test_the_first_record_that_a_group_has_not_finished(engine: Engine, topic: Topic) -> None:
     share = engine.shares.of(topic, 0, GROUP)
     await put(engine, topic, *range(10))
-    assert await share.first_unfinished() == 0
+    assert await share.find_first_unfinished() == 0
     ann = Member(engine, topic)
     assert len(await ann.read(8)) == 8
     await ann.say("accept", 0, 2)
-    assert await share.first_unfinished() == 3
+    assert await share.find_first_unfinished() == 3
     await ann.say("accept", 3, 7)
-    assert await share.first_unfinished() == 8
+    assert await share.find_first_unfinished() == 8
     other = engine.shares.of(topic, 0, "audit")
     await other.acquire("eve", ShareLimits(), end=5, most=5, begin=2)
-    assert await share.first_unfinished() == 2
+    assert await share.find_first_unfinished() == 2
     await engine.log.trim([(topic, 0, 4)])
-    assert await share.first_unfinished() == await other.first_unfinished() == 4
+    assert await share.find_first_unfinished() == await other.find_first_unfinished() == 4
     await other.acknowledge("eve", ShareLimits(), [Acknowledgement("accept", 4, 4)])
-    assert await share.first_unfinished() == 5
-    assert await engine.shares.of(topic, 0, "new").first_unfinished() == 4
+    assert await share.find_first_unfinished() == 5
+    assert await engine.shares.of(topic, 0, "new").find_first_unfinished() == 4
 
 
 async def test_one_of_many_waiting_members_asks_for_a_record(

@@ -231,7 +231,7 @@ def test_each_record_is_acquired_until_it_is_finished(
             copying = {o: each for o, each in self.flying.items() if isinstance(each.owner, bytes) and each.lock_ms}
             for offset, each in copying.items():
                 done = AcquiredRange(offset, offset, each.attempts, False, each.owner)
-                runner.run(self.share.copied([done]))
+                runner.run(self.share.finish_copied([done]))
                 del self.flying[offset]
 
         @rule(data=st.data())
@@ -259,7 +259,7 @@ def test_each_record_is_acquired_until_it_is_finished(
             assert state.first_offset == max(self.start, min(self.flying, default=self.next))
             assert state.cancelled == sum(each >= self.next for each in self.cancelled)
             assert state.unbegun == sum(each.attempts == 0 for each in self.flying.values())
-            end, ranges = runner.run(self.share.unfinished(self.end))
+            end, ranges = runner.run(self.share.load_unfinished(self.end))
             listed = {offset for first, last in ranges for offset in range(max(first, self.start), last + 1)}
             assert listed == self.flying.keys() and max(end, self.start) == self.next
 
@@ -272,7 +272,7 @@ def test_each_record_is_acquired_until_it_is_finished(
                 result = runner.run(self.share.acquire("ann", self.limits, end=self.end, most=50))
                 if not result.ranges:
                     break
-                runner.run(self.share.copied([each for each in result.ranges if each.dead]))
+                runner.run(self.share.finish_copied([each for each in result.ranges if each.dead]))
                 said = [Acknowledgement("accept", *each[:2]) for each in sorted(result.ranges) if not each.dead]
                 assert runner.run(self.share.acknowledge("ann", self.limits, said)) == []
             state = runner.run(self.share.describe())

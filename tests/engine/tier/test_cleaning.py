@@ -232,7 +232,7 @@ async def test_a_worker_deletes_by_itself_what_is_due(engine: Engine) -> None:
     for key in (MetaKeys("rb").waste, partition.keys.waste):
         for entry in await engine.storage.call(key, "ZRANGE", key, 0, -1):
             await engine.storage.call(key, "ZADD", key, 1, entry)
-    task = asyncio.create_task(cleaning.run(engine.janitor.own_partitions, lambda: True))
+    task = asyncio.create_task(cleaning.run(engine.janitor.list_led_partitions, lambda: True))
 
     async def empty() -> bool:
         return await in_bucket(engine) == []

@@ -54,7 +54,7 @@ async def test_records_leave_redis_early_while_it_fills_up(engine: Engine, monke
     engine.pressure.filling.set()
     await copy(engine, topic)
     assert (await local_range(engine, topic))[1] == 0, "another master fills up"
-    monkeypatch.setattr(engine.pressure, "excess", lambda key: 10_000_000)
+    monkeypatch.setattr(engine.pressure, "get_excess_bytes", lambda key: 10_000_000)
     await copy(engine, topic)
     assert (await local_range(engine, topic))[1] > 100
     assert await read_all(engine, topic) == list(range(160))

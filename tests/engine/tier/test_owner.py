@@ -185,8 +185,8 @@ async def test_after_a_failover_the_cluster_continues_if_no_other_replaces_the_t
             await asyncio.sleep(0.25)
         await storage.call(KEYS.tier, "HSET", KEYS.tier, "run", "of the master before")
         await cluster.check()
-        assert (cluster.owned, cluster.pauses) == (False, True)
+        assert (cluster.owned, cluster.is_paused) == (False, True)
         assert "Copies to" in caplog.text
         await asyncio.sleep(0.65)
         await cluster.check()
-        assert (cluster.owned, cluster.pauses) == (True, False)
+        assert (cluster.owned, cluster.is_paused) == (True, False)

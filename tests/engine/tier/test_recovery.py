@@ -116,7 +116,7 @@ async def test_an_emptied_redis_is_restored(valkey: Any, bucket: str, store: str
         assert await read_all(engine, topic) == list(range(copied))
         assert (await engine.offsets.fetch("behind"))[P0][:3] == (50, 1, "here")
         assert (await engine.offsets.fetch("ahead"))[P0].offset == copied
-        assert sorted(await engine.groups.listed.read()) == ["ahead", "behind"]
+        assert sorted(await engine.groups.group_list.read()) == ["ahead", "behind"]
         await put(engine, topic, 50)
         await copy(engine, topic)
         assert (await local_range(engine, topic))[1] > copied
@@ -382,7 +382,7 @@ async def test_the_old_cluster_stops_writing_and_a_test_system_only_reads(
             assert await read_all(test, topic) == list(range(copied))
             assert not await test.tier.may_write()
             assert test.tier.owner is not None
-            assert "test cluster" in test.tier.owner.reason(await test.tier.owner.compare())[0]
+            assert "test cluster" in test.tier.owner.explain(await test.tier.owner.compare())[0]
             await old.tier.owner.check()
             assert old.tier.owner.owned
 

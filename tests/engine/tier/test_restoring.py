@@ -17,7 +17,7 @@ from redbroker.engine.tier.checking import Checking
 from redbroker.engine.tier.objects import LogObject
 from redbroker.engine.tier.restoring import UNKNOWN_LOG, estimate_first_written, plan_restore, store_restored_log
 from redbroker.engine.tier.snapshots import SavedLog
-from redbroker.engine.tier.status import TierStatus, tier_status
+from redbroker.engine.tier.status import TierStatus, load_tier_status
 from redbroker.settings.config import Settings
 from tests.support.errors import raises_code
 from tests.support.tiered import (
@@ -52,14 +52,14 @@ async def test_a_lost_partition_is_read_from_the_start_and_written_on(engine: En
     topic = await copied_topic(engine, 100)
     copied = (await local_range(engine, topic))[1]
     await put(engine, topic, 5)
-    before = (await engine.log.partitions.state(engine.log.partitions.get(topic, 0))).leader_epoch
+    before = (await engine.log.partitions.load_state(engine.log.partitions.get(topic, 0))).leader_epoch
     await lose(engine, topic)
     results = await asyncio.gather(*(read_all(engine, topic) for _ in range(5)))
     assert results == [list(range(copied))] * 5
-    [status] = await tier_status(engine.storage, engine.settings, [(topic, 0)])
+    [status] = await load_tier_status(engine.storage, engine.settings, [(topic, 0)])
     assert isinstance(status, TierStatus)
     assert status.bucket_bytes == pytest.approx(208_000, rel=0.01)
-    state = await engine.log.partitions.state(engine.log.partitions.get(topic, 0))
+    state = await engine.log.partitions.load_state(engine.log.partitions.get(topic, 0))
     assert state.leader_epoch > before
     assert state.written == state.trimmed > 100_000
     await put(engine, topic, 50)
@@ -113,7 +113,7 @@ async def test_evicted_names_are_restored_when_they_are_needed(engine: Engine, n
             await copy(engine, topic)
         assert await read_all(engine, topic, 33) == list(range(33, (await local_range(engine, topic))[2]))
     assert (await objects(engine, topic))[: len(names)] == names
-    [status] = await tier_status(engine.storage, engine.settings, [(topic, 0)])
+    [status] = await load_tier_status(engine.storage, engine.settings, [(topic, 0)])
     assert isinstance(status, TierStatus)
     assert status.bucket_bytes == pytest.approx(312_000 if need == "copy" else 208_000, rel=0.01)
 

@@ -11,7 +11,7 @@ import pytest
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.topic import Topic
-from redbroker.engine.tier.status import TierStatus, overdue, tier_status
+from redbroker.engine.tier.status import TierStatus, compute_overdue, load_tier_status
 from redbroker.settings.config import Settings
 from redbroker.wire.log_object import HEAD_BYTES
 from redbroker.wire.records import Record, build_batch
@@ -21,8 +21,8 @@ MIB = 1024 * 1024
 
 
 async def status(engine: Engine, topic: Topic) -> TierStatus:
-    [found] = await tier_status(engine.storage, engine.settings, [(topic, 0)])
-    [partition] = await engine.status.partitions([(topic, 0)])
+    [found] = await load_tier_status(engine.storage, engine.settings, [(topic, 0)])
+    [partition] = await engine.status.load_partitions([(topic, 0)])
     assert isinstance(found, TierStatus) and partition
     assert (partition.nbytes, partition.bucket_bytes) == (found.local_bytes, found.bucket_bytes)
     return found
@@ -89,6 +89,6 @@ def test_copies_are_late_if_an_object_was_due(
 ) -> None:
     status = TierStatus(waiting_bytes, 0, 0, None, waiting_bytes, waiting_s)
     topic = Topic("t", uuid.uuid4(), 1, TIERED)
-    assert overdue(status, topic, Settings()) == (late_bytes, pytest.approx(late_s))
+    assert compute_overdue(status, topic, Settings()) == (late_bytes, pytest.approx(late_s))
     stopped = Topic("t", uuid.uuid4(), 1, {**TIERED, "remote.log.copy.disable": "true"})
-    assert overdue(status, stopped, Settings()) == (0, 0)
+    assert compute_overdue(status, stopped, Settings()) == (0, 0)

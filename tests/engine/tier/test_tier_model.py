@@ -30,7 +30,7 @@ from redbroker.engine.health.pressure import Pressure
 from redbroker.engine.janitor.retention import Retention
 from redbroker.engine.janitor.stats import JanitorStats
 from redbroker.engine.log.log import Append, Appended, Bounds, Read, ReadResult
-from redbroker.engine.log.partitions import split
+from redbroker.engine.log.partitions import split_batches
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.tier import parts, reading
 from redbroker.engine.tier.copying import Copying
@@ -39,7 +39,7 @@ from redbroker.engine.tier.stats import TierStats
 from redbroker.engine.transactions.held_up import HeldUp
 from redbroker.settings.config import Settings
 from redbroker.wire import log_object
-from redbroker.wire.markers import marker_batch
+from redbroker.wire.markers import build_marker_batch
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
 from tests.support.log_transactions import committed
 from tests.support.servers import Server
@@ -327,7 +327,7 @@ class TierModel(RuleBasedStateMachine):
         producer = data.draw(st.sampled_from(sorted(expected.open)))
         number, batches = expected.open.pop(producer)
         [time_ms] = times = self.times([0])
-        marker = marker_batch(producer, 0, commits=commits, now_ms=time_ms)
+        marker = build_marker_batch(producer, 0, commits=commits, now_ms=time_ms)
         step = b"commit" if commits else b"abort"
         expected.hidden.add(self.wait(self._append(marker, times, b"%s %d id-%d" % (step, number, producer))))
         if not commits:
@@ -531,7 +531,7 @@ class TierModel(RuleBasedStateMachine):
             if result.arriving is not None:
                 assert await engine.log.wait([(read, result)], 1, 10.0)
                 continue
-            batches = result.batches or [each for part in result.slices for each in split(part)]
+            batches = result.batches or [each for part in result.slices for each in split_batches(part)]
             assert batches, f"nothing is at offset {offset}"
             results.append(result._replace(batches=batches, slices=()))
             offset = batches[-1].next_offset

@@ -8,7 +8,7 @@ import pytest
 
 from redbroker.client.connection import Connection
 from redbroker.engine.groups.offsets import Commit
-from redbroker.engine.transactions.members import abort_of_members, transactional_id_of
+from redbroker.engine.transactions.members import abort_member_transactions, transactional_id_of
 from redbroker.machines.transaction import COMPLETE_ABORT, ONGOING
 from tests.support.reading import orders, reader
 from tests.support.servers import Server
@@ -44,5 +44,5 @@ async def test_a_member_cannot_abort_a_transaction_without_its_group(valkey: Ser
         topic = await orders(connection)
         writer = await begun(connection, transactional_id_of("g", "other"))
         await writer.write(topic, 0, b"a")
-        await abort_of_members(connection.engine.transactions, "g", ["other"])
+        await abort_member_transactions(connection.engine.transactions, "g", ["other"])
         assert (await writer.state()).state == ONGOING

@@ -117,7 +117,7 @@ class Client:
                 ErrorCode.INVALID_TXN_STATE,
                 ErrorCode.CONCURRENT_TRANSACTIONS,
             ):
-                result = await engine.transactional_writes.again("shop", append, result, 1_000, add=add)
+                result = await engine.transactional_writes.append_again("shop", append, result, 1_000, add=add)
             if not isinstance(result, Appended):
                 raise result
 

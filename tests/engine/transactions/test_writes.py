@@ -40,7 +40,7 @@ async def test_a_worker_that_remembers_the_last_transaction_finds_the_present_on
             [result] = await leader.log.append([append], acks=-1, timeout_ms=1000)
             if sequence >= at_once:
                 assert code_of(result) is ErrorCode.INVALID_TXN_STATE
-                result = await writes.again("shop", append, result, 1000, add=False)
+                result = await writes.append_again("shop", append, result, 1000, add=False)
             assert isinstance(result, Appended), result
             return result.base_offset
 
@@ -49,7 +49,7 @@ async def test_a_worker_that_remembers_the_last_transaction_finds_the_present_on
             sequences = range(markers * at_once, (markers + 1) * at_once)
             assert await asyncio.gather(*map(produce, sequences)) == [each + markers for each in sequences]
             await transactions.end("shop", producer, commit=True, bumps=False, number=number)
-        late = await writes.again("shop", sent[-1], KafkaError(ErrorCode.INVALID_TXN_STATE), 1000, add=False)
+        late = await writes.append_again("shop", sent[-1], KafkaError(ErrorCode.INVALID_TXN_STATE), 1000, add=False)
         assert code_of(late) is ErrorCode.INVALID_TXN_STATE
 
 

@@ -140,8 +140,8 @@ def test_a_pause_extends_the_time_to_revoke() -> None:
     story.join("a")
     story.join("b")
     story.beat("a")
-    assert story.group.not_before(story.now_ms) is story.group
-    assert story.group.not_before(story.now_ms + 90_000).next_deadline_ms == story.now_ms + 90_000
+    assert story.group.postpone_deadlines(story.now_ms) is story.group
+    assert story.group.postpone_deadlines(story.now_ms + 90_000).next_deadline_ms == story.now_ms + 90_000
 
 
 def test_a_full_group_accepts_only_its_own_members(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -260,7 +260,7 @@ class AnyOrder(RuleBasedStateMachine):
             )
             for subtopology, number in thread.running.active:
                 topic = "clicks" if subtopology == "0" else "by-user"
-                owner, since, *_ = self.story.group.owners()[f"{topic}:{number}"].split()
+                owner, since, *_ = self.story.group.describe_owners()[f"{topic}:{number}"].split()
                 assert (owner, int(since) <= thread.epoch) == (name, True)
 
     def teardown(self) -> None:

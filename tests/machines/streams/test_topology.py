@@ -15,8 +15,8 @@ from redbroker.machines.streams.topology import (
     InternalTopic,
     Subtopology,
     Topology,
-    check,
     check_names,
+    check_topology,
     topology_from_json,
 )
 from tests.machines.streams.topologies import topologies
@@ -38,20 +38,20 @@ def changed(**fields: object) -> Topology:
 
 def error_of(topology: Topology) -> KafkaError:
     with pytest.raises(KafkaError) as caught:
-        check(topology)
+        check_topology(topology)
     assert "fix: " in caught.value.message
     return caught.value
 
 
 def test_a_source_topic_is_not_internal_although_it_is_a_changelog() -> None:
     table = Subtopology("0", ("prices",), changelogs=(InternalTopic("prices"), InternalTopic("sums")))
-    assert Topology(0, (table,)).internal == {"sums"}
+    assert Topology(0, (table,)).internal_topics == {"sums"}
 
 
 def test_topics_by_use() -> None:
     assert TOPOLOGY.sources == {"a", "b", "c", "r"}
     assert TOPOLOGY.topics == {"a", "b", "c", "r", "log"}
-    assert TOPOLOGY.names == {"a", "b", "c", "r", "log", "unread"}
+    assert TOPOLOGY.all_topic_names == {"a", "b", "c", "r", "log", "unread"}
 
 
 def test_only_the_order_of_subtopologies_does_not_count() -> None:
@@ -62,7 +62,7 @@ def test_only_the_order_of_subtopologies_does_not_count() -> None:
 
 @given(topologies())
 def test_a_valid_topology_is_the_same_after_it_was_stored(topology: Topology) -> None:
-    check(topology)
+    check_topology(topology)
     assert {topology_from_json(json.loads(json.dumps(topology.to_json())))} == {topology}
 
 
@@ -91,7 +91,7 @@ def test_a_wrong_name_is_rejected_in_each_list(name: str) -> None:
 
 
 def test_unusual_names_are_valid() -> None:
-    check(changed(source_topics=("...", "__own", "x" * 249)))
+    check_topology(changed(source_topics=("...", "__own", "x" * 249)))
 
 
 @pytest.mark.parametrize(

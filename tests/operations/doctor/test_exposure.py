@@ -9,8 +9,8 @@ import orjson
 import pytest
 
 from examples.processes import Process
-from redbroker.broker.listeners import listeners_of
-from redbroker.broker.shared_settings import shared_settings
+from redbroker.broker.listeners import load_checked_listeners
+from redbroker.broker.shared_settings import hash_shared_settings
 from redbroker.engine.metadata.rendezvous import Worker
 from redbroker.operations.doctor import exposure
 from redbroker.operations.doctor.exposure import check_settings, check_workers
@@ -84,7 +84,9 @@ def test_doctor_shows_them(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> N
 def test_workers_with_other_settings_are_named() -> None:
     def worker(node: int, users: str, **others: str) -> Worker:
         settings = Settings(super_users=users, **others)
-        return Worker(node, "w", node, settings=tuple(shared_settings(settings, listeners_of(settings)).items()))
+        return Worker(
+            node, "w", node, settings=tuple(hash_shared_settings(settings, load_checked_listeners(settings)).items())
+        )
 
     assert list(check_workers([worker(1, "alice"), worker(2, "alice")])) == []
     [differs] = check_workers([worker(1, "alice"), worker(2, "alice"), worker(3, "alice;bob")])
@@ -102,7 +104,7 @@ def test_a_worker_registers_its_settings(valkey: Server) -> None:
         assert "older version" not in command("doctor", "--storage", valkey.url).out
         [stored] = valkey.command("HVALS", "rb:{meta}:workers")
         cluster_id = valkey.command("GET", "rb:{meta}:cluster").decode()
-        expected = {**shared_settings(Settings(), listeners_of(Settings())), "cluster id": cluster_id}
+        expected = {**hash_shared_settings(Settings(), load_checked_listeners(Settings())), "cluster id": cluster_id}
         assert orjson.loads(stored)["settings"] == expected
     finally:
         worker.stop()

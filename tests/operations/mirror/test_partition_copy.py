@@ -50,7 +50,7 @@ async def test_a_log_can_begin_and_continue_far_away(engine: Engine) -> None:
     await copy.store([Record(offset, 1_700_000_000_000, None, b"v" * 300_000) for offset in wanted], 3 * FAR + 10)
     assert copy.position == 3 * FAR + 10
     assert await offsets(engine, topic, FAR) == wanted
-    [counted] = await engine.status.count([(topic, 0, FAR, copy.position)])
+    [counted] = await engine.status.count_records([(topic, 0, FAR, copy.position)])
     assert counted and counted.records == len(wanted), "fillers are no records"
 
 

@@ -29,8 +29,8 @@ def url(request: pytest.FixtureRequest) -> Iterator[str]:
         yield f"kafka://{request.getfixturevalue('open_kafka')}"
         return
     with Server() as storage, WorkerProcess(storage.url) as worker, pytest.MonkeyPatch.context() as patch:
-        has = Brokers.has
-        patch.setattr(Brokers, "has", lambda self, name: name != "call_queues" and has(self, name))
+        has = Brokers.has_api
+        patch.setattr(Brokers, "has_api", lambda self, name: name != "call_queues" and has(self, name))
         yield f"kafka://127.0.0.1:{worker.wait_ready()}"
 
 

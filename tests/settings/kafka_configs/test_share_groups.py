@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.settings.kafka_configs.share_groups import by_duration_ms
+from redbroker.settings.kafka_configs.share_groups import parse_by_duration_ms
 from redbroker.settings.kafka_configs.values import parse_group_config
 
 
@@ -21,7 +21,7 @@ from redbroker.settings.kafka_configs.values import parse_group_config
 )
 def test_a_group_can_start_at_records_of_some_age(value, ms):
     assert parse_group_config("share.auto.offset.reset", value) == value
-    assert by_duration_ms(value) == ms
+    assert parse_by_duration_ms(value) == ms
 
 
 @pytest.mark.parametrize(

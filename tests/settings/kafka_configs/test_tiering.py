@@ -8,9 +8,9 @@ import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.settings.kafka_configs.tiering import check_tiering, check_tiering_defaults
-from redbroker.settings.kafka_configs.values import topic_defaults
+from redbroker.settings.kafka_configs.values import resolve_topic_defaults
 
-DEFAULTS = topic_defaults({}, {})
+DEFAULTS = resolve_topic_defaults({}, {})
 TIERED = {"remote.storage.enable": "true"}
 READ_ONLY = {"remote.log.copy.disable": "true"}
 
@@ -78,8 +78,12 @@ def test_a_topic_stays_tiered_until_its_records_in_the_bucket_may_be_deleted():
 
 
 def test_the_defaults_of_brokers_must_fit_even_without_tiered_topics():
-    check_tiering_defaults(topic_defaults({"log.retention.hours": "2", "log.local.retention.ms": "7200000"}, {}))
+    check_tiering_defaults(
+        resolve_topic_defaults({"log.retention.hours": "2", "log.local.retention.ms": "7200000"}, {})
+    )
     reason = r"log\.local\.retention\.ms \(7200001\) must not exceed log\.retention\.ms \(7200000\)\."
     with pytest.raises(KafkaError, match=reason) as raised:
-        check_tiering_defaults(topic_defaults({"log.retention.hours": "2", "log.local.retention.ms": "7200001"}, {}))
+        check_tiering_defaults(
+            resolve_topic_defaults({"log.retention.hours": "2", "log.local.retention.ms": "7200001"}, {})
+        )
     assert raised.value.code is ErrorCode.INVALID_REQUEST

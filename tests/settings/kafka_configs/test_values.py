@@ -14,21 +14,21 @@ from redbroker.settings.config import Settings
 from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, TOPIC_CONFIGS
 from redbroker.settings.kafka_configs.types import ConfigSource
 from redbroker.settings.kafka_configs.values import (
+    build_static_configs,
     describe_broker,
     describe_group,
     describe_topic,
     parse_broker_config,
-    parse_config,
-    parse_configs,
-    static_configs,
-    topic_default,
+    parse_topic_config,
+    parse_topic_configs,
+    resolve_topic_default,
     without_units,
 )
 
 
 def error(name: str, value: Any) -> str:
     with pytest.raises(KafkaError) as raised:
-        parse_config(name, value)
+        parse_topic_config(name, value)
     assert raised.value.code is ErrorCode.INVALID_CONFIG
     return raised.value.message
 
@@ -74,7 +74,7 @@ def test_the_error_for_a_wrong_value_names_the_config(name, value):
     ],
 )
 def test_values_are_normalised(name, value, stored):
-    assert parse_config(name, value) == stored
+    assert parse_topic_config(name, value) == stored
 
 
 @pytest.mark.parametrize(
@@ -89,7 +89,7 @@ def test_values_are_normalised(name, value, stored):
     ],
 )
 def test_values_can_have_python_types(name, value, stored):
-    assert parse_configs({name: value}) == {name: stored}
+    assert parse_topic_configs({name: value}) == {name: stored}
 
 
 @pytest.mark.parametrize(
@@ -118,18 +118,18 @@ def test_an_unknown_name_suggests_the_right_one():
 
 def test_the_minimum_compaction_lag_cannot_exceed_the_maximum():
     with pytest.raises(KafkaError, match=r"min\.compaction\.lag\.ms"):
-        parse_configs({"min.compaction.lag.ms": "10", "max.compaction.lag.ms": "5"})
+        parse_topic_configs({"min.compaction.lag.ms": "10", "max.compaction.lag.ms": "5"})
 
 
 @given(st.text(max_size=30))
 def test_checks_raise_no_other_error(value):
     for name in TOPIC_CONFIGS:
         try:
-            stored = parse_config(name, value)
+            stored = parse_topic_config(name, value)
         except KafkaError as raised:
             assert raised.code is ErrorCode.INVALID_CONFIG
         else:
-            assert parse_config(name, stored) == stored
+            assert parse_topic_config(name, stored) == stored
 
 
 def test_a_read_only_broker_config_cannot_be_altered():
@@ -153,9 +153,9 @@ def test_an_unknown_broker_config_is_accepted_unchanged():
 
 
 def test_dynamic_broker_configs_override_static_ones():
-    assert topic_default("retention.ms", {}, {}) == "604800000"
-    assert topic_default("retention.ms", {}, {"log.retention.hours": "2"}) == "7200000"
-    assert topic_default("retention.ms", {"log.retention.ms": "5"}, {"log.retention.hours": "2"}) == "5"
+    assert resolve_topic_default("retention.ms", {}, {}) == "604800000"
+    assert resolve_topic_default("retention.ms", {}, {"log.retention.hours": "2"}) == "7200000"
+    assert resolve_topic_default("retention.ms", {"log.retention.ms": "5"}, {"log.retention.hours": "2"}) == "5"
 
 
 def test_a_topic_is_described_with_the_sources_of_its_configs():
@@ -173,7 +173,7 @@ def test_a_topic_is_described_with_the_sources_of_its_configs():
 
 def test_a_broker_is_described_with_the_settings_of_the_worker():
     settings = Settings(num_partitions=7, auto_create_topics=False, message_bytes_max=1_048_588)
-    static = static_configs(settings, node_id="3")
+    static = build_static_configs(settings, node_id="3")
     described = {each.name: each for each in describe_broker({"log.retention.ms": "9"}, static)}
     assert described.keys() == BROKER_CONFIGS.keys()
     assert (described["num.partitions"].value, described["num.partitions"].source) == ("7", ConfigSource.STATIC_BROKER)
@@ -187,7 +187,7 @@ def test_a_broker_is_described_with_the_settings_of_the_worker():
 
 def test_changed_settings_appear_as_static_broker_configs():
     settings = {"group_initial_rebalance_delay_ms": 7, "group_max_size": 8, "offsets_retention_minutes": 9}
-    described = {each.name: each for each in describe_broker({}, static_configs(Settings(**settings)))}
+    described = {each.name: each for each in describe_broker({}, build_static_configs(Settings(**settings)))}
     for name, value in settings.items():
         config = described[name.replace("_", ".")]
         assert (config.value, config.source) == (str(value), ConfigSource.STATIC_BROKER)
@@ -195,7 +195,9 @@ def test_changed_settings_appear_as_static_broker_configs():
 
 def test_a_group_is_described_with_the_settings_of_the_worker():
     """Kafka has no broker config for some of them, so their source is the group config itself."""
-    static = static_configs(Settings(group_share_auto_offset_reset="earliest", group_share_delivery_count_limit=9))
+    static = build_static_configs(
+        Settings(group_share_auto_offset_reset="earliest", group_share_delivery_count_limit=9)
+    )
     own = {"share.isolation.level": "read_committed"}
     rules = {"group.share.renewals": "false"}
     described = {each.name: each for each in describe_group(own, rules, static)}

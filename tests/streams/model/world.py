@@ -26,7 +26,7 @@ from redbroker.admin.reports.applications import described
 from redbroker.admin.reports.streams import snapshot
 from redbroker.admin.streams import reset_application
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.wire.partitioner import partition_of
+from redbroker.wire.partitioner import choose_partition
 from redbroker.wire.records import Record
 from tests.simulation.network import Network, Trouble
 from tests.simulation.processes import Machine, Process
@@ -438,4 +438,6 @@ def events_of(arguments: Sequence[Any]) -> list[Event]:
 
 def keys_of_partitions(partitions: int) -> list[str]:
     """One key for each partition."""
-    return list({partition_of(key.encode(), partitions): key for key in (f"end{each}" for each in range(20))}.values())
+    return list(
+        {choose_partition(key.encode(), partitions): key for key in (f"end{each}" for each in range(20))}.values()
+    )

@@ -208,7 +208,7 @@ def traffic(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         return reply
 
     async def write(self: StoredTask, changes: Changes) -> None:
-        sizes.extend(len(each) for each in changes.words if isinstance(each, bytes))
+        sizes.extend(len(each) for each in changes.script_args if isinstance(each, bytes))
         await commit(self, changes)
 
     monkeypatch.setattr(StateReads, "call", read)

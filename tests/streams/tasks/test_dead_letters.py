@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker
-from redbroker.app.retries import history_of
+from redbroker.app.retries import parse_history
 from redbroker.app.testing.app_test import AppTest
 from redbroker.operations.dead_letters.resending import ResendOutcome, Selection, resend
 from redbroker.operations.dead_letters.senders import RedisSender
@@ -41,7 +41,7 @@ async def test_behind_two_internal_topics_and_the_origin_reaches_no_function_or_
         [letter] = await t.records("dead")
         [_, sent] = await t.records("in")
         assert (letter.key, letter.value, list(letter.headers[:2])) == (b"a", b'{"n":3}', headers)
-        assert history_of(letter)[2:6] == sent[:4]
+        assert parse_history(letter)[2:6] == sent[:4]
         wrong.clear()
         assert (await resent(app, t)).sent == {"in": 1}
         assert [tuple(each.headers) for each in await t.records("out")] == [(("own", b"1"),)] * 2

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker, tumbling
-from redbroker.app.retries import history_of
+from redbroker.app.retries import parse_history
 from redbroker.app.testing.app_test import AppTest
 from redbroker.streams.table import Table
 from tests.support.apps import instance_of
@@ -31,7 +31,7 @@ async def totals(app: RedBroker) -> dict[str, int]:
 
 async def letters(t: AppTest) -> list[tuple[str, int]]:
     """Topic and offset of the records that are dead letters."""
-    return [(history_of(each).topic, history_of(each).offset) for each in await t.records("dead")]
+    return [(parse_history(each).topic, parse_history(each).offset) for each in await t.records("dead")]
 
 
 async def restart(app: RedBroker, t: AppTest) -> None:

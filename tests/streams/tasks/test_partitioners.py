@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from redbroker import RedBroker
-from redbroker.wire.partitioner import partition_of
+from redbroker.wire.partitioner import choose_partition
 from tests.support.command import own_process
 from tests.support.servers import Server
 from tests.support.streams import until_settled
@@ -17,9 +17,9 @@ from tests.support.waiting import until
 
 KEYS = [f"customer-{n}" for n in range(20)]
 Place = Callable[[bytes], int]
-JAVA: Place = lambda key: partition_of(key, 4)  # noqa: E731
+JAVA: Place = lambda key: choose_partition(key, 4)  # noqa: E731
 LIBRDKAFKA: Place = lambda key: zlib.crc32(key) % 4  # noqa: E731
-FEWER: Place = lambda key: partition_of(key, 2)  # noqa: E731
+FEWER: Place = lambda key: choose_partition(key, 2)  # noqa: E731
 
 
 async def send(app: RedBroker, topic: str, place: Place) -> None:

@@ -47,7 +47,7 @@ def test_a_value_comes_back_with_all_its_types(value: Any) -> None:
 def test_other_readers_get_plain_json(value: Any) -> None:
     plain = JSON.encode(value) or b""
     assert json.loads(TYPES.state.encode(value) or b"") == json.loads(plain)
-    assert TYPES.state.for_others().encode(value) == plain
+    assert TYPES.state.adapt_for_other_apps().encode(value) == plain
 
 
 def test_an_enum_that_cannot_come_back_is_logged(caplog: pytest.LogCaptureFixture) -> None:

@@ -10,8 +10,8 @@ import msgspec
 import pytest
 from pydantic import BaseModel, Field, create_model, model_validator
 
-from redbroker.client.serializers import serializer_for
-from redbroker.streams.values.stored_fields import ChangedClass, checked, warn_once
+from redbroker.client.serializers import make_serializer
+from redbroker.streams.values.stored_fields import ChangedClass, add_class_check, warn_once
 
 STORED = b'{"payments":2,"total":1000}'
 PAYMENTS = ("payments", int, 0)
@@ -25,7 +25,7 @@ KINDS = pytest.mark.parametrize("kind", [make_dataclass, model, msgspec.defstruc
 
 
 def read(kind: Any, stored: bytes = STORED) -> Any:
-    return checked(serializer_for(kind), "Account").decode(stored)
+    return add_class_check(make_serializer(kind), "Account").decode(stored)
 
 
 @KINDS

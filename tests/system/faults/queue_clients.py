@@ -21,7 +21,6 @@ from functools import partial
 from typing import Any, Literal
 
 from redbroker import Job, RedBroker, Retry
-from redbroker.app.retries import PREFIX
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Bounds
@@ -465,9 +464,9 @@ async def describe_queue(engine: Engine, history: History) -> None:
 def origin_of(letter: Record) -> tuple[str, str, str, str]:
     """Topic, partition, offset and attempts of a dead letter, from the headers of Kafka or of the SDK."""
     words = {name: (value or b"").decode() for name, value in letter.headers}
-    if PREFIX + "origin" in words:
-        topic, partition, offset, _ = words[PREFIX + "origin"].split("/")
-        return topic, partition, offset, words[PREFIX + "attempt"]
+    if "redbroker-origin" in words:
+        topic, partition, offset, _ = words["redbroker-origin"].split("/")
+        return topic, partition, offset, words["redbroker-attempt"]
     topic, partition, offset, attempts = (
         words["__dlq.errors." + name] for name in ("topic", "partition", "offset", "delivery.count")
     )

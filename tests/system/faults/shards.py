@@ -12,7 +12,7 @@ from redbroker.engine.quorum.copy_changes import add_copy
 from redbroker.engine.quorum.voter_changes import add_voter
 from redbroker.engine.redis.discovery import VoterStatus, read_status
 from redbroker.engine.redis.target import Access
-from redbroker.engine.storage import StorageError, read_address
+from redbroker.engine.storage import StorageError, parse_address
 from redbroker.machines.quorum.state import QuorumState, Shard
 from redbroker.settings.config import Settings
 from tests.support.quorum import COPY_TIMEOUT_MS, Quorum, Voter
@@ -38,7 +38,7 @@ class Shards:
         """The status of the voter that has the newest entry. Raises ConnectionError if no voter replies."""
 
         async def ask() -> list[VoterStatus | BaseException]:
-            asked = (read_status(read_address(voter.address), Access(), REPLY_S) for voter in self.voters)
+            asked = (read_status(parse_address(voter.address), Access(), REPLY_S) for voter in self.voters)
             return await asyncio.gather(*asked, return_exceptions=True)
 
         found = [each for each in asyncio.run(ask()) if isinstance(each, VoterStatus) and each.entry.state]

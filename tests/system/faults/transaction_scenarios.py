@@ -78,7 +78,7 @@ class Writer:
             append = Append.of(self.topic, partition, batch)._replace(transaction=words)
             (answer,) = await self.engine.log.append([append], acks=-1, timeout_ms=2_000)
             if isinstance(answer, KafkaError):
-                answer = await writes.again(self.name, append, answer, 2_000, add=True)
+                answer = await writes.append_again(self.name, append, answer, 2_000, add=True)
             assert isinstance(answer, Appended), answer
 
     async def end(self, *, commit: bool = True) -> None:

@@ -18,12 +18,12 @@ from redbroker.app.calls.processes.logs import emit_in_app
 from redbroker.app.calls.processes.messages import Message, encode, receive
 from redbroker.app.calls.processes.programs import kill_with_programs
 from redbroker.app.calls.processes.template import Template, TemplateError
-from redbroker.base.background import stop
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.background import cancel_and_wait
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.timeouts import timeout
-from redbroker.client.tracing import context_headers, opentelemetry
+from redbroker.client.tracing import load_opentelemetry, make_trace_headers
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 START_S = 600.0
 """Time limit for the hooks at the start of a child. They may load a large model."""
@@ -81,10 +81,10 @@ class Child:
         child and its programs have ended.
         """
         assert self._writer is not None
-        api = opentelemetry()
+        api = load_opentelemetry()
         trace = {}
         if api:
-            trace = {name: (value or b"").decode() for name, value in context_headers(api)}
+            trace = {name: (value or b"").decode() for name, value in make_trace_headers(api)}
         self._send("call", id(function), args, trace, log_fields())
         self._is_idle = False
         self._on_progress = on_progress
@@ -174,7 +174,7 @@ class Child:
         self.pid = pid
         read_task = asyncio.create_task(self._read_messages(calls_reader))
         kill_task = asyncio.create_task(self._forward_kill_request(status_writer))
-        stack.push_async_callback(stop, read_task, kill_task)
+        stack.push_async_callback(cancel_and_wait, read_task, kill_task)
         exit_code = await _read_status_number(status_reader)
         self._has_ended = True
         await asyncio.wait([read_task], timeout=LAST_MESSAGE_S)

@@ -18,13 +18,13 @@ from redbroker.app.calls.processes.inherited import flush_output
 from redbroker.app.calls.processes.logs import forward_to_app
 from redbroker.app.calls.processes.messages import read, send
 from redbroker.app.calls.processes.progress import Progress
-from redbroker.base.earlier_names import logger_name
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.python_internals import run_exit_functions
 from redbroker.client.blocking import close_all
-from redbroker.client.errors import as_exception
-from redbroker.client.tracing import opentelemetry
+from redbroker.client.errors import to_ordinary_exception
+from redbroker.client.tracing import load_opentelemetry
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 Around = Callable[[], AbstractContextManager[Any]]
 GROWTH_BYTES = 256 << 20
@@ -48,7 +48,7 @@ def serve(
             try:
                 stack.enter_context(around())
             except BaseException as error:
-                _respond(calls, "raised", describe(as_exception(error)), is_last=True)
+                _respond(calls, "raised", describe(to_ordinary_exception(error)), is_last=True)
                 return
             _respond(calls, "returned", value=None, is_last=False)
             _run_calls(functions, calls)
@@ -78,7 +78,7 @@ def _run_calls(functions: Mapping[int, Callable[..., Any]], calls: socket.socket
             value = contextvars.copy_context().run(_call, function, progress, *call)
             kind = "returned"
         except BaseException as error:
-            value = describe(as_exception(error))
+            value = describe(to_ordinary_exception(error))
             kind = "raised"
         flush_output()
         if os.getpid() != pid:  # the function has forked, and has returned in both processes
@@ -102,7 +102,7 @@ def _call(
     fields: dict[str, Any],
 ) -> Any:
     """Call a function in the trace and with the log fields that the app has sent, and return its result."""
-    if api := opentelemetry():
+    if api := load_opentelemetry():
         api.context.attach(api.propagate.extract(trace, api.context.Context()))
     with LogFields(dict, fields):
         return function(progress.report, *arguments)
@@ -125,7 +125,7 @@ def _finish() -> None:
     """Do what the end of a program does. Functions of `atexit` run only if this process has registered them."""
     run_exit_functions()
     close_all()
-    if api := opentelemetry():
+    if api := load_opentelemetry():
         provider = api.trace.get_tracer_provider()
         if hasattr(provider, "force_flush"):
             provider.force_flush()

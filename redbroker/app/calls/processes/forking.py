@@ -12,14 +12,14 @@ import traceback
 from collections.abc import Callable
 
 from redbroker.app.calls.processes.inherited import flush_output
-from redbroker.base.stop_signals import NEW_PROCESS, ignore_stop_signals
+from redbroker.base.stop_signals import DEFAULT_STOP_HANDLERS, ignore_stop_signals
 
 
 def fork(main: Callable[[], None]) -> int:
     """Run `main` in a new process, and return the id of the process. Raises OSError."""
     flush_output()  # both processes would write it
     parent_pid = os.getpid()
-    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, NEW_PROCESS)
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, DEFAULT_STOP_HANDLERS)
     try:
         if pid := os.fork():
             return pid

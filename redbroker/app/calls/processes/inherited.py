@@ -16,7 +16,7 @@ import sys
 
 from redbroker.app.calls.django_connections import forget_connections
 from redbroker.base.python_internals import forget_exit_functions, forget_running_loop
-from redbroker.client.blocking import BEFORE_FORK
+from redbroker.client.blocking import KEPT_FROM_PARENT
 from redbroker.client.connection import Connection
 
 STANDARD_STREAMS = (0, 1, 2)
@@ -34,7 +34,7 @@ def leave_app(control: socket.socket) -> None:
     forget_exit_functions()
     _disconnect(control)
     Connection.logs_risks = False  # the app logs them; each child that sends would repeat it
-    BEFORE_FORK.append(forget_connections())
+    KEPT_FROM_PARENT.append(forget_connections())
     if isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.closed:
         sys.stdout.reconfigure(line_buffering=True)  # a child that is killed would lose its buffer
 

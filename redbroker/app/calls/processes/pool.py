@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 
 from redbroker.app.calls.processes.child import Child
 from redbroker.app.calls.processes.template import Template
-from redbroker.base.background import Tasks
+from redbroker.base.background import TaskSet
 
 
 class Processes:
@@ -18,7 +18,7 @@ class Processes:
         self._template = template
         self._free_slots = asyncio.Semaphore(max_children)
         self._idle_children: list[Child] = []
-        self._ending_tasks = Tasks()
+        self._ending_tasks = TaskSet()
 
     @contextlib.asynccontextmanager
     async def child(self) -> AsyncIterator[Child]:

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Callable, Coroutine, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from redbroker.app.sending.handler_call import CURRENT, HandlerCall
+from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
 
 if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
@@ -35,7 +35,7 @@ class ChildCall(HandlerCall):
 
     def wait(self) -> None:
         """Block until all that the call has sent is stored."""
-        if self._calls is not None and (self._new or self._running):
+        if self._calls is not None and (self._unawaited_sends or self._running_count):
             self._calls.run(self.finish)
 
 
@@ -43,10 +43,10 @@ class ChildCall(HandlerCall):
 def track_child_sends() -> Iterator[None]:
     """Track what the block sends. At its end, wait until all is stored, also what was sent without `await`."""
     call = ChildCall()
-    token = CURRENT.set(call)
+    token = CURRENT_CALL.set(call)
     try:
         yield
         call.wait()
     finally:
         call.discard()
-        CURRENT.reset(token)
+        CURRENT_CALL.reset(token)

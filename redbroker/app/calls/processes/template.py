@@ -15,7 +15,7 @@ from redbroker.app.calls.processes.child_loop import Around, serve
 from redbroker.app.calls.processes.forking import describe_exit, fork
 from redbroker.app.calls.processes.logs import find_app_handlers
 from redbroker.app.calls.processes.template_loop import TemplateLoop
-from redbroker.base.background import shielded, stop
+from redbroker.base.background import await_shielded, cancel_and_wait
 
 END_S = 5.0
 POLL_S = 0.002
@@ -69,7 +69,7 @@ class Template:
 
     async def watch(self) -> None:
         """Wait until the template has ended, and then raise TemplateError."""
-        raise TemplateError(await shielded(self._exit_task))
+        raise TemplateError(await await_shielded(self._exit_task))
 
     async def close(self) -> None:
         """End the template. It kills the children that are left."""
@@ -81,7 +81,7 @@ class Template:
                 os.kill(self.pid, signal.SIGKILL)
                 await asyncio.wait([self._exit_task], timeout=END_S)
         finally:
-            await stop(self._exit_task)
+            await cancel_and_wait(self._exit_task)
             self._control.close()
 
     async def _wait_for_exit(self) -> str:

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from redbroker.app.hosting.host import Host
-from redbroker.settings.config import SettingsError, host_and_port
+from redbroker.settings.config import SettingsError, parse_host_and_port
 
 __all__ = ["with_probes"]
 
@@ -27,7 +27,7 @@ async def with_probes(app: Host, http: str | None, run: Callable[[], Awaitable[N
     if address is None or address == "":
         return await run()
     try:
-        host, port = host_and_port(address)
+        host, port = parse_host_and_port(address)
     except ValueError as reason:
         raise SettingsError(f"http = {http!r} is wrong: {reason}.") from None
 

@@ -21,7 +21,7 @@ from redbroker.app.hosting.host import Host
 from redbroker.app.hosting.metrics import AppMetrics
 from redbroker.app.hosting.probes.server import Response
 from redbroker.app.hosting.probes.state import Watch
-from redbroker.base.background import shielded
+from redbroker.base.background import await_shielded
 
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
 SHARED_S = 0.5
@@ -51,7 +51,7 @@ class Routes(Collector):
             return Response(readiness_status, json.dumps({"state": state.name, **parts}).encode(), "application/json")
         if path == "/metrics":
             self._scrape = self._scrape or asyncio.create_task(self._render_metrics())
-            return Response(200, await shielded(self._scrape), PROMETHEUS_TEXT)
+            return Response(200, await await_shielded(self._scrape), PROMETHEUS_TEXT)
         return Response(404, b"This port has /livez, /readyz, /healthz and /metrics.\n")
 
     def collect(self) -> Iterable[Metric]:

@@ -19,14 +19,14 @@ from typing import NamedTuple
 
 import h11
 
-from redbroker.base.background import stop
-from redbroker.base.earlier_names import logger_name
-from redbroker.base.ports import listening_socket
+from redbroker.base.background import cancel_and_wait
+from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.ports import listen_on_host
 from redbroker.base.timeouts import timeout
-from redbroker.security.addresses import PROBES, is_loopback, loopback_refusal
+from redbroker.security.addresses import PROBES, explain_refused_host, is_loopback
 from redbroker.settings.config import SettingsError
 
-log = logging.getLogger(logger_name(__name__))
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 CONNECTION_S_MAX = 10.0
 CONNECTIONS_MAX = 64
@@ -53,7 +53,7 @@ class HttpThread:
     """
 
     def __init__(self, host: str, port: int, respond: Callable[[str], Awaitable[Response]]) -> None:
-        self._socket = own_socket(host, port)
+        self._socket = open_listening_socket(host, port)
         self._respond = respond
         self._is_loopback = is_loopback(self._socket.getsockname()[0])
         self._loop = asyncio.SelectorEventLoop()
@@ -77,7 +77,7 @@ class HttpThread:
     async def _serve(self) -> None:
         accepting = asyncio.create_task(self._accept())
         await self._stopping.wait()
-        await stop(accepting, *self._connections)
+        await cancel_and_wait(accepting, *self._connections)
 
     async def _accept(self) -> None:
         """Accept connections until cancelled, and handle each in a task. If there are too many, close the oldest."""
@@ -88,7 +88,7 @@ class HttpThread:
                 await asyncio.sleep(FAILED_PAUSE_S)
                 continue
             if len(self._connections) >= CONNECTIONS_MAX:
-                await stop(next(iter(self._connections)))
+                await cancel_and_wait(next(iter(self._connections)))
             task = asyncio.create_task(self._handle(client))
             self._connections[task] = client
             task.add_done_callback(lambda ended: self._connections.pop(ended).close())
@@ -113,7 +113,7 @@ class HttpThread:
         path = request.target.partition(b"?")[0].decode("latin-1")
         host = dict(request.headers).get(b"host", b"")
         checks_host = self._is_loopback and path not in PROBES
-        refusal = loopback_refusal(host) if checks_host else None
+        refusal = explain_refused_host(host) if checks_host else None
         if refusal:
             return Response(403, f"{refusal} Fix: use an IP address or localhost, also in a proxy.\n".encode())
         try:
@@ -131,10 +131,10 @@ def encode_response(http: h11.Connection, request: h11.Request, response: Respon
     return head if request.method == b"HEAD" else head + body
 
 
-def own_socket(host: str, port: int) -> socket.socket:
+def open_listening_socket(host: str, port: int) -> socket.socket:
     """Return a non-blocking socket that listens on the first address of a host. Raises `SettingsError` if it cannot."""
     try:
-        listener = listening_socket(host, port)
+        listener = listen_on_host(host, port)
     except (OSError, UnicodeError) as error:
         in_use = getattr(error, "errno", None) == errno.EADDRINUSE
         problem = f"Port {port} of {host} is in use" if in_use else f"Port {port} of {host} cannot be opened: {error}"

@@ -24,7 +24,7 @@ import anyio
 from jwt import PyJWK, PyJWTError
 
 from redbroker.base.timeouts import timeout
-from redbroker.settings.pem import client_context
+from redbroker.settings.pem import create_client_context
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -200,7 +200,7 @@ def download(url: str, ca_file: Path | None) -> bytes:
 
     Raises `ServerUnavailable`, or for wrong settings `OSError`, `HTTPException` or `ValueError`.
     """
-    tls = urllib.request.HTTPSHandler(context=client_context("oauth_tls_ca_file", ca_file))
+    tls = urllib.request.HTTPSHandler(context=create_client_context("oauth_tls_ca_file", ca_file))
     handlers = [tls, _NoRedirects()]
     if url.startswith("http:"):  # on loopback, where no proxy is needed
         handlers.append(urllib.request.ProxyHandler({}))

@@ -16,7 +16,7 @@ from urllib.parse import unquote, urlsplit
 
 import jwt
 
-from redbroker.base.errors import install_fix
+from redbroker.base.errors import format_install_advice
 from redbroker.broker.logins.sasl import Exchange, LoginFailed, SaslMechanism
 from redbroker.broker.logins.sasl.jwks import RETRY_S, KeySet, KeysUnavailable, ServerUnavailable, download, read_file
 from redbroker.security.addresses import is_loopback
@@ -50,7 +50,9 @@ class OAuthBearer(SaslMechanism):
     def __init__(self, settings: Settings) -> None:
         major, minor = jwt.__version__.split(".")[:2]
         if (int(major), int(minor)) < (2, 15):  # earlier ones check less, without an error
-            raise SettingsError(f"OAUTHBEARER needs pyjwt 2.15, not {jwt.__version__}. fix: {install_fix('oauth')}")
+            raise SettingsError(
+                f"OAUTHBEARER needs pyjwt 2.15, not {jwt.__version__}. fix: {format_install_advice('oauth')}"
+            )
         for name in ("oauth_jwks_url", "oauth_issuer", "oauth_audience"):
             if not getattr(settings, name):
                 raise SettingsError(f"OAUTHBEARER needs the setting {name}, too; without it, no token can be verified.")

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from redbroker.broker.logins.passwords import PasswordChecks
 from redbroker.broker.logins.sasl import Exchange, LoginFailed, SaslMechanism
-from redbroker.security.scram import Mechanism, choose_decoy_form, make_decoy, matches
-from redbroker.security.users import FormCounter, field_of, find, find_first_mechanism
+from redbroker.security.scram import Mechanism, choose_decoy_form, make_decoy, password_matches
+from redbroker.security.users import FormCounter, find_credential, find_first_mechanism, make_user_field
 
 if TYPE_CHECKING:
     from redbroker.engine.metadata.security import Security
@@ -41,12 +41,12 @@ class Plain(SaslMechanism):
         secret = self.security.secret
         decoy_form = choose_decoy_form(self._form_counter.count(users), secret, name)
         checked_mechanism = mechanism or decoy_form.mechanism
-        real_credential = find(users, checked_mechanism, name)
+        real_credential = find_credential(users, checked_mechanism, name)
         decoy = make_decoy(decoy_form, secret, name)
         credential = real_credential or decoy
 
         def verify() -> bool:
-            return matches(checked_mechanism, credential, password) and real_credential is not None
+            return password_matches(checked_mechanism, credential, password) and real_credential is not None
 
         return await self._passwords.check(credential.stored_key, password.encode(), verify, host)
 
@@ -76,7 +76,7 @@ class PlainExchange(Exchange):
             raise LoginFailed("the client requests the permissions of another user")
         users = self._plain.security.users
         mechanism = find_first_mechanism(users, self.name)
-        self._credential_field = field_of(mechanism or Mechanism.SCRAM_SHA_256, self.name)
+        self._credential_field = make_user_field(mechanism or Mechanism.SCRAM_SHA_256, self.name)
         self._credential_at_login = users.get(self._credential_field)
         if not await self._plain.verify_password(mechanism, self.name, password, self.host):
             raise LoginFailed("the password is wrong" if mechanism else "there is no such user")

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.broker.logins.sasl import Exchange, LoginFailed, SaslMechanism
 from redbroker.security.scram import CredentialForm, Mechanism, ScramCredential, ScramError, ScramServer
-from redbroker.security.users import FormCounter, field_of, find
+from redbroker.security.users import FormCounter, find_credential, make_user_field
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -50,7 +50,7 @@ class ScramExchange(Exchange):
             if not self.name:  # this is the first message
                 response = self._server.respond_to_first(message)
                 self.name = self._server.name
-                self._credential_field = field_of(self._mechanism, self.name)
+                self._credential_field = make_user_field(self._mechanism, self.name)
                 self._credential_at_login = self._security.users.get(self._credential_field)
                 return response
             response = self._server.respond_to_final(message)
@@ -66,4 +66,4 @@ class ScramExchange(Exchange):
         return self._security.users.get(self._credential_field) == self._credential_at_login
 
     def _find_credential(self, name: str) -> ScramCredential | None:
-        return find(self._security.users, self._mechanism, name)
+        return find_credential(self._security.users, self._mechanism, name)

@@ -7,7 +7,7 @@ import logging
 import hiredis
 
 from redbroker.base.errors import ErrorCode
-from redbroker.base.folded_log import FoldedLog
+from redbroker.base.folded_log import RateLimitedLog
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.redis.acked_pipeline import AckedPipeline
 from redbroker.engine.redis.command import Command
@@ -53,7 +53,7 @@ class CommandRouter:
         """Whether a new connection checks that scripts may run INFO. Only needed while the storage opens."""
         self._storage = storage
         self._scripts = scripts
-        self._rejections_log = FoldedLog(log)
+        self._rejections_log = RateLimitedLog(log)
         self.masters.apply(topology)
 
     # --- connections ---------------------------------------------------------------------------------------------

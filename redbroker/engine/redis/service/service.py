@@ -13,7 +13,7 @@ from redbroker.engine.redis.checks import Finding
 from redbroker.engine.redis.command import Command
 from redbroker.engine.redis.pipeline import Pipeline
 from redbroker.engine.redis.service.library import library
-from redbroker.engine.scripts import LUA, Script, contract
+from redbroker.engine.scripts import LUA, Script, read_contract
 from redbroker.engine.storage import Argument, Storage, StorageError
 
 INFO_PROBE = """
@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 def _get_function(name: str, suffix: bytes = b"") -> tuple[Script, dict[str, list[str]]]:
     """Return the function of the library that replaces a script, and the header of the script."""
     function = Script(name, source=b"", sha=library().name + name.encode() + suffix)
-    return function, contract(LUA / f"{name}.lua")
+    return function, read_contract(LUA / f"{name}.lua")
 
 
 class Service:

@@ -14,7 +14,7 @@ import pydantic
 import pytest
 
 from redbroker import TryAgain
-from redbroker.base.error_text import cause_of, line_of, traceback_of
+from redbroker.base.error_text import format_error, format_error_location, format_traceback
 from tests.support.children import children
 
 
@@ -86,9 +86,11 @@ async def test_class_and_text_arrive_also_if_pickle_loses_them() -> None:
         for number, expected in enumerate(errors):
             with pytest.raises(type(expected)) as raised:
                 await c.run(fail, number)
-            assert cause_of(raised.value) == cause_of(expected)
+            assert format_error(raised.value) == format_error(expected)
             assert getattr(raised.value, "delay_ms", None) == getattr(expected, "delay_ms", None)
-            inner = [[cause_of(each) for each in getattr(one, "exceptions", ())] for one in (raised.value, expected)]
+            inner = [
+                [format_error(each) for each in getattr(one, "exceptions", ())] for one in (raised.value, expected)
+            ]
             assert inner[0] == inner[1]
 
 
@@ -103,7 +105,7 @@ async def test_a_class_that_only_the_child_has_imported_keeps_its_name_and_bases
 
     error = await raised_by(fail)
     assert isinstance(error, ConnectionError)
-    assert cause_of(error) == "Late: reset"
+    assert format_error(error) == "Late: reset"
     assert "late_library" not in sys.modules
 
 
@@ -119,12 +121,12 @@ async def test_the_traceback_has_the_lines_of_the_child_and_its_causes() -> None
             raise ValueError("not paid") from error
 
     error = await raised_by(bill)
-    assert line_of(error) == f" (test_failures.py:{bill.__code__.co_firstlineno + 5} in bill)"
-    text = traceback_of(error, 10_000)
+    assert format_error_location(error) == f" (test_failures.py:{bill.__code__.co_firstlineno + 5} in bill)"
+    text = format_traceback(error, 10_000)
     assert 'in charge\n    raise Declined("visa", 51)\n' in text
     assert "Declined: visa declined with 51\na note\n\nThe above exception was the direct cause" in text
     assert text.endswith('raise ValueError("not paid") from error\nValueError: not paid\n')
 
 
 async def test_sys_exit_is_a_failure_as_in_a_thread() -> None:
-    assert cause_of(await raised_by(lambda _: sys.exit(2))) == "RuntimeError: The handler raised SystemExit(2)."
+    assert format_error(await raised_by(lambda _: sys.exit(2))) == "RuntimeError: The handler raised SystemExit(2)."

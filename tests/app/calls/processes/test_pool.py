@@ -21,7 +21,7 @@ import pytest
 
 from redbroker.app.calls.processes import child, child_loop
 from redbroker.app.calls.processes.child import ProcessDiedError
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 from tests.support.children import children, exists
 from tests.support.waiting import until
 
@@ -111,7 +111,7 @@ async def test_no_descriptor_is_left_whenever_a_call_is_cancelled() -> None:
             call = asyncio.create_task(c.run(own_pid, 100))
             for _ in range(steps):
                 await asyncio.sleep(0 if steps < 15 else 0.002)
-            await stop(call)
+            await cancel_and_wait(call)
         last = await c.run(own_pid)
         await until(lambda: [count(each) for each in (os.getpid(), c.template.pid, last)] == counts, 5)
     await until(lambda: count(os.getpid()) <= before, 5)

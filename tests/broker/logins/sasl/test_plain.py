@@ -11,8 +11,8 @@ import pytest
 from redbroker.broker.logins import passwords
 from redbroker.broker.logins.sasl import LoginFailed, plain
 from redbroker.broker.logins.sasl.plain import Plain
-from redbroker.security.scram import Mechanism, derive, matches
-from redbroker.security.users import field_of
+from redbroker.security.scram import Mechanism, derive, password_matches
+from redbroker.security.users import make_user_field
 from tests.support.raw import RawSecurity
 
 
@@ -21,7 +21,9 @@ def security() -> Any:
     """Fifty users with the password `pencil`."""
     security = RawSecurity()
     security.users = {
-        field_of(Mechanism.SCRAM_SHA_512, f"user{number}"): derive(Mechanism.SCRAM_SHA_512, "pencil").pack().encode()
+        make_user_field(Mechanism.SCRAM_SHA_512, f"user{number}"): derive(Mechanism.SCRAM_SHA_512, "pencil")
+        .pack()
+        .encode()
         for number in range(50)
     }
     return security
@@ -42,7 +44,7 @@ async def log_in(mechanism: Plain, name: str, password: str, host: str = "") -> 
 
 async def test_a_password_is_derived_once_for_all_connections(security: Any) -> None:
     mechanism = Plain(security)
-    with patch.object(plain, "matches", side_effect=matches) as derived:
+    with patch.object(plain, "password_matches", side_effect=password_matches) as derived:
         assert all(await asyncio.gather(*(log_in(mechanism, "user1", "pencil") for _ in range(100))))
         assert derived.call_count <= plain.THREADS
         calls = derived.call_count
@@ -54,7 +56,7 @@ async def test_a_password_is_derived_once_for_all_connections(security: Any) -> 
 async def test_a_remembered_password_ends_with_the_user(security: Any) -> None:
     mechanism = Plain(security)
     assert await log_in(mechanism, "user1", "pencil")
-    field = field_of(Mechanism.SCRAM_SHA_512, "user1")
+    field = make_user_field(Mechanism.SCRAM_SHA_512, "user1")
     security.users = security.users | {field: derive(Mechanism.SCRAM_SHA_512, "other").pack().encode()}
     assert not await log_in(mechanism, "user1", "pencil")
     assert await log_in(mechanism, "user1", "other")
@@ -65,9 +67,9 @@ async def test_a_remembered_password_ends_with_the_user(security: Any) -> None:
 async def test_a_user_that_is_deleted_during_the_login_is_rejected(security: Any) -> None:
     def delete(*arguments: Any) -> bool:
         security.users = {}
-        return matches(*arguments)
+        return password_matches(*arguments)
 
-    with patch.object(plain, "matches", side_effect=delete):
+    with patch.object(plain, "password_matches", side_effect=delete):
         assert not await log_in(Plain(security), "user1", "pencil")
 
 

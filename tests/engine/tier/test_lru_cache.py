@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from redbroker.engine.tier.recently import LruCache
+from redbroker.engine.tier.lru_cache import LruCache
 
 
 def test_the_least_recently_used_entries_leave_first() -> None:

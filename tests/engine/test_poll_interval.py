@@ -12,9 +12,9 @@ from redbroker.engine.groups import maintenance as groups
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata import workers
 from redbroker.engine.metadata.list_copy import whole_list_s
+from redbroker.engine.poll_interval import compute_interval_multiplier
 from redbroker.engine.redis import subscriber
 from redbroker.engine.redis.replica_counts import ReplicaCounts
-from redbroker.engine.stretch import stretch_for
 from redbroker.engine.transactions import maintenance as transactions
 from redbroker.settings.config import Settings
 from tests.support.background import running
@@ -25,20 +25,20 @@ from tests.support.waiting import until
 @pytest.fixture
 def settings(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Settings:
     """Without the stretch, polls would be frequent. With it, there are none."""
-    monkeypatch.setattr(workers, "stretch_for", lambda count: 10_000)
+    monkeypatch.setattr(workers, "compute_interval_multiplier", lambda count: 10_000)
     monkeypatch.setattr(subscriber, "PING_S", 0.05)
     return Settings(storage_url=valkey.url, metadata_refresh_ms=100, worker_timeout_ms=60_000)
 
 
 def test_only_hundreds_of_workers_wait_longer_and_not_without_limit() -> None:
-    assert [stretch_for(count) for count in (0, 250, 500, 1_000, 9_000)] == [1, 1, 2, 4, 4]
+    assert [compute_interval_multiplier(count) for count in (0, 250, 500, 1_000, 9_000)] == [1, 1, 2, 4, 4]
     assert whole_list_s(10_000, 1_000) == 16 * whole_list_s(10_000, 250)
 
 
 async def test_notifications_replace_the_polls(settings: Settings, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Engine.open(settings) as engine, running(engine.security.run):
         await engine.topics.create("orders", 1)
-        await until(lambda: engine.topics._stretched > 1)
+        await until(lambda: engine.topics._current_multiplier > 1)
         await asyncio.sleep(0.3)
         engine.changes.changed()
         await engine.changes.wait()
@@ -87,7 +87,7 @@ async def test_a_worker_notices_with_its_heartbeat_that_redis_was_emptied(settin
     async with Engine.open(settings) as engine:
         await engine.topics.create("orders", 1)
         await engine.workers.register("127.0.0.1", 1)
-        await until(lambda: engine.topics._stretched > 1)
+        await until(lambda: engine.topics._current_multiplier > 1)
         await asyncio.sleep(0.3)
         valkey.command("FLUSHALL")
         await until(lambda: engine.topics.losses or not engine.topics.all())

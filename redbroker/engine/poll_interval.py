@@ -10,11 +10,11 @@ from collections.abc import Callable
 SMALL_CLUSTER_WORKERS = 250
 MULTIPLIER_MAX = 4.0
 
-Stretch = Callable[[], float]
+IntervalMultiplier = Callable[[], float]
 """A function that returns the present multiplier for poll intervals."""
 
 
-def stretch_for(workers: int) -> float:
+def compute_interval_multiplier(workers: int) -> float:
     """Return the multiplier for poll intervals in a cluster with so many workers.
 
     It is 1 with up to `SMALL_CLUSTER_WORKERS`. Then it grows with their number, up to `MULTIPLIER_MAX`.
@@ -22,6 +22,6 @@ def stretch_for(workers: int) -> float:
     return min(max(1.0, workers / SMALL_CLUSTER_WORKERS), MULTIPLIER_MAX)
 
 
-def unstretched() -> float:
+def get_default_multiplier() -> float:
     """Return 1: the multiplier for poll intervals of a part that does not know the number of workers."""
     return 1.0
