@@ -25,10 +25,10 @@ class ConnectionSettings(ClientSettings, total=False):
     storage_password_file: Path | str | None
     """File with the Redis password. It is read for each new connection, so a new password needs no restart."""
     credential_provider: object | None
-    """Where a Redis login that expires comes from, for example with AWS IAM: MODULE:FUNCTION, which returns a
+    """Source of Redis credentials that expire, for example with AWS IAM: MODULE:FUNCTION, which returns a
     CredentialProvider of redis-py. The SDK also accepts the provider itself."""
     storage_sentinel_username: str | None
-    """User at the Sentinels."""
+    """User for the login at the Sentinels."""
     storage_sentinel_password_file: Path | str | None
     """File with the password for the Sentinels, read for each new connection."""
     storage_voters_password_file: Path | str | None
@@ -63,7 +63,7 @@ class ConnectionSettings(ClientSettings, total=False):
     kafka_username: str | None
     """User for the login at bootstrap_server or kafka://."""
     kafka_password_file: Path | str | None
-    """File with its password, or with the token. If unset, a command asks for it."""
+    """File with the password of kafka_username, or with the token. If unset, a command asks for it."""
     kafka_mechanism: str
     """SCRAM-SHA-512, SCRAM-SHA-256, PLAIN, or OAUTHBEARER for a token."""
     kafka_tls_ca_file: Path | str | None
@@ -71,7 +71,7 @@ class ConnectionSettings(ClientSettings, total=False):
     kafka_tls_cert_file: Path | str | None
     """File with the client certificate for the Kafka port."""
     kafka_tls_key_file: Path | str | None
-    """File with its private key. If unset, the key is in kafka_tls_cert_file."""
+    """File with the private key of that certificate. If unset, it is in kafka_tls_cert_file."""
     worker_timeout_ms: int | Span
     auto_create_topics: bool
     allow_auto_create_topics: bool
@@ -188,9 +188,9 @@ class Sending(TypedDict, total=False):
     request_timeout_ms: int | Span
     """How long one attempt waits for the replicas with acks=all."""
     retry_backoff_ms: int | Span
-    """Pause before the first retry of a batch. It doubles with each retry."""
+    """Delay before the first retry of a batch. It doubles with each retry."""
     retry_backoff_max_ms: int | Span
-    """Maximum pause between two retries."""
+    """Maximum delay between two retries."""
     transaction_timeout_ms: int | Span
     """A transaction that is open for longer is aborted. Consumers wait for open ones. The default is at most the
     cluster's transaction.max.timeout.ms."""
