@@ -51,6 +51,18 @@ def _reopens_windows(old: StatefulNode, new: StatefulNode) -> bool:
     return _is_longer("grace", new, old) and not is_kept
 
 
+def _has_other_stored_types(old: StatefulNode, new: StatefulNode) -> bool:
+    """Return whether a join stores records in both versions, and encodes them in another way now."""
+    have_other_types = _make_difference_test("types")
+    return old.has_state and new.has_state and have_other_types(old, new)
+
+
+def _has_refused_change_of_final(old: StatefulNode, new: StatefulNode) -> bool:
+    """Return whether `final()` was removed, or was added to windows that had a `retention`."""
+    differ_in_final = _make_difference_test("final")
+    return differ_in_final(old, new) and bool(old.arguments["final"] or old.arguments["retention"])
+
+
 def _is_swapped(old: StatefulNode, new: StatefulNode) -> bool:
     """Return whether the two sides of a join were swapped, in a join where that matters: with state, or a left one."""
     if len(old.sides) != 2 or len(new.sides) != 2 or old.sides == new.sides:
@@ -98,7 +110,7 @@ RULES = (
         "join: other",
         "other types on a side of a join",
         REFUSED,
-        lambda old, new: old.has_state and new.has_state and _make_difference_test("types")(old, new),
+        _has_other_stored_types,
     ),
     Rule(
         "stream table global_table repartition: partitions",
@@ -143,9 +155,7 @@ RULES = (
         "final:",
         "no `final()` any more, or `final()` instead of `retention`",
         REFUSED,
-        lambda old, new: (
-            _make_difference_test("final")(old, new) and bool(old.arguments["final"] or old.arguments["retention"])
-        ),
+        _has_refused_change_of_final,
     ),
     Rule(
         "table to_table count reduce aggregate: ttl",

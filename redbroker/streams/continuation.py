@@ -71,7 +71,7 @@ def _is_misread(old: StatefulNode, new: StatefulNode) -> bool:
 
 
 def adopt(
-    previous: Application | None, current: Application, warn: Callable[[str], None] = lambda text: None
+    previous: Application | None, current: Application, warn: Callable[[str], None] = lambda message: None
 ) -> tuple[dict[str, str], Application]:
     """Let the `current` topology take over the state of the `previous`, stored one. Call `adopt_topics` first.
 

@@ -83,8 +83,9 @@ class StatefulNode(Described):
 
     kind           `store`, `topic`, or `rows`: a join of tables
     form           its subtopology, windows and encodings
-    is_whole       it is right only with all records of its topics
+    is_whole       it is correct only with all records of its topics
     before, after  the operations that lead to it, and those that get its records
+    ends           the topics and stores that its records reach; "" stands for all with generated names
     keys           a hash of its functions, and of those that make its keys and times
     sides          the origins of each input, and a hash of its operations
     rows           for an aggregate of a grouped table: the stores that have the rows
@@ -238,13 +239,13 @@ class Application(Described):
         return "\n".join(lines)
 
 
-def read_application(name: str, text: str | bytes) -> Application:
+def read_application(name: str, description_json: str | bytes) -> Application:
     """Parse a stored description, without the entries that are only there to stop version 0.7.
 
     Raises UNSUPPORTED_VERSION if only a later version can read it.
     """
     try:
-        application = Application.model_validate_json(text)
+        application = Application.model_validate_json(description_json)
     except ValidationError as error:
         field_path = ".".join(map(str, error.errors()[0]["loc"]))
         subject = f"The description of the stream application {name} has an unknown form ({field_path})"

@@ -44,8 +44,8 @@ def build_join_window(within: Span | None, before: Span | None, after: Span | No
     """Convert the durations of `join` to a window. Raises STREAMS_INVALID_TOPOLOGY if they are missing or wrong."""
     within_ms = None if within is None else parse_duration_ms("within", within)
     no_minimum = -(1 << 62)  # one of them can be negative: partners come only later, or only earlier
-    before_ms = within_ms if before is None else parse_duration_ms("before", before, least=no_minimum)
-    after_ms = within_ms if after is None else parse_duration_ms("after", after, least=no_minimum)
+    before_ms = within_ms if before is None else parse_duration_ms("before", before, min_ms=no_minimum)
+    after_ms = within_ms if after is None else parse_duration_ms("after", after, min_ms=no_minimum)
     if before_ms is None or after_ms is None:
         raise build_topology_error('a join of two streams needs a window. Fix: join(…, within="10m")')
     window = JoinWindow(before_ms, after_ms, parse_duration_ms("grace", grace or "0s"))

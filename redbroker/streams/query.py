@@ -99,9 +99,10 @@ class Stores:
         part = application.part_of(stored_name)
         if part is None or part.stores[stored_name].kind == PRIVATE:
             names = [store_name for other_part in application.parts for store_name in other_part.stores]
+            hint = suggest_similar_name(name, names)
             raise KafkaError(
                 ErrorCode.RESOURCE_NOT_FOUND,
-                f"The application {self._application_id} has no store {name!r} for queries{suggest_similar_name(name, names)}",
+                f"The application {self._application_id} has no store {name!r} for queries{hint}",
             )
         store = part.stores[stored_name]
         if store.kind not in KINDS or not {store.key, store.value} <= self._serdes.keys():
@@ -119,8 +120,8 @@ class Stores:
     async def _load_application(self) -> Application:
         """Return the stored description, which is cached for a few seconds. Raises RESOURCE_NOT_FOUND without one."""
         if self._application is None or time.monotonic() - self._loaded_at_s > DESCRIPTION_CACHE_S:
-            text = await self._applications.read(self._application_id)
-            if text is None:
+            description_json = await self._applications.read(self._application_id)
+            if description_json is None:
                 application_ids = await self._applications.all()
                 hint = suggest_similar_name(
                     self._application_id, application_ids, ". `redbroker streams list` shows all."
@@ -128,7 +129,7 @@ class Stores:
                 raise KafkaError(
                     ErrorCode.RESOURCE_NOT_FOUND, f"No stream application {self._application_id!r} has run{hint}"
                 )
-            self._application = read_application(self._application_id, text)
+            self._application = read_application(self._application_id, description_json)
             self._loaded_at_s = time.monotonic()
         return self._application
 

@@ -38,12 +38,12 @@ class Records(NamedTuple):
         """Return the records for which `mask` has a true value at the same index."""
         old = None if self.old is None else list(compress(self.old, mask))
         return Records(
-            list(compress(self.keys, mask)),
-            list(compress(self.values, mask)),
-            list(compress(self.times_ms, mask)),
-            list(compress(self.headers, mask)),
-            list(compress(self.now_ms, mask)),
-            old,
+            keys=list(compress(self.keys, mask)),
+            values=list(compress(self.values, mask)),
+            times_ms=list(compress(self.times_ms, mask)),
+            headers=list(compress(self.headers, mask)),
+            now_ms=list(compress(self.now_ms, mask)),
+            old=old,
         )
 
     def select_at(self, indexes: Sequence[int]) -> Records:

@@ -18,6 +18,10 @@ from redbroker.streams.description import Application, Operation, StatefulNode, 
 
 NUMBERED = re.compile(r"(count|reduce|aggregate|process|table|table_lookup|(foreign-)?join|repartition)-\d+(-\w+)?")
 KEY_MAKING_OPERATIONS = ("source", "select_key", "group_by", "refer")
+TABLE_SENDING_OPERATIONS = ("group_by", "refer", "answer")
+"""They send changes of a table to an internal topic. `refer` and `answer` are the two halves of a foreign-key join."""
+UNKNOWN_HASH = ""
+"""Stands for `StatefulNode.keys` if functions cannot be compared, because the version of Python has changed."""
 
 
 class Likeness(NamedTuple):
@@ -95,17 +99,21 @@ class _Graph:
         return operation.name in self._sinks.values()
 
     def describe_node(self, operation: Operation, part: SubtopologyDescription) -> StatefulNode:
-        """Describe a stateful operation of the subtopology `part`, with what comes before and after it."""
+        """Describe a stateful operation of the subtopology `part`, so that another version can recognise its state.
+
+        The operation writes an internal topic, has a store, or is a join that only reads the stores of tables.
+        `StatefulNode` explains the fields of the result.
+        """
         first_parent = self._operations[operation.parents[0]] if operation.parents else operation
         upstream = self._collect(operation.name, self._parents)
         downstream = self._collect(operation.name, self._children)
         operation_type = operation.operation
-        form = []
+        form = []  # how its state is laid out: subtopology, windows and encodings
         if self.is_internal_sink(operation):
             kind = "topic"
             name = operation.name.removesuffix("-sink")
             stored_as = str(operation.topic)
-            if first_parent.operation in ("group_by", "refer", "answer"):
+            if first_parent.operation in TABLE_SENDING_OPERATIONS:
                 operation_type = first_parent.operation
         elif operation.stores:
             kind = "store"
@@ -114,20 +122,17 @@ class _Graph:
             store = part.stores[stored_as]
             form = [part.name, store.window, store.key, store.value]
         else:
+            # No store of its own: a join of two tables ("rows"), or a lookup, which has a store only with `grace`.
             kind = "rows" if operation.operation == "join" else "store"
             name = operation.named or operation.name
             stored_as = name
             form = [part.name]
-        key_makers = [step for step in upstream if step.operation in KEY_MAKING_OPERATIONS or step is operation]
-        sides = []
-        for parent in operation.parents:
-            side_steps = self._describe_steps(self._collect(parent, self._parents))
-            sides.append((self._find_origins(parent), _hash_steps(side_steps)))
         derived_arguments = {
             "timestamp": {step.topic: step.arguments.get("timestamp") for step in upstream if not step.parents},
             "feeds_windows": any("grace" in step.arguments for step in downstream if step is not operation),
         }
         is_table_of_topic = operation.operation == "table" and len(upstream) == 2  # itself and its source
+        needs_all_records = operation.operation == "answer" or is_table_of_topic
         return StatefulNode(
             kind=kind,
             name=name,
@@ -136,15 +141,27 @@ class _Graph:
             has_state=bool(operation.stores),
             operation=operation_type,
             form=form,
-            is_whole=operation.operation == "answer" or is_table_of_topic,
+            is_whole=needs_all_records,
             before=self._describe_steps(upstream),
             after=self._describe_steps(downstream),
             ends=list_destinations(downstream),
             rows=self._find_grouped_stores(first_parent),
-            keys=_hash_steps(self._describe_steps(key_makers)) if self._compares_code else "",
-            sides=sides,
+            keys=self._hash_key_makers(operation, upstream),
+            sides=[self._describe_input(parent) for parent in operation.parents],
             arguments=operation.arguments | derived_arguments,
         )
+
+    def _hash_key_makers(self, operation: Operation, upstream: list[Operation]) -> str:
+        """Return a hash of an operation and of those `upstream` that make its keys and times, or `UNKNOWN_HASH`."""
+        if not self._compares_code:
+            return UNKNOWN_HASH
+        key_makers = [step for step in upstream if step.operation in KEY_MAKING_OPERATIONS or step is operation]
+        return _hash_steps(self._describe_steps(key_makers))
+
+    def _describe_input(self, parent: str) -> tuple[list[str], str]:
+        """Return the topics whose records reach the operation `parent`, and a hash of the operations on their way."""
+        steps = self._describe_steps(self._collect(parent, self._parents))
+        return self._find_origins(parent), _hash_steps(steps)
 
     def _collect(self, name: str, edges: Mapping[str, list[str]]) -> list[Operation]:
         """Return an operation and all that `edges` lead to from it, without the two ends of internal topics."""
@@ -210,7 +227,8 @@ def list_destinations(operations: Iterable[Operation]) -> list[str]:
 
 def has_other_records(old: StatefulNode, new: StatefulNode) -> bool:
     """Return whether an internal topic has another purpose: another sender, or other records for other destinations."""
-    is_changed = old.keys != new.keys if "" in old.ends else old.before != new.before
+    feeds_numbered_node = "" in old.ends  # see `list_destinations`
+    is_changed = old.keys != new.keys if feeds_numbered_node else old.before != new.before
     return old.operation != new.operation or (is_changed and set(old.ends).isdisjoint(new.ends))
 
 
@@ -220,21 +238,32 @@ def match_nodes(
     """Return (old node or None, node) for each node of the `current` topology, and set its `stored_as` and `rivals`.
 
     `used` are the nodes of the previous topology, and `unused` those that only earlier ones had. Given names decide
-    first, then the operations around a node, and last generated names.
+    first, then the operations around a node, and last generated names. `stored_as` is a node's name in Redis, and its
+    `rivals` are the old nodes that it may have been, if that is ambiguous.
     """
     matches = _Matches(current)
-    matches.match_by_name([*used, *unused], lambda old, new: not is_numbered(new))
+    matches.match_by_name([*used, *unused], fits=lambda old, new: not is_numbered(new))
     for likeness in LIKENESSES:
         matches.match_by_likeness(used, likeness)
     for node in matches.select_unmatched(current):
         node.rivals = _find_rivals(node, matches.select_unmatched(used), matches.select_unmatched(current))
-    matches.match_by_name(
-        used, lambda old, new: not has_other_records(old, new) if new.kind == "topic" else old.has_state
-    )
-    matches.match_by_name(unused, lambda old, new: old.keys == new.keys or "" in (old.keys, new.keys))
+    matches.match_by_name(used, fits=_has_data_to_take_over)
+    matches.match_by_name(unused, fits=_may_have_same_keys)
     pairs = [(matches.get_old(node), node) for node in current]
     _assign_stored_names(pairs, taken={(node.kind, node.stored_as) for node in (*used, *unused)})
     return pairs
+
+
+def _has_data_to_take_over(old: StatefulNode, new: StatefulNode) -> bool:
+    """Return whether `old` has something for `new`: state, or an internal topic that still has the same purpose."""
+    if new.kind == "topic":
+        return not has_other_records(old, new)
+    return old.has_state
+
+
+def _may_have_same_keys(old: StatefulNode, new: StatefulNode) -> bool:
+    """Return whether two nodes have the same functions for their keys and values, or these cannot be compared."""
+    return old.keys == new.keys or UNKNOWN_HASH in (old.keys, new.keys)
 
 
 class _Matches:

@@ -473,7 +473,7 @@ class Stream(Flow[K, V]):
         else:
             check_join_arguments("a stream", how, forbidden={"on": on}, allow_outer=True)
             joined = self._join_stream(other, combine, how, build_join_window(within, before, after, grace), name)
-        joined._node.idle_ms = None if idle is None else parse_duration_ms("idle", idle, least=1)
+        joined._node.idle_ms = None if idle is None else parse_duration_ms("idle", idle, min_ms=1)
         return joined
 
     def _join_stream(
@@ -656,8 +656,8 @@ class Grouped(Flow[K, V]):
         check_windows(windows)
         if late is not None:
             check_topic_argument("late", late)
-        retention_ms = None if retention is None else parse_duration_ms("retention", retention, least=windows.open_ms)
-        idle_ms = None if idle is None else parse_duration_ms("idle", idle, least=1)
+        retention_ms = None if retention is None else parse_duration_ms("retention", retention, min_ms=windows.open_ms)
+        idle_ms = None if idle is None else parse_duration_ms("idle", idle, min_ms=1)
         return Windowed(self, windows, late, retention_ms, idle_ms)
 
     def count(self, *, store: str | None = None, ttl: Span | None = None) -> Table[K, int]:
@@ -747,7 +747,7 @@ class Grouped(Flow[K, V]):
             stores=(label,),
             format=StoreFormat(key, value, "states"),
         )
-        node.idle_ms = None if idle is None else parse_duration_ms("idle", idle, least=1)
+        node.idle_ms = None if idle is None else parse_duration_ms("idle", idle, min_ms=1)
         return Stream(self._app, node, key, value)
 
     @overload
@@ -808,7 +808,7 @@ class Grouped(Flow[K, V]):
         value = self._types.value
         state = self._types.state
         return add_stored_table(
-            self, operation, lambda task: Aggregate(task, name, key, state, initial, update), value, name, ttl
+            self, operation, lambda task: Aggregate(task, name, key, state, initial, update), value, store=name, ttl=ttl
         )
 
 

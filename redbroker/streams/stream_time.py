@@ -73,7 +73,7 @@ class StreamTime:
         self.limit_ms = self.now_ms if internal else math.inf
         self.held_ms = math.inf
         self._arrival_clock_ms = 0  # the clock when the last records arrived
-        self._seen_clock_ms = 0  # the clock when `seen_ms` was right
+        self._seen_clock_ms = 0  # the clock when `seen_ms` was up to date
         self.fastest_upstream_ms = -1  # the largest stream time of a task upstream
         self._pending_limit: Limit | None = None
         self.causes = read_cause(fields.get("cause"))
@@ -149,7 +149,7 @@ class StreamTime:
         return max(idle_clock_ms, due_clock_ms)
 
     def follow_clock(self, clock_ms: int) -> None:
-        """Move `seen_ms` forward as far as the clock has gone since it was right. Call it when all inputs are idle."""
+        """Move `seen_ms` forward by the clock time since its last update. Call it when all inputs are idle."""
         self.seen_ms += clock_ms - self._seen_clock_ms
         self._seen_clock_ms = clock_ms
         self.causes = {self.seen_ms: "the clock, because of idle="}

@@ -470,7 +470,11 @@ class GroupedTable(Flow[K, V]):
         value = self._types.value
         state = self._types.state
         table = add_stored_table(
-            self, operation, lambda task: TableAggregate(task, name, key, state, initial, add, subtract), value, name
+            self,
+            operation,
+            lambda task: TableAggregate(task, name, key, state, initial, add, subtract),
+            value,
+            store=name,
         )
         table._node.row_serdes = key, value
         return table
@@ -489,7 +493,7 @@ def add_stored_table(
     With `ttl`, rows are deleted that are not updated for so long.
     """
     key = flow._key
-    ttl_ms = None if ttl is None else parse_duration_ms("ttl", ttl, least=1)
+    ttl_ms = None if ttl is None else parse_duration_ms("ttl", ttl, min_ms=1)
     node = flow._add_node(
         operation,
         make if ttl_ms is None else lambda task: Expiring(task, make(task), store, key, value, ttl_ms),
@@ -527,6 +531,6 @@ def add_table(flow: Flow[K, V], store: str | None, *, ttl: Span | None = None) -
     value = flow._value
     name = store or flow._app.topology.new_name("table")
     table = add_stored_table(
-        flow, "table", lambda task: TableSource(task, name, key, value, table.with_old), value, name, ttl
+        flow, "table", lambda task: TableSource(task, name, key, value, table.with_old), value, store=name, ttl=ttl
     )
     return table

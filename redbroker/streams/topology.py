@@ -404,13 +404,13 @@ def detect_encoding(serde: Serde) -> str:
     return "json"
 
 
-def parse_duration_ms(name: str, span: Span, *, least: int = 0) -> int:
+def parse_duration_ms(name: str, span: Span, *, min_ms: int = 0) -> int:
     """Convert the duration in the argument `name` to ms.
 
-    Raises STREAMS_INVALID_TOPOLOGY if it is wrong, or below `least`.
+    Raises STREAMS_INVALID_TOPOLOGY if it is wrong, or below `min_ms`.
     """
     try:
-        return span_to_ms(name, span, least_ms=least)
+        return span_to_ms(name, span, least_ms=min_ms)
     except DurationError as error:
         raise KafkaError(ErrorCode.STREAMS_INVALID_TOPOLOGY, str(error)) from None
 

@@ -236,11 +236,10 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
             "final": aggregation.is_final,
             "retention": aggregation.retention_ms,
         }
+        windowed_key = make_windowed_serde(key)
         if self._is_final:
-            return Table.stream_type(self._app, node, make_windowed_serde(key), value)
-        return Table(
-            self._app, node, make_windowed_serde(key), value, lambda task: _make_view(task, name, key, value, windows)
-        )
+            return Table.stream_type(self._app, node, windowed_key, value)
+        return Table(self._app, node, windowed_key, value, lambda task: _make_view(task, name, key, value, windows))
 
 
 def _make_operator(task: TaskContext, aggregation: Aggregation, windows: Windows) -> Operator:

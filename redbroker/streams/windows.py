@@ -246,7 +246,7 @@ def tumbling(size: Period | Span, *, grace: Span = NO_GRACE, tz: str | None = No
         return CalendarWindows(longest_ms, longest_ms, parse_duration_ms("grace", grace), cast("Period", size), tz)
     if tz is not None:
         raise build_topology_error(f'tz={tz!r} needs a day, week, month or year. Fix: tumbling("day", tz="{tz}")')
-    size_ms = parse_duration_ms("size", size, least=1)
+    size_ms = parse_duration_ms("size", size, min_ms=1)
     return TimeWindows(size_ms, size_ms, parse_duration_ms("grace", grace))
 
 
@@ -260,8 +260,8 @@ def hopping(size: Span, advance: Span, *, grace: Span = NO_GRACE) -> TimeWindows
 
     orders.group_by_key().windowed_by(hopping("1h", "5m")).count()
     """
-    size_ms = parse_duration_ms("size", size, least=1)
-    advance_ms = parse_duration_ms("advance", advance, least=1)
+    size_ms = parse_duration_ms("size", size, min_ms=1)
+    advance_ms = parse_duration_ms("advance", advance, min_ms=1)
     if advance_ms > size_ms:
         raise build_topology_error(
             f"advance={advance} is longer than size={size}, so records between windows would be lost"

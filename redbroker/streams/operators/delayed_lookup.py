@@ -96,7 +96,8 @@ class DelayedLookup(TableLookup):
 
         Return False if none had.
         """
-        due_fields = [field for _, field in await self._timers.pop_due(now_ms, DUE_MAX)]
+        due_timers = await self._timers.pop_due(now_ms, DUE_MAX)
+        due_fields = [field for _, field in due_timers]
         await self._store.load(due_fields)
         for field in due_fields:
             stored = self._store.get(field) or b""

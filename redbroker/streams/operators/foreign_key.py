@@ -107,9 +107,8 @@ def make_response_serde(value: Serde) -> Serde:
         assert data is not None
         value_data = data[DIGEST.size + 1 :] if len(data) > DIGEST.size else None
         [digest] = DIGEST.unpack_from(data)
-        return Response(
-            partition=-1, digest=digest, value=value.decode(value_data)
-        )  # only the sender needs a partition
+        # Only the sender needs a partition.
+        return Response(partition=-1, digest=digest, value=value.decode(value_data))
 
     return Serde(encode, decode)
 
@@ -333,17 +332,17 @@ def _encode_unsent(changes: Sequence[UnsentChange]) -> bytes:
 def _decode_unsent(data: bytes) -> list[UnsentChange]:
     """Decode unsent changes from JSON, in which their bytes are Latin-1 strings."""
 
-    def to_bytes(text: str | None) -> bytes | None:
-        return None if text is None else text.encode("latin-1")
+    def to_bytes(string: str | None) -> bytes | None:
+        return None if string is None else string.encode("latin-1")
 
     changes = []
-    for key, value, time_ms, now_ms, text_headers, (after_digest, after_row) in orjson.loads(data):
+    for key, value, time_ms, now_ms, string_headers, (after_digest, after_row) in orjson.loads(data):
         change = UnsentChange(
             key=key.encode("latin-1"),
             value=to_bytes(value),
             time_ms=time_ms,
             now_ms=now_ms,
-            headers=[(name, to_bytes(text)) for name, text in text_headers],
+            headers=[(name, to_bytes(string)) for name, string in string_headers],
             after=(after_digest, after_row.encode("latin-1")),
         )
         changes.append(change)

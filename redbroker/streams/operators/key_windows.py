@@ -209,9 +209,10 @@ class KeyWindows(Operator):
                 closed.append((field, window))
                 due_ms = window.end_ms + 1 + self._keep_ms
             if due_ms > now_ms:
-                kept.append(
-                    KeyWindow(window.start_ms, window.end_ms, window.time_ms, window.data, is_emitted=self._is_final)
+                kept_window = KeyWindow(
+                    window.start_ms, window.end_ms, window.time_ms, window.data, is_emitted=self._is_final
                 )
+                kept.append(kept_window)
         windows[:due_count] = kept
         self._store.put(field, None)  # then the key counts as new, and gets a new timer
         self._save_windows(field, windows)
@@ -226,7 +227,7 @@ class KeyWindowView(View):
         self._encode = key.encode
         self._decode = value.decode
         self._decoded: dict[bytes, tuple[bytes | None, dict[tuple[int, int], KeyWindow]]] = {}
-        """By key: its windows as they are stored, and by start and end."""
+        """A cache by encoded key: the stored bytes of its windows, and the decoded windows by (start, end)."""
 
     async def load(self, keys: Iterable[WindowedKey[Any]]) -> None:
         """Read all windows of these keys from Redis."""

@@ -224,8 +224,14 @@ class Process(Operator):
         state = self._value.encode(ctx.state)
         if state != stored:
             self._store.put(field, state)
-        if ctx.timer is not None:
-            [due_ms] = ctx.timer
-            self._timers.put(field, None if ctx.is_by_clock else due_ms)
-            if ctx.is_by_clock or self._clock_timers.next_due_ms < math.inf:
-                self._clock_timers.put(field, due_ms if ctx.is_by_clock else None)
+        if ctx.timer is None:  # the call has neither set nor cancelled it
+            return
+        [due_ms] = ctx.timer  # None if it was cancelled; putting None deletes a timer
+        if ctx.is_by_clock:
+            self._timers.put(field, None)
+            self._clock_timers.put(field, due_ms)
+        else:
+            self._timers.put(field, due_ms)
+            has_clock_timers = self._clock_timers.next_due_ms < math.inf
+            if has_clock_timers:
+                self._clock_timers.put(field, None)

@@ -37,7 +37,7 @@ class Sessions(KeyWindows):
         # A closed session may still be here, and stays as it is.
         earliest_end_ms = max(time_ms - gap_ms, now_ms - self._close_ms)
         first = bisect_left(windows, earliest_end_ms, key=get_end_ms)
-        last = bisect_right(windows, time_ms + gap_ms, first, key=get_start_ms)
+        last = bisect_right(windows, time_ms + gap_ms, lo=first, key=get_start_ms)
         merged_sessions = windows[first:last]
         start_ms = min([time_ms, *(old_session.start_ms for old_session in merged_sessions)])
         end_ms = max([time_ms, *(old_session.end_ms for old_session in merged_sessions)])

@@ -46,7 +46,7 @@ class Sliding(KeyWindows):
         if time_ms + self._size_ms < earliest_open_end_ms:
             return [], True
         first = bisect_left(windows, time_ms - 2 * self._size_ms, key=get_start_ms)
-        last = bisect_right(windows, time_ms + 1, first, key=get_start_ms)
+        last = bisect_right(windows, time_ms + 1, lo=first, key=get_start_ms)
         nearby = {window.start_ms: window for window in windows[first:last]}  # the record needs no others
         addition = Addition(
             self, nearby, key=key, value=value, time_ms=time_ms, earliest_open_end_ms=earliest_open_end_ms

@@ -444,7 +444,8 @@ class StreamJoin(Operator):
 
         Return False if none was due.
         """
-        due_members = sorted(member for _, member in await self._unmatched_timers.pop_due(now_ms, DUE_MAX))
+        due_timers = await self._unmatched_timers.pop_due(now_ms, DUE_MAX)
+        due_members = sorted(member for _, member in due_timers)
         self._task.batch.expect_results(self._name, len(due_members))
         due_records: list[tuple[int, Side, Window, bytes]] = []
         missing: defaultdict[Window, list[bytes]] = defaultdict(list)

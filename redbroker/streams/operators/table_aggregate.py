@@ -35,7 +35,10 @@ class Change(NamedTuple):
 
 
 def make_change_serde(value: Serde) -> Serde:
-    """Return the serde of changes: the size of the new value or -1, the new value, and the old one if there is one."""
+    """Return the serde of changes: the size of the new value or -1, the new value, and the old one if there is one.
+
+    A zero byte comes before the old value, so that an empty one differs from none.
+    """
 
     def encode(change: Change) -> bytes:
         new = value.encode(change.new)

@@ -84,7 +84,7 @@ class TableJoin(Operator):
             old_values.append(join(key, old_row, copy_if_mutable(other_value)))
             new_values.append(join(key, new_row, other_value))
             times_ms.append(time_ms if other_row is None else max(time_ms, other_row.time_ms))
-        joined = Records(records.keys, new_values, times_ms, records.headers, records.now_ms, old_values)
+        joined = Records(records.keys, new_values, times_ms, records.headers, records.now_ms, old=old_values)
         await self.forward(joined if all(are_forwarded) else joined.select_where(are_forwarded))
 
 

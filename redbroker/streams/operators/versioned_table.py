@@ -73,7 +73,8 @@ class VersionedTable(Operator):
 
         Return whether any were due.
         """
-        due_fields = [field for _, field in await self._deletion_timers.pop_due(now_ms, DUE_MAX)]
+        due_timers = await self._deletion_timers.pop_due(now_ms, DUE_MAX)
+        due_fields = [field for _, field in due_timers]
         await self._history.load(due_fields, [now_ms] * len(due_fields))
         had_parts = self._history.has_parts
         for field in due_fields:

@@ -201,7 +201,9 @@ class Outputs:
         if topic is None:  # deleted: `Delivery` creates it again
             return build_batch_from_payload(payload, count, count - 1, times_ms[0], max_ms, **producer_fields)
         compression = self._compression[partition]
-        return build_compressed_batch(payload, count, times_ms[0], max_ms, topic, compression, **producer_fields)
+        return build_compressed_batch(
+            payload, count, first_ms=times_ms[0], max_ms=max_ms, topic=topic, compression=compression, **producer_fields
+        )
 
     def saved(self) -> None:
         """Do nothing: `Commits` passes the entries to `Delivery`."""

@@ -14,6 +14,10 @@ if TYPE_CHECKING:
     from redbroker.streams.records import Records
 
 
+ITEMS_PER_WRITE = 4
+"""The length of one change in the flat list `Journal.written`."""
+
+
 class PositionedHeaders(list[tuple[str, bytes | None]]):
     """The headers of a record, with its position in the batch. Operators pass headers on, so results have it, too."""
 
@@ -47,11 +51,14 @@ class Journal:
         self.written: list[Any] = []
 
     def record_writes(self, records: Records) -> None:
-        """Take over the writes that have led to these results of an operator, if it is a table: one for each result."""
+        """Add the writes that a table's operator has just made to the journal, so that joins can undo them.
+
+        `records` are the operator's results: one for each write, whose position in the batch is noted with it.
+        """
         written = self._reads.written
-        if written is None:
+        if written is None:  # stores collect their writes only while the operator of a table runs
             return
-        assert len(written) == 4 * len(records.keys)
+        assert len(written) == ITEMS_PER_WRITE * len(records.keys)
         self.positions += get_positions(records)
         self.written += written
         self._reads.written = None
@@ -86,10 +93,10 @@ class JournalView(View):
         if not change_positions:
             return await self._view.look_up_with_times(records)
         written = self._journal.written
-        store_values = written[0::4]
-        fields = written[1::4]
-        old_values = written[2::4]
-        new_values = written[3::4]
+        store_values = written[0::ITEMS_PER_WRITE]
+        fields = written[1::ITEMS_PER_WRITE]
+        old_values = written[2::ITEMS_PER_WRITE]
+        new_values = written[3::ITEMS_PER_WRITE]
         undone = sorted(range(len(change_positions)), key=change_positions.__getitem__)
         undone.reverse()  # the indexes of the changes, latest first
         for change in undone:

@@ -32,6 +32,8 @@ TO_INDEX = 3
 FIELD_BYTES = 16
 POINTER = struct.Struct(f">qBI{FIELD_BYTES}s")
 """An entry of an index."""
+INDEX_END = b"\0"
+"""The last byte of an index. It makes version 0.7 fail instead of reading the pointers as values."""
 WHOLE_BYTES = 32 << 10
 PART_BYTES = 4 << 10
 UNDIVIDED_ENTRIES_MAX = 16
@@ -83,11 +85,12 @@ async def load_parts(store: Store, ranges: Sequence[tuple[bytes, float, float]])
 def split_if_large(store: Store, field: bytes, time_ms: int) -> bool:
     """Split what has become too large after a key has got an entry of this time. Return whether the key has parts.
 
-    If the key's own field is split, it becomes an index of its parts.
+    If the key's own field is split, its entries move to parts with random fields, and it becomes their index. That is
+    repeated while this index is itself too large.
     """
     max_bytes = PART_BYTES if is_index(store.get(field)) else WHOLE_BYTES
-    while pointers := _split_field(store, field, time_ms, max_bytes, os.urandom(FIELD_BYTES)):
-        store.put(field, pointers + b"\0")
+    while pointers := _split_field(store, field, time_ms, max_bytes, first_part_field=os.urandom(FIELD_BYTES)):
+        store.put(field, pointers + INDEX_END)
         max_bytes = PART_BYTES
     return is_index(store.get(field))
 
@@ -103,12 +106,12 @@ def _split_field(store: Store, field: bytes, time_ms: int, max_bytes: int, first
     suffix = b""
     if is_index(data):
         flag = TO_INDEX
-        suffix = b"\0"
+        suffix = INDEX_END
         times_ms, _, children = _decode_index(data)
-        slot = bisect_right(times_ms, time_ms, lo=1) - 1
-        child = children[slot]
+        position = bisect_right(times_ms, time_ms, lo=1) - 1  # of the part that has `time_ms`
+        child = children[position]
         if child_pointers := _split_field(store, child, time_ms, PART_BYTES, first_part_field=child):
-            data = data[: slot * POINTER.size] + child_pointers + data[(slot + 1) * POINTER.size :]
+            data = data[: position * POINTER.size] + child_pointers + data[(position + 1) * POINTER.size :]
             store.put(field, data)
     if len(data) <= max_bytes:
         return b""
@@ -149,14 +152,17 @@ async def delete_parts_before(store: Store, field: bytes, time_ms: float) -> Non
     if data is None or not is_index(data):
         return
     times_ms, flags, fields = _decode_index(data)
-    slot = bisect_right(times_ms, time_ms, 1) - 1
-    for flag, part in zip(flags[:slot], fields, strict=False):
+    deleted_count = bisect_right(times_ms, time_ms, lo=1) - 1  # the first part also has all earlier times
+    for flag, part in zip(flags[:deleted_count], fields[:deleted_count], strict=True):
         if flag == TO_INDEX:
             await delete_parts_before(store, part, time_ms)
         store.put(part, None)
-    await delete_parts_before(store, fields[slot], time_ms)
-    if slot == len(fields) - 1:
-        store.put(field, store.get(fields[slot]))
-        store.put(fields[slot], None)
-    elif slot:
-        store.put(field, data[slot * POINTER.size :])
+    first_kept_part = fields[deleted_count]
+    await delete_parts_before(store, first_kept_part, time_ms)  # it can be an index, too
+    kept_count = len(fields) - deleted_count
+    if kept_count == 1:
+        store.put(field, store.get(first_kept_part))
+        store.put(first_kept_part, None)
+    elif deleted_count > 0:
+        remaining_index = data[deleted_count * POINTER.size :]
+        store.put(field, remaining_index)

@@ -1,6 +1,6 @@
 """The state of operators: hashes in Redis, with the values that this owner of the task has used.
 
-Only the owner of a task changes its state, so a value that was read once stays right. A batch reads the keys that it
+Only the owner of a task changes its state, so a value that was read once stays valid. A batch reads the keys that it
 does not know with one HMGET, and all changes of a batch are stored by one commit.
 
     put ──► undo: the batch may fail ──► changed: the next commit ──► sent: until Redis has it ──► may be forgotten

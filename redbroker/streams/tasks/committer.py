@@ -46,8 +46,10 @@ class Committer:
             sink_delays=sink_delays,
             next_due_ms=self._pipeline.next_due_ms,
         )
-        sent_ms = context.time.now_ms - max(sink_delays.values(), default=0)
-        self.ahead.add(sent_ms, context.outputs.record_count, context.outputs.value_bytes)
+        # Count these outputs toward the limit on how far this task may run ahead of the other senders.
+        longest_delay_ms = max(sink_delays.values(), default=0)
+        all_sent_until_ms = context.time.now_ms - longest_delay_ms
+        self.ahead.add(all_sent_until_ms, context.outputs.record_count, context.outputs.value_bytes)
         context.batch.committed_bytes += commit_bytes
         self.has_changes = False
 

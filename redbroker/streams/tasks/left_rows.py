@@ -90,7 +90,8 @@ class LeftOutRows:
     def get_values(self, field: bytes) -> list[bytes | None]:
         """Return the encoded values in a field. Empty if it has none, or is not loaded."""
         stored = self.store.get(field) if self.store.is_loaded(field) else None
-        return [None if text is None else text.encode("latin-1") for text in orjson.loads(stored or b"[]")]
+        strings = orjson.loads(stored or b"[]")  # JSON has no bytes, so they are stored as Latin-1
+        return [None if string is None else string.encode("latin-1") for string in strings]
 
     def restore_old_value(self, node: Node, change: Records) -> Records | None:
         """Return a single change with the old value that later operations really have, and delete this stored value.

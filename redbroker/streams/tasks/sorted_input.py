@@ -217,17 +217,20 @@ class SortedInput(Input):
         return self._first_waiting
 
     def encode_order(self) -> str:
-        """Return "<time> <offset> <end>" for a commit: before `end`, the records up to (time, offset) are done.
+        """Return "<time> <offset> <end>" for a commit, which says what records to skip after a restart.
 
-        Late records are at or after `end`, because they wait although their time has passed.
+        (time, offset) belongs to the last processed record. A record is skipped if it sorts at or before that one, and
+        its offset is below `end`. Normally, `end` is how far the log was read. But a late record that still waits also
+        sorts before the last processed one, so `end` is lowered to its offset. "-1 -1 -1" skips nothing.
         """
         if not self._is_sorted:
             return "-1 -1 -1"
         done_ms, done_offset = self._last_done
-        valid_before = max(self._read_end, self._catch_up_end)
+        end_offset = max(self._read_end, self._catch_up_end)
         for sort_ms, offset, record in chain(self._taken, self._entries):
             if sort_ms > self._reached_ms:
-                break
-            if (self.get_time_ms(record), offset) <= self._last_done:
-                valid_before = min(valid_before, offset)
-        return f"{done_ms} {done_offset} {valid_before}"
+                break  # late records are sorted in at the time that was reached, so none follows
+            is_late = (self.get_time_ms(record), offset) <= self._last_done
+            if is_late:
+                end_offset = min(end_offset, offset)
+        return f"{done_ms} {done_offset} {end_offset}"

@@ -79,10 +79,10 @@ def remove_schema_ids(headers: Headers, *serdes: Serde) -> Headers:
     return headers
 
 
-def is_read_as_string(text: str) -> bool:
+def is_read_as_string(string: str) -> bool:
     """Return whether a string comes back unchanged from an untyped topic, even without a `content-type` header."""
     try:
-        return bool(_decode(text.encode()) == text)
+        return bool(_decode(string.encode()) == string)
     except ValueError:
         return False
 
@@ -120,9 +120,9 @@ def _set_content_type(value: Any, data: bytes | None, headers: Headers) -> Heade
     return [*headers, TEXT_PLAIN]
 
 
-def _parse_json_or_none(text: str | bytes) -> Any:
+def _parse_json_or_none(string: str | bytes) -> Any:
     """Parse JSON. Return None if it is not valid."""
     try:
-        return from_json(text)
+        return from_json(string)
     except ValueError:
         return None
