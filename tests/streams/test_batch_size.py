@@ -102,7 +102,7 @@ async def test_one_large_value_does_not_make_all_batches_small(monkeypatch: pyte
         await send_together(t, "in", [("a", "", 1) for _ in range(800)])
         assert instance_of(app).streams is not None
         [running] = instance_of(app).streams.tasks.values()
-        assert running.commits.commit_number < 20
+        assert running.commits.number < 20
 
 
 async def test_tasks_begin_their_batches_one_after_another() -> None:

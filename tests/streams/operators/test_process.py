@@ -168,7 +168,7 @@ async def test_many_records_with_one_timer_each_are_one_batch(app: RedBroker) ->
         await send_together(t, "in", [("a", 1, 1)] * 100)
         assert instance_of(app).streams is not None
         [running] = instance_of(app).streams.tasks.values()
-        before = running.commits.commit_number
+        before = running.commits.number
         await send_together(t, "in", [("a", 1, 20 * place) for place in range(1, 201)])
-        assert running.commits.commit_number - before < 10
+        assert running.commits.number - before < 10
         assert len(await t.sent("out")) == 200

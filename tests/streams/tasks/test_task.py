@@ -49,10 +49,8 @@ async def test_commits_with_large_state_have_few_records(monkeypatch: pytest.Mon
             await send_together(t, "lines", [(str(number), "", 1) for number in range(400)])
         assert instance_of(app).streams is not None
         [running] = instance_of(app).streams.tasks.values()
-        assert 35 < running.commits.commit_number < 50
-        assert repr(running).startswith(
-            f"<Task lines:0 of words: idle, commit {running.commits.commit_number}, 0 waiting"
-        )
+        assert 35 < running.commits.number < 50
+        assert repr(running).startswith(f"<Task lines:0 of words: idle, commit {running.commits.number}, 0 waiting")
         new = Task(t.engine, "words", running.subtopology, 0, t.clock)
     assert repr(new) == repr(running) == "<Task lines:0 of words: not open>"
 
