@@ -168,8 +168,8 @@ FIELDS = Transaction(ProducerEpoch(id=0, epoch=0), timeout_ms=0).to_json().keys(
 class InitProducer:
     """InitProducerId: returns the `ProducerEpoch` that the client must use.
 
-    `known` is the producer that a client had before an error (KIP-360). `new_id` is used if a new producer id is
-    needed.
+    `claimed` is the producer that a client says it had before an error (KIP-360). `new_id` is used if a new producer id
+    is needed.
 
     No client receives an id or epoch before it is stored, and both grow. So if it has a later one, Redis has older
     data, for example from a backup. Kafka fences it then. With `outlives_restore`, it gets a new id instead.
@@ -177,7 +177,7 @@ class InitProducer:
 
     timeout_ms: int
     new_id: int
-    known: ProducerEpoch | None = None
+    claimed: ProducerEpoch | None = None
     outlives_restore: bool = False
 
 
@@ -320,7 +320,7 @@ def _init_producer(transaction: Transaction | None, event: InitProducer) -> Step
         return Step(created, created.producer)
     if transaction.is_ending:
         return Step(transaction, UNFINISHED)
-    claimed = event.known
+    claimed = event.claimed
     is_current = claimed is None or claimed == transaction.producer
     # A client that missed the last response sends the producer before. It cannot have begun a transaction since.
     is_retry = claimed == transaction.before and transaction.state != ONGOING
@@ -416,9 +416,8 @@ def _end_bumping_epoch(transaction: Transaction, event: End) -> Step:
             return Step(transaction, WRONG_STATE)
         # The client aborts a transaction to which it has added nothing. It expects a new epoch.
         producer = _bump_epoch(transaction.producer, event.new_id)
-        return Step(
-            transaction._replace(state=COMPLETE_ABORT, producer=producer, before=transaction.producer), producer
-        )
+        aborted = transaction._replace(state=COMPLETE_ABORT, producer=producer, before=transaction.producer)
+        return Step(aborted, producer)
     if not is_retry or transaction.state not in (COMPLETE_COMMIT, COMPLETE_ABORT):
         return Step(transaction, FENCED)
     if event.commit == transaction.commits:

@@ -154,7 +154,7 @@ def test_producer_of_the_sdk_continues_after_a_backup_was_restored(is_open: bool
     init = InitProducer(1000, 7, later, outlives_restore=True)
     assert restored.apply(replace(init, outlives_restore=False)).code is ErrorCode.PRODUCER_FENCED
     assert restored.apply(init) == restored.apply(init) == ProducerEpoch(7, 0), "the same, if it is repeated"
-    assert restored.apply(replace(init, known=ProducerEpoch(1, 8))).code is ErrorCode.PRODUCER_FENCED
+    assert restored.apply(replace(init, claimed=ProducerEpoch(1, 8))).code is ErrorCode.PRODUCER_FENCED
 
 
 def test_transaction_begins_with_its_first_partition_or_group() -> None:
