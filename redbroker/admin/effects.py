@@ -93,7 +93,9 @@ async def describe_effects(
             else:
                 targets = {key.partition: offset for key, offset in (offsets or {}).items() if key.topic == topic_name}
                 emptied_partitions = [key.partition for key in emptied if key.topic == topic_name]
-                descriptions = _describe_lost_work(cluster, change, name, topic, targets, emptied_partitions)
+                descriptions = _describe_lost_work(
+                    cluster, change, name, topic, targets=targets, emptied=emptied_partitions
+                )
             sentences += [sentence async for sentence in descriptions]
     except KafkaError as error:
         sentences.append(f"It is unknown what this does to jobs or streams: {error.message}")
@@ -161,7 +163,7 @@ async def _describe_lost_work(
         if owner is None:
             yield HIDDEN_OWNER.format(topic.name)
             continue
-        impact = await _measure_impact(cluster, change, topic, work, targets, emptied)
+        impact = await _measure_impact(cluster, change, topic, work, targets=targets, emptied=emptied)
         for sentence in _describe_impact(change, topic, work, impact, keeps_schedules=bool(targets)):
             yield sentence
 

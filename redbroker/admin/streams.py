@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.reports import catalog
-from redbroker.admin.reports.applications import described, get_application_store
+from redbroker.admin.reports.applications import get_application_store, load_application
 from redbroker.base.errors import value_or_raise
 from redbroker.engine.streams.stored_state import delete_state
 from redbroker.streams.description import Application
@@ -21,7 +21,7 @@ async def reset_application(cluster: OverRedis, name: str, to: Position) -> dict
     Return its first offsets: topic -> the offset of each partition. The topics of tables begin at their start, because
     a row that has not changed since the position is still needed.
     """
-    application = await described(cluster.engine, name)
+    application = await load_application(cluster.engine, name)
     reset = Application(id=name, tables=application.tables)
     source_topics = set(application.starts)
     for subtopology in application.parts:
@@ -38,7 +38,7 @@ async def reset_application(cluster: OverRedis, name: str, to: Position) -> dict
 
 async def delete_application(cluster: OverRedis, name: str) -> None:
     """Delete a stream application without members: its state, and then its description."""
-    application = await described(cluster.engine, name)
+    application = await load_application(cluster.engine, name)
     await _delete_state(cluster, application, audited_as="delete stream application")
     await get_application_store(cluster.engine).delete(name)  # this comes last: an interrupted call can be repeated
 

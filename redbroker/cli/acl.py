@@ -254,8 +254,12 @@ def requires_existing_user(name: str) -> bool:
 
 async def load_matching_acls(cluster: Cluster, filters: list[AclFilter]) -> list[AclBinding]:
     """Return the stored ACLs that a filter matches."""
+
+    def matches_any_filter(acl: AclBinding) -> bool:
+        return any(acl_filter.matches(acl) for acl_filter in filters)
+
     acls = await cluster.security.load_acls()
-    return [acl for acl in acls if any(acl_filter.matches(acl) for acl_filter in filters)]
+    return [acl for acl in acls if matches_any_filter(acl)]
 
 
 def print_acls(acls: list[AclBinding], output: Format, *, if_empty: str = "") -> None:

@@ -118,7 +118,7 @@ async def _time_reads(engine: Engine, topic: Topic, expected_count: int) -> tupl
 
 
 async def _time_single_appends(producer: Producer, topic: Topic, value: bytes) -> list[float]:
-    """Append `SINGLE_APPEND_COUNT` records, each after the previous one is stored. Return their latencies in milliseconds."""
+    """Append `SINGLE_APPEND_COUNT` records, each after the previous one is stored. Return the latencies in ms."""
     latencies_ms = []
     with show_progress("append one by one", total=SINGLE_APPEND_COUNT) as advance:
         for index in range(SINGLE_APPEND_COUNT):

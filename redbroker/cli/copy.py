@@ -109,8 +109,8 @@ async def wait_for_readable_ends(cluster: OverRedis, topic: Topic) -> dict[int, 
     if unreplicated_count:
         raise KafkaError(
             ErrorCode.NOT_ENOUGH_REPLICAS,
-            f"the newest {format_count(unreplicated_count, 'record')} of {topic.name} cannot be read until replicas have"
-            " stored them; fix: start the missing replicas, `redbroker doctor` shows their master",
+            f"the newest {format_count(unreplicated_count, 'record')} of {topic.name} cannot be read until replicas"
+            " have stored them; fix: start the missing replicas, `redbroker doctor` shows their master",
         )
     return ends
 

@@ -53,7 +53,7 @@ def command(
 
     async def load_or_watch(cluster: Cluster) -> list[LagRow]:
         if watching:
-            await watch(lambda: load_lag_rows(cluster, groups or []), render, every_s, output)
+            await watch(lambda: load_lag_rows(cluster, groups or []), render, every_s, output)  # never returns
         return await load_lag_rows(cluster, groups or [])
 
     settings = load_cluster_settings(storage)

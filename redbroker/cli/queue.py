@@ -69,7 +69,7 @@ def list_queues(
     async def print_queues(cluster: Cluster) -> None:
         load_rows = partial(cluster.load_report, catalog.ALL_QUEUES)
         if watching:
-            await watch(load_rows, render_summary, every_s, output)
+            await watch(load_rows, render_summary, every_s, output)  # never returns
         rows = await load_rows()
         if output is Format.JSON:
             print_json(rows)
@@ -98,7 +98,8 @@ def describe(
         load_snapshot = partial(queue_snapshot, cluster, name)
         if watching:
             await watch(load_snapshot, render_queue, every_s, output)
-        print_page(output, await load_snapshot(), render_queue)
+        else:
+            print_page(output, await load_snapshot(), render_queue)
 
     run_with_cluster(load_settings_preferring_redis(storage), print_queue)
 

@@ -90,9 +90,8 @@ async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Re
                     await server.drain()
                     tasks.cancel_scope.cancel()  # the console
             except* OSError as group:
-                raise explain_port_error(
-                    group.exceptions[0], settings, _find_failed_listener(server, settings)
-                ) from None
+                failed_listener = _find_failed_listener(server, settings)
+                raise explain_port_error(group.exceptions[0], settings, failed_listener) from None
     log.info("stopped")
 
 

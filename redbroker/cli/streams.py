@@ -10,7 +10,7 @@ import typer
 
 from redbroker.admin.positions import Position
 from redbroker.admin.reports import catalog
-from redbroker.admin.reports.applications import described, get_application_store
+from redbroker.admin.reports.applications import get_application_store, load_application
 from redbroker.base.errors import KafkaError
 from redbroker.base.logs import escape_controls
 from redbroker.cli.completion import complete_applications
@@ -51,7 +51,7 @@ def list_applications(storage: StorageOption = None, output: FormatOption = Form
         rows: list[dict[str, Any]] = []
         for name in sorted(await get_application_store(engine).all()):
             try:
-                application = await described(engine, name)
+                application = await load_application(engine, name)
                 application_state = await load_snapshot(engine, application, measure_stores=False)
             except KafkaError as error:
                 print(escape_controls(error.message), file=sys.stderr)
@@ -85,13 +85,16 @@ def describe(
     """Show the graph of an application, its tasks with owner and lag, late records, and the size of its stores."""
 
     async def print_application(engine: Engine) -> None:
-        application = await described(engine, name)
+        application = await load_application(engine, name)
         if mermaid:
             print("\n".join(map(escape_controls, application.mermaid().splitlines())))
             return
+        load_page = partial(load_snapshot, engine, application)
+        render_page = partial(render, application)
         if watching:
-            await watch(partial(load_snapshot, engine, application), partial(render, application), every_s, output)
-        print_page(output, await load_snapshot(engine, application), partial(render, application))
+            await watch(load_page, render_page, every_s, output)
+        else:
+            print_page(output, await load_page(), render_page)
 
     run_with_engine(load_redis_settings(storage), print_application)
 
@@ -151,7 +154,7 @@ def _describe_deletion(settings: Settings, name: str) -> str:
 
     async def measure_state(cluster: OverRedis) -> int:
         await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)
-        application = await described(cluster.engine, name)
+        application = await load_application(cluster.engine, name)
         application_state = await load_snapshot(cluster.engine, application)
         return sum(row["bytes"] for row in application_state["tasks"])
 

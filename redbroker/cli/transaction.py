@@ -101,7 +101,8 @@ def abort(
         print_json({"transactional_id": name, "aborted": is_aborted})
     elif is_aborted:
         print(
-            f"aborted the transaction of {escape_controls(name)}. The next request of its producer fails: PRODUCER_FENCED."
+            f"aborted the transaction of {escape_controls(name)}."
+            " The next request of its producer fails: PRODUCER_FENCED."
         )
         print("If the application does not create a new producer then, restart it.")
     else:

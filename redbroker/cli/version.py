@@ -6,7 +6,10 @@ from redbroker.base.errors import format_install_advice
 from redbroker.cli.output import print_json
 from redbroker.cli.shared import Format, FormatOption
 
-PYTHON_DECODER_ADVICE = f"in Python. For the faster compiled decoder, install a C compiler and Python's headers, then {format_install_advice()}."
+PYTHON_DECODER_ADVICE = (
+    "in Python. For the faster compiled decoder, install a C compiler and Python's headers,"
+    f" then {format_install_advice()}."
+)
 
 
 def command(output: FormatOption = Format.TEXT) -> None:

@@ -61,9 +61,8 @@ class Entrance:
         user = self._access.identify_user(request)
         if user is None:
             return PlainTextResponse("Only the worker can send requests to this port.\n", 403)
-        rejected_host = find_foreign_host(
-            request.headers.get("host", ""), self._access.hosts, only_here=self._access.only_here
-        )
+        host_header = request.headers.get("host", "")
+        rejected_host = find_foreign_host(host_header, self._access.hosts, only_here=self._access.only_here)
         if rejected_host and not user.name:
             return PlainTextResponse(FOREIGN_HOST.format(rejected_host), 403)
         request.state.user = user

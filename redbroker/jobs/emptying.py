@@ -25,10 +25,10 @@ LIMITS = ShareLimits(attempts_max=2**31, in_flight_max=2**31, dead_letters=True)
 
 
 async def skip_waiting(engine: Engine, topic: Topic, partition: int, queue: str) -> int:
-    """Remove the jobs in the log of a partition that do not run, and return their number.
+    """Remove the waiting jobs of a queue in one partition, and return their number.
 
-    New jobs are locked and accepted, as a member would do it. Those that wait for a retry are cancelled. Jobs that are
-    sent meanwhile stay.
+    Jobs that were never delivered are locked and accepted, as a member would do it. Jobs in flight (delivered, but not
+    finished) are cancelled if they wait for a retry. Running jobs stay, and so do those that are sent meanwhile.
     """
     share = engine.shares.of(topic, partition, queue)
     member_id = new_id()
@@ -39,7 +39,7 @@ async def skip_waiting(engine: Engine, topic: Topic, partition: int, queue: str)
     in_flight_ranges = await share.load_all_held_offsets()
     removed_count = 0
     while chunk_end < bounds.high_watermark:
-        check_loads()
+        check_loads()  # raises if the current request must not load more from Redis
         chunk_end = min(chunk_end + CHUNK_OFFSETS, bounds.high_watermark)
         removed_count += await _accept_chunk(
             engine, share, queue, member_id=member_id, chunk_end=chunk_end, log_end=bounds.high_watermark

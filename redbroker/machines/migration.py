@@ -54,9 +54,8 @@ def step(group: Any, event: Any, now_ms: int, settings: Settings, context: Group
 def upgrade(group: ClassicGroup, event: Any, now_ms: int, settings: Settings, context: GroupContext) -> Step:
     """Convert a classic group, and let a member of the consumer protocol join it. After an error it stays classic."""
     if event.member_epoch != JOIN:
-        return Step(
-            group, KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, f"{event.member_id!r} is not a member of the group.")
-        )
+        message = f"{event.member_id!r} is not a member of the group."
+        return Step(group, KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, message))
     try:
         converted = to_consumer(group, settings, context)
     except KafkaError as error:

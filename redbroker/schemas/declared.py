@@ -18,6 +18,11 @@ class Declared:
     """
 
     def __init__(self, schemas: Iterable[Any] = (), by_ref: dict[str, Any] | None = None) -> None:
+        """Collect the schemas that receive the value at this position, and note which time types they expect.
+
+        `by_ref` has the definitions to which a schema can refer, by their `ref`. If a schema accepts a number, no time
+        type counts as expected, because the number may be meant as a number.
+        """
         self._by_ref = by_ref or {}
         self._schemas_by_id: dict[int, Any] = {}
         for schema in schemas:

@@ -107,13 +107,13 @@ class AclBinding(NamedTuple):
             raise ValueError("an ACL is a list of its fields")
         resource_type, pattern_type, name, principal, host, operation, permission = fields
         return cls(
-            ResourceType(resource_type),
-            PatternType(pattern_type),
-            str(name),
-            str(principal),
-            str(host),
-            Operation(operation),
-            PermissionType(permission),
+            resource_type=ResourceType(resource_type),
+            pattern_type=PatternType(pattern_type),
+            name=str(name),
+            principal=str(principal),
+            host=str(host),
+            operation=Operation(operation),
+            permission=PermissionType(permission),
         )
 
     def find_problem(self) -> str | None:

@@ -6,7 +6,8 @@ with one request, and then pause until it is paid back.
 Apache Kafka computes the pause from the rate of the last 11 seconds. With 20 connections, that allows 123 % of the
 quota, in bursts of 10 seconds. So Kafka itself uses a balance for new quotas (KIP-599), and RedBroker for all.
 
-The workers exchange their demands, and each takes a part of the quota (`compute_fair_part`). The parts add up to the quota.
+The workers exchange their demands, and each takes a part of the quota (`compute_fair_part`). The parts add up to the
+quota.
 """
 
 from __future__ import annotations

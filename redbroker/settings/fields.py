@@ -167,10 +167,10 @@ def _parse_strings(value: Any) -> tuple[str, ...]:
     return tuple(map(_check_string, value))
 
 
-def _parse_list_literal(text: str) -> Any:
+def _parse_list_literal(literal: str) -> Any:
     """Parse a list that a program has written into a variable, as JSON or as Python shows it. Raises ValueError."""
     try:
-        return literal_eval(text)
+        return literal_eval(literal)
     except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
         raise ValueError('expected a list such as ["a", "b"], or no brackets') from None
 

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 WAIT_S = 5.0
-OMITTED_RESULT = ReadResult(-1, -1, -1, 0, [], 0)
+OMITTED_RESULT = ReadResult(log_start_offset=-1, high_watermark=-1, leader_epoch=-1, written=0, batches=[], nbytes=0)
 """The result of a partition that a response omits, because of a quota."""
 CONSUMER_REPLICA_ID = -1
 """Kafka's `replica_id` in the requests of a client."""

@@ -106,9 +106,8 @@ class PortProducer:
         if may_be_too_large:  # only then is the exact size worth an encoding
             batch_bytes = len(build_batch([record]))
             if batch_bytes > bytes_max:
-                raise KafkaError(
-                    ErrorCode.MESSAGE_TOO_LARGE, format_too_large("A record", batch_bytes, bytes_max, topic)
-                )
+                message = format_too_large("A record", batch_bytes, bytes_max, topic)
+                raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, message)
         if metadata.compacted and key is None:
             raise KafkaError(ErrorCode.INVALID_RECORD, f"{topic} is compacted, so its records need a key.")
         if partition is None and key is not None:
@@ -232,11 +231,11 @@ class PortProducer:
         batch = build_compressed_batch(
             payload,
             count,
-            first_ms,
-            max_ms,
-            topic,
-            self._compression[partition_key],
-            self._codec,
+            first_ms=first_ms,
+            max_ms=max_ms,
+            topic=topic,
+            compression=self._compression[partition_key],
+            codec=self._codec,
             producer_id=self._identity.producer_id,
             producer_epoch=self._identity.producer_epoch,
             base_sequence=self._next_sequences[partition_key] % SEQUENCE_MODULUS,

@@ -19,7 +19,7 @@ def get_application_store(engine: Engine) -> Applications:
     return Applications(engine.storage, engine.durability, engine.settings.key_prefix)
 
 
-async def described(engine: Engine, name: str) -> Application:
+async def load_application(engine: Engine, name: str) -> Application:
     """Load the description of a stream application. Raises RESOURCE_NOT_FOUND, with a similar name if there is one."""
     from redbroker.streams.description import read_application
 
@@ -30,6 +30,10 @@ async def described(engine: Engine, name: str) -> Application:
         suggestion = suggest_similar_name(name, names, "; `redbroker streams list` shows all applications.")
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"there is no stream application {name}{suggestion}")
     return read_application(name, description_json)
+
+
+described = load_application
+"""The name in earlier releases. The tests of stored data import it, because they also run against those."""
 
 
 async def load_applications_reading(engine: Engine, topic: str) -> list[Application]:

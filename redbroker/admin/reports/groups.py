@@ -293,8 +293,7 @@ def _describe_streams_problem(engine: Engine, group: Group, request: ReportReque
     status, message = problem
     if not group.members and status is Status.MISSING_INTERNAL_TOPICS:
         return None
-    if not all(
-        map(request.sees_topic, group.topology.all_topic_names)
-    ):  # the message can name any topic of the topology
+    sees_all_topics = all(map(request.sees_topic, group.topology.all_topic_names))
+    if not sees_all_topics:  # the message can name any topic of the topology
         return "A topic is missing, or has the wrong number of partitions. You may not describe all of them."
     return message

@@ -113,13 +113,13 @@ def expand_resource(fields: Fields) -> dict[str, str]:
     return {field: value for field, value in fields.items() if field != "resource"} | {resource_type.lower(): name}
 
 
-def split_list_field(field: str, text: str) -> Iterator[tuple[str, str]]:
+def split_list_field(field: str, field_value: str) -> Iterator[tuple[str, str]]:
     """Yield the topic and the text of each item in a list field, such as `("orders", "orders:0=5")`.
 
     The topic is empty if the item is a number of partitions.
     """
-    words = text.replace(",", " ").split()
-    if len(text) >= VALUE_CHARACTERS_MAX:
+    words = field_value.replace(",", " ").split()
+    if len(field_value) >= VALUE_CHARACTERS_MAX:
         words = words[:-1]  # the value was cut, so the last item can be incomplete
     for word in words:
         is_partition_count = field == "partitions" and word.isdecimal()

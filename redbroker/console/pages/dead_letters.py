@@ -216,12 +216,12 @@ def format_offsets(offsets: dict[int, int]) -> str:
     return ".".join(str(offsets[partition]) for partition in sorted(offsets))
 
 
-def parse_offsets(text: str, limits: dict[int, int]) -> dict[int, int]:
+def parse_offsets(parameter: str, limits: dict[int, int]) -> dict[int, int]:
     """Parse offsets such as `57.120`, one for each partition in `limits`, and lower each to its limit.
 
     If the string is empty or invalid, return the limits.
     """
-    words = text.split(".")
+    words = parameter.split(".")
     are_numbers = all(word.isascii() and word.isdigit() and len(word) < 20 for word in words)
     if len(words) != len(limits) or not are_numbers:
         return dict(limits)

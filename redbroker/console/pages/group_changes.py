@@ -149,10 +149,10 @@ def parse_position(kind: str, value: str) -> Position:
     return Position("shift" if kind == "shift" else "last", int(number))
 
 
-def parse_partitions(text: str, count: int) -> list[int]:
+def parse_partitions(field_value: str, count: int) -> list[int]:
     """Parse a list of partitions: `0, 3-5` becomes [0, 3, 4, 5]. An empty string means all `count` partitions."""
     partitions: set[int] = set()
-    for word in filter(None, re.split(r"[\s,;]+", text)):
+    for word in filter(None, re.split(r"[\s,;]+", field_value)):
         match = re.fullmatch(r"(?P<first>\d{1,9})(?:[-–](?P<last>\d{1,9}))?", word)
         last = int(match["last"] or match["first"]) if match else 0
         if match is None or last >= count:
@@ -183,11 +183,11 @@ async def move_offsets(request: Request) -> Response:
     return RedirectResponse(f"/group?{urlencode({'name': name, 'result': len(moves)})}", 303)
 
 
-def _parse_plan(text: str) -> list[Move]:
+def _parse_plan(plan_json: str) -> list[Move]:
     """Parse the plan of a preview: JSON rows of topic, partition, old and new offset. Raise `UsageError` if invalid."""
     moves: list[Move] = []
     try:
-        for topic, partition, old_offset, new_offset in orjson.loads(text):
+        for topic, partition, old_offset, new_offset in orjson.loads(plan_json):
             moves.append(
                 {
                     "topic": str(topic),

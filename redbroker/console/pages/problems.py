@@ -109,27 +109,54 @@ def find_cluster_problems(
         problems += _find_master_problems(master)
     if voters is not None and voters.code != WELL:
         level: Level = "bad" if voters.code == STOPPED else "warn"
-        problems.append(Problem(level, "voters", "", _capitalize(voters.sentence), "", "redbroker cluster status"))
+        problems.append(
+            Problem(
+                level,
+                "voters",
+                name="",
+                sentence=_capitalize(voters.sentence),
+                effect="",
+                fix="redbroker cluster status",
+            )
+        )
     if lost:
         effect = "Groups wait. The bucket has the older messages. If Redis has a wrong folder, correct that."
-        problems.append(Problem("bad", "redis", "", "Redis has lost its data", effect, "redbroker tier recover"))
+        problems.append(
+            Problem(
+                "bad", "redis", name="", sentence="Redis has lost its data", effect=effect, fix="redbroker tier recover"
+            )
+        )
     elif emptied:
         effect = (
             "All topics and groups were lost, by FLUSHALL or a lost disk. Stop workers and apps, and restore a backup."
             " This message stays until the workers and the console are restarted."
         )
-        problems.append(Problem("warn" if any_topic else "bad", "redis", "", "Redis was emptied", effect))
+        problems.append(
+            Problem("warn" if any_topic else "bad", "redis", name="", sentence="Redis was emptied", effect=effect)
+        )
     if missing is None:
         effect = "Redis has no new heartbeats, so it is not known which of them run."
-        problems.append(Problem("unknown", "workers", "", "The workers could not be read", effect))
+        problems.append(Problem("unknown", "workers", name="", sentence="The workers could not be read", effect=effect))
     for address in missing or ():
         clients = "Kafka clients use the others" if live else "No worker is left for Kafka clients"
         effect = f"It was killed, or cannot reach Redis. {clients}. Read its log, and start it again."
-        problems.append(Problem("warn" if live else "bad", "workers", address, f"Worker {address} has ended", effect))
+        problems.append(
+            Problem(
+                "warn" if live else "bad",
+                "workers",
+                name=address,
+                sentence=f"Worker {address} has ended",
+                effect=effect,
+            )
+        )
     for address, when in certificates.items():
         level = "bad" if when == "has expired" else "warn"
         effect = "Clients cannot connect with TLS after its end. Renew it: the worker reads the new files by itself."
-        problems.append(Problem(level, "workers", address, f"The certificate of worker {address} {when}", effect))
+        problems.append(
+            Problem(
+                level, "workers", name=address, sentence=f"The certificate of worker {address} {when}", effect=effect
+            )
+        )
     return problems
 
 
@@ -140,14 +167,21 @@ def hide_cluster_details(cluster_problems: Iterable[Problem]) -> list[Problem]:
     """
     effect = "Your clients may get errors, and numbers below may be old. The operator of the cluster can see why."
     fails = any(problem.level == "bad" for problem in cluster_problems)
-    return [Problem("bad", "redis", "", "The cluster has a fault", effect)] if fails else []
+    return [Problem("bad", "redis", name="", sentence="The cluster has a fault", effect=effect)] if fails else []
 
 
 def _find_master_problems(master: Master) -> Iterator[Problem]:
     """Yield what is wrong with one Redis master. If it rejects writes or does not reply, that is the only problem."""
 
     def build_problem(level: Level, condition: str, effect: str, fix: str = "") -> Problem:
-        return Problem(level, "redis", master.address, f"Redis at {master.address} {condition}", effect, fix)
+        return Problem(
+            level,
+            "redis",
+            name=master.address,
+            sentence=f"Redis at {master.address} {condition}",
+            effect=effect,
+            fix=fix,
+        )
 
     if master.rejects:
         cause, fix = REJECTIONS[master.rejects]
@@ -178,25 +212,60 @@ def find_checkup_problems(
     `findings` is None while the checks run, and a sentence if they have failed.
     """
     if findings is None:
-        yield Problem("unknown", "checks", "", "The checks still run", "Their result appears in a few seconds.")
+        yield Problem(
+            "unknown",
+            "checks",
+            name="",
+            sentence="The checks still run",
+            effect="Their result appears in a few seconds.",
+        )
         return
     if isinstance(findings, str):
-        yield Problem("unknown", "checks", "", "The settings could not be checked", findings, "redbroker doctor")
+        yield Problem(
+            "unknown",
+            "checks",
+            name="",
+            sentence="The settings could not be checked",
+            effect=findings,
+            fix="redbroker doctor",
+        )
         return
-    is_explained = any(problem.level == "bad" and problem.part != "workers" for problem in cluster_problems)
+    # If Redis or its voters fail, that is shown already, and explains why the checks find the storage unusable.
+    is_outage_explained = any(problem.level == "bad" and problem.part != "workers" for problem in cluster_problems)
     note_count = 0
     for finding, servers in group_alike_findings(findings):
         if finding.level == "note":
             note_count += 1
+        if finding.level != "risk":
+            continue
         cause = f"{', '.join(servers)}: {finding.sentence}"
-        if finding.level == "risk" and finding.loses not in (REJECTS_ALL, STOPS_ALL):
-            yield Problem("warn", "checks", finding.sentence, f"Risk: {finding.loses}", f"{cause}.", finding.fix)
-        elif finding.level == "risk" and not is_explained:
+        is_outage = finding.loses in (REJECTS_ALL, STOPS_ALL)  # `loses` is the consequence, in words
+        if not is_outage:
+            yield Problem(
+                "warn",
+                "checks",
+                name=finding.sentence,
+                sentence=f"Risk: {finding.loses}",
+                effect=f"{cause}.",
+                fix=finding.fix,
+            )
+        elif not is_outage_explained:
             effect = f"{cause}: {finding.loses}."
-            yield Problem("bad", "checks", finding.sentence, "The storage cannot be used", effect, finding.fix)
+            yield Problem(
+                "bad",
+                "checks",
+                name=finding.sentence,
+                sentence="The storage cannot be used",
+                effect=effect,
+                fix=finding.fix,
+            )
     if note_count:
         yield Problem(
-            "note", "checks", "", f"The cluster runs, with {format_count(note_count, 'note')} from its checks", ""
+            "note",
+            "checks",
+            name="",
+            sentence=f"The cluster runs, with {format_count(note_count, 'note')} from its checks",
+            effect="",
         )
 
 
@@ -204,13 +273,15 @@ def find_group_problems(rows: Sequence[LagRow], *, current: bool) -> Iterator[Pr
     """Return the problems in rows of `redbroker lag`. `current`: False if rows may be old, or missing."""
     if not current:
         effect = "Redis is slow, or returns errors. Numbers below may be old, or missing."
-        yield Problem("unknown", "groups", "", "Topics and groups could not be read", effect)
+        yield Problem("unknown", "groups", name="", sentence="Topics and groups could not be read", effect=effect)
     for row in rows:
         group = row["group"]
         has_no_members = row["state"] == "Empty"
         lag_s = row["lag_s"] or 0.0
         if row["error"]:
-            yield Problem("warn", "groups", group, f"The lag of group {group} cannot be read", row["error"])
+            yield Problem(
+                "warn", "groups", name=group, sentence=f"The lag of group {group} cannot be read", effect=row["error"]
+            )
         elif lag_s >= (STOPPED_S if has_no_members else BEHIND_S):
             backlog = format_count(row["lag"] or 0, "message")
             effect = f"{backlog} of {row['topic']} wait, the oldest for {format_duration(lag_s)}."
@@ -219,7 +290,7 @@ def find_group_problems(rows: Sequence[LagRow], *, current: bool) -> Iterator[Pr
                 effect += " Start its consumers."
             else:
                 sentence = f"Group {group} is behind"
-            yield Problem("warn", "groups", group, sentence, effect)
+            yield Problem("warn", "groups", name=group, sentence=sentence, effect=effect)
 
 
 def find_dead_letter_problems(waiting_counts: Mapping[str, int] | None) -> Iterator[Problem]:
@@ -228,10 +299,16 @@ def find_dead_letter_problems(waiting_counts: Mapping[str, int] | None) -> Itera
     `waiting_counts` has how many were not resent, by topic. It is None if that could not be read.
     """
     if waiting_counts is None:
-        yield Problem("unknown", "dead_letters", "", "The dead letters could not be read", "There may be new ones.")
+        yield Problem(
+            "unknown",
+            "dead_letters",
+            name="",
+            sentence="The dead letters could not be read",
+            effect="There may be new ones.",
+        )
     for name, count in (waiting_counts or {}).items():
         effect = f"Apps could not process {format_count(count, 'message')}. See why, and send them again."
-        yield Problem("warn", "dead_letters", name, f"New dead letters in {name}", effect)
+        yield Problem("warn", "dead_letters", name=name, sentence=f"New dead letters in {name}", effect=effect)
 
 
 def _capitalize(sentence: str) -> str:

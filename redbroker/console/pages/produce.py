@@ -47,9 +47,9 @@ async def produce(request: Request) -> Response:
         return render_page(request, "messages/produce.html", topic=topic, fault="", **initial_fields)
     fields = EMPTY_FORM | await read_form(request)
     try:
-        return await _send_and_redirect(
-            request, topic, parse_record(fields), _parse_partition(topic, fields["partition"])
-        )
+        record = parse_record(fields)
+        partition = _parse_partition(topic, fields["partition"])
+        return await _send_and_redirect(request, topic, record, partition)
     except (UsageError, KafkaError) as error:
         typed_fields: dict[str, Any] = {field: fields[field] for field in EMPTY_FORM}
         return render_page(
@@ -86,11 +86,11 @@ async def _send_and_redirect(request: Request, topic: Topic, record: Record, par
     return RedirectResponse(f"/topics/{topic.name}/messages/{sent.partition}/{sent.offset}?sent=1", 303)
 
 
-def _parse_partition(topic: Topic, text: str) -> int | None:
+def _parse_partition(topic: Topic, field_value: str) -> int | None:
     """Return the partition in a field, or None if it is empty. Raise `UsageError` if the topic has no such one."""
-    if not text:
+    if not field_value:
         return None
-    partition = int(text) if re.fullmatch(r"\d{1,9}", text, re.ASCII) else -1
+    partition = int(field_value) if re.fullmatch(r"\d{1,9}", field_value, re.ASCII) else -1
     if not 0 <= partition < topic.partitions:
         raise UsageError(topic.partition_error(partition))
     return partition
@@ -108,25 +108,25 @@ def parse_record(fields: dict[str, str]) -> Record:
     return Record(offset=0, timestamp=0, key=key, value=value, headers=parse_headers(fields["headers"]))
 
 
-def parse_bytes(text: str, input_format: str, field_name: str) -> bytes:
+def parse_bytes(field_value: str, input_format: str, field_name: str) -> bytes:
     """Return the bytes of a field in the format `text`, `json` or `base64`. Raise `UsageError` if it is invalid."""
-    text = text.replace("\r\n", "\n")  # browsers change the ends of lines
+    field_value = field_value.replace("\r\n", "\n")  # browsers change the ends of lines
     if input_format == "base64":
         try:
-            return b64decode("".join(text.split()), validate=True)
+            return b64decode("".join(field_value.split()), validate=True)
         except Base64Error as error:
             raise UsageError(f"The {field_name} is not Base64: {error}.") from None
     if input_format == "json":
         try:
-            orjson.loads(text)
+            orjson.loads(field_value)
         except ValueError as error:
             raise UsageError(f"The {field_name} is not JSON: {error}.") from None
-    return text.encode()
+    return field_value.encode()
 
 
-def parse_headers(text: str) -> list[tuple[str, bytes | None]]:
+def parse_headers(field_value: str) -> list[tuple[str, bytes | None]]:
     """Return the headers of lines: `name: text`, `name:: Base64`, or only `name` for null."""
-    lines = [line for line in text.splitlines() if line.strip()]
+    lines = [line for line in field_value.splitlines() if line.strip()]
     if len(lines) > HEADERS_MAX:
         raise UsageError(f"The message has more than {HEADERS_MAX:,} headers.")
     headers: list[tuple[str, bytes | None]] = []

@@ -50,9 +50,8 @@ async def show_quotas(
         names = [name or DEFAULT_ENTITY for name in entity if name is not None]
         if any(listing.matches(name) for name in names):
             matching_entities.append(entity)
-    entities = listing.select_page(
-        sorted(matching_entities, key=lambda entity: [(name is None, name) for name in entity])
-    )
+    matching_entities.sort(key=lambda entity: [(name is None, name) for name in entity])  # None comes last
+    entities = listing.select_page(matching_entities)
     return render_page(
         request,
         "security/quotas.html",
@@ -101,9 +100,9 @@ def compute_user_limits(fields: Mapping[str, bytes], user: str) -> list[tuple[st
     return [(client_id, limits) for client_id, limits in rows if limits]
 
 
-def parse_quota_field(entity: QuotaEntity, key: str, text: str) -> float:
+def parse_quota_field(entity: QuotaEntity, key: str, field_value: str) -> float:
     """Return the amount in a field. Raises `UsageError` if the entity cannot have it."""
-    value = parse_quota(text, key, format_field_label)
+    value = parse_quota(field_value, key, format_field_label)
     if key not in get_quota_fields(entity):
         whom = "an address" if key in IP_KEYS else "a user or a client id"
         raise UsageError(f"{format_field_label(QUOTA_NAMES[key])} is a quota only for {whom}")
@@ -162,14 +161,14 @@ async def show_quota_form(
     """
     entity, values = await load_entity_to_change(request)
     await load_security(request, Permission.DESCRIBE_CONFIGS_CLUSTER)
-    texts = format_quotas(values)
+    stored_fields = format_quotas(values)
     return render_page(
         request,
         "security/quota.html",
         get_http_status(error),
         entity=entity,
         names=get_quota_fields(entity).values(),
-        form=form or texts | {f"was-{name}": text for name, text in texts.items()},
+        form=form or stored_fields | {f"was-{name}": amount for name, amount in stored_fields.items()},
         error=format_error(error),
     )
 
@@ -186,9 +185,9 @@ async def change_quotas(request: Request) -> Response:
     values: dict[str, float | None] = {}
     try:
         for key, name in get_quota_fields(entity).items():
-            text = form.get(name, "").strip()
-            if text != form.get(f"was-{name}", ""):
-                values[key] = parse_quota_field(entity, key, text) if text else None
+            amount = form.get(name, "").strip()
+            if amount != form.get(f"was-{name}", ""):
+                values[key] = parse_quota_field(entity, key, amount) if amount else None
         if not values:
             raise UsageError("no limit was changed")
     except UsageError as error:

@@ -160,10 +160,10 @@ def _parse_corrected_value(form: Mapping[str, str]) -> bytes | None:
     return parse_bytes(form["value"], form.get("value_as", "text"), "value")
 
 
-def _parse_counts(text: str) -> Counter[str]:
+def _parse_counts(counts_json: str) -> Counter[str]:
     """Parse the counts of the earlier requests, a JSON object. If it is missing or invalid, there are none."""
     try:
-        counts: Any = orjson.loads(text or "{}")
+        counts: Any = orjson.loads(counts_json or "{}")
         return Counter({str(name): int(count) for name, count in counts.items()})
     except (ValueError, TypeError, AttributeError):
         return Counter()

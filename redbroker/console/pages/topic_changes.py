@@ -100,11 +100,11 @@ async def add_partitions(request: Request) -> Response:
     """Raise the number of partitions to the field `count`: `POST /topics/NAME/partitions`."""
     topic = await load_topic(request, Permission.ALTER_TOPIC, change=True)
     form = await read_form(request)
-    text = form.get("count", "").strip()
+    typed_count = form.get("count", "").strip()
     try:
-        if not re.fullmatch(r"\d{1,9}", text, re.ASCII):
-            raise UsageError(f"{text!r} is not a number of partitions.")
-        await topics.add_partitions(get_cluster(request), topic.name, int(text))
+        if not re.fullmatch(r"\d{1,9}", typed_count, re.ASCII):
+            raise UsageError(f"{typed_count!r} is not a number of partitions.")
+        await topics.add_partitions(get_cluster(request), topic.name, int(typed_count))
     except (KafkaError, UsageError) as error:
         return await render_change_forms(request, failed="partitions", error=error)
     return RedirectResponse(f"/topics/{topic.name}/partitions", 303)
@@ -132,12 +132,12 @@ def require_same_topic(topic: Topic, form: Mapping[str, str]) -> None:
         raise UsageError(f"{topic.name} was created again meanwhile. So nothing was deleted; preview again.")
 
 
-def parse_targets(topic: Topic, text: str) -> dict[int, int]:
+def parse_targets(topic: Topic, field_value: str) -> dict[int, int]:
     """Read `PARTITION:OFFSET PARTITION:OFFSET …`, as the preview has written it."""
-    if not re.fullmatch(r"(\d{1,9}:\d{1,18} ?)*", text, re.ASCII):
+    if not re.fullmatch(r"(\d{1,9}:\d{1,18} ?)*", field_value, re.ASCII):
         raise UsageError("The form is damaged. Preview the deletion again.")
     targets = {}
-    for pair in text.split():
+    for pair in field_value.split():
         partition, _, offset = pair.partition(":")
         targets[int(partition)] = int(offset)
     if targets and max(targets) >= topic.partitions:

@@ -74,19 +74,19 @@ async def create(request: Request) -> Response:
     return RedirectResponse(f"/topics/{name}", 303)
 
 
-def parse_partition_count(text: str) -> int | None:
+def parse_partition_count(field_value: str) -> int | None:
     """Return a number of partitions; None if the field is empty."""
-    if not text.strip():
+    if not field_value.strip():
         return None
-    if not re.fullmatch(r"\d{1,9}", text.strip(), re.ASCII):
-        raise UsageError(f"{text!r} is not a number of partitions.")
-    return int(text)
+    if not re.fullmatch(r"\d{1,9}", field_value.strip(), re.ASCII):
+        raise UsageError(f"{field_value!r} is not a number of partitions.")
+    return int(field_value)
 
 
-def parse_configs(text: str) -> dict[str, str]:
+def parse_configs(field_value: str) -> dict[str, str]:
     """Read configs, one `NAME=VALUE` per line, for example `retention.ms=7d`."""
     configs = {}
-    for line in filter(None, map(str.strip, text.splitlines())):
+    for line in filter(None, map(str.strip, field_value.splitlines())):
         name, equals, value = line.partition("=")
         if not equals:
             raise UsageError(f"{line!r} is not a config. Write NAME=VALUE, one per line.")

@@ -50,7 +50,7 @@ class Pattern:
     """Loads what `matches` needs for these records. Raises KafkaError if it cannot."""
 
 
-EVERYTHING = Pattern(lambda data, start: start if start < len(data) else -1, lambda record: True)
+EVERYTHING = Pattern(find=lambda data, start: start if start < len(data) else -1, matches=lambda record: True)
 """Matches all records."""
 
 

@@ -143,9 +143,9 @@ class QuorumState:
         )
 
     @classmethod
-    def from_json(cls, text: str | bytes) -> QuorumState:
+    def from_json(cls, state_json: str | bytes) -> QuorumState:
         """Build a state from the JSON that `to_json` has returned. Fields that an older version lacks get defaults."""
-        fields: dict[str, Any] = json.loads(text)
+        fields: dict[str, Any] = json.loads(state_json)
         return cls(
             cluster_id=fields["cluster_id"],
             voters={int(voter): address for voter, address in fields["voters"].items()},

@@ -192,7 +192,7 @@ def configure_topology(topology: Topology, topics: Mapping[str, KnownTopic]) -> 
 
 
 def list_task_partitions(tasks: Iterable[Task], sources: Mapping[str, Mapping[str, int]]) -> dict[str, list[int]]:
-    """Return the partitions that these tasks read, by topic. `sources` is the result of `StreamsGroup.collect_sources`."""
+    """Return the partitions that these tasks read, by topic. `sources` is from `StreamsGroup.collect_sources`."""
     partitions_by_topic: dict[str, list[int]] = {}
     for subtopology, partition in sorted(tasks):
         for topic, partition_count in sources[subtopology].items():

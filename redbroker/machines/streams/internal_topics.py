@@ -60,7 +60,7 @@ class PartitionsError(Exception):
 
 
 def configure(topology: Topology, partitions: Mapping[str, int]) -> Configured:
-    """Apply a topology that has passed `check` to the existing topics, whose `partitions` are given by name.
+    """Apply a topology that has passed `check_topology` to the existing topics, given as `partitions` by name.
 
     Missing topics and wrong numbers of partitions become the `problem` of the result. Raises STREAMS_INVALID_TOPOLOGY
     if the source topics exist, but do not determine all partitions.

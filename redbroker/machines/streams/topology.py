@@ -212,7 +212,8 @@ def check_topology(topology: Topology) -> None:
 def check_names(topology: Topology) -> None:
     """Raise STREAMS_INVALID_TOPOLOGY if the topology has a reserved or invalid topic name.
 
-    This is the first part of `check`. Kafka checks the permissions for the topics after it, and before the other parts.
+    This is the first part of `check_topology`. Kafka checks the permissions for the topics after it, and before the
+    other parts.
     """
     names = topology.all_topic_names
     if reserved := names & RESERVED_TOPICS:

@@ -107,7 +107,7 @@ async def resend(
         try:
             await run.send_span(starts, ends, deadline_s)
         except KafkaError as error:
-            note = f"{format_count(outcome.sent.total(), 'letter')} resent. To continue, repeat this."
+            note = f"{format_count(outcome.sent.total(), 'dead letter')} resent. To continue, repeat this."
             if run.chunk:
                 note += f" It may send up to {len(run.chunk)} twice."
             error.add_note(note)
@@ -299,7 +299,7 @@ async def _hold_lease(sender: Sender) -> AsyncIterator[None]:
 
     if wait_ms := await sender.lease():
         raise BusyError(
-            f"Another process resends letters of {sender.topic.name}; fix: wait until it ends."
+            f"Another process resends dead letters of {sender.topic.name}; fix: wait until it ends."
             f" If it was killed, repeat this in {wait_ms / 1_000:.0f} s."
         )
     renewal = asyncio.create_task(keep_renewing())

@@ -135,14 +135,14 @@ class RedisSender:
         batch = _build_job_batch(job, job_id)
         if reuses_id:
             await delayed.forget(topic, UNIQUE_PARTITION, job_id)
-        due_at_once = 0
+        due_ms = 0  # in the past, so the job is due at once
         add = partial(
             delayed.add,
             topic,
             UNIQUE_PARTITION,
             queue,
             batch,
-            due_at_once,
+            due_ms=due_ms,
             id=job_id,
             unique=read_unique_key(job),
             ended=job_id if reuses_id else "",
@@ -171,7 +171,8 @@ class PortSender:
         other_lease_ms = await self._request_mark_resent(letters=structs)
         if other_lease_ms:
             raise UsageError(
-                f"This command was away for too long, and another process resends letters of {self.topic.name} now."
+                f"This command was away for too long, and another process resends dead letters of"
+                f" {self.topic.name} now."
                 f" It may send {len(positions)} of them twice."
             )
 

@@ -147,14 +147,15 @@ def describe_acks_all(durability: Durability) -> str:
     """Say which copies acks=all waits for, and what happens if one is missing."""
     copies = durability.replication_factor
     if durability.source == "voters":
-        copies_needed = durability.copies_default
+        copies_needed = durability.copies_default  # for topics that do not set min.insync.replicas
         description = f"waits for all copies in sync, at least {copies_needed}"
         if copies > copies_needed:
             description += f": writes continue if {copies - copies_needed} of {copies} copies fail"
         return description
+    # The advice says whether writes stop while a copy is missing, and that continuing risks records in a failover.
+    advice = durability.format_copies_advice()
     if not durability.waits_for_all or copies == 1:
-        return f"waits for {durability}{durability.format_copies_advice()}"
-    return (
-        f"waits for all copies{durability.format_copies_advice()}. With voters, they continue without this risk (redbroker cluster);"
-        " managed Redis does not allow voters"
-    )
+        awaited_copies = str(durability)
+        return f"waits for {awaited_copies}{advice}"
+    voters_advice = "With voters, they continue without this risk (redbroker cluster)"  # "they" are the writes
+    return f"waits for all copies{advice}. {voters_advice}; managed Redis does not allow voters"

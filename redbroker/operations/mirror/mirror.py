@@ -276,13 +276,11 @@ class Mirror:
         has_caught_up = bool(self._kafka_ends) and not was_behind
         self._kafka_ends = await self._source.load_end_offsets(positions)
         if has_caught_up and not self._has_caught_up and not self._is_finishing and self.topics:
-            log.info(
-                "All records and offsets of %s are copied. New ones follow.", format_count(len(self.topics), "topic")
-            )
+            topics_phrase = format_count(len(self.topics), "topic")
+            log.info("All records and offsets of %s are copied. New ones follow.", topics_phrase)
         elif was_behind:
-            self._log.add(
-                "left", logging.INFO, "%s left to copy.", format_count(self._count_uncopied_offsets(), "record")
-            )
+            records_phrase = format_count(self._count_uncopied_offsets(), "record")
+            self._log.add("left", logging.INFO, "%s left to copy.", records_phrase)
         self._has_caught_up = has_caught_up
 
     async def _refresh_topics(self) -> None:

@@ -194,7 +194,8 @@ class Source:
                 try:
                     headers = message.headers() or ()
                 except (SystemError, UnicodeDecodeError):
-                    reason = f"record {format_record_position(*partition, message.offset())} has a header whose name is not UTF-8"
+                    position = format_record_position(*partition, message.offset())
+                    reason = f"record {position} has a header whose name is not UTF-8"
                     polled.errors[partition] = KafkaError(ErrorCode.INVALID_RECORD, reason)
                     continue
                 _, time_ms = message.timestamp()

@@ -11,7 +11,6 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from itertools import dropwhile
 from typing import TypeVar
 
 from redbroker.base.durations import Span, convert_to_unit
@@ -331,8 +330,8 @@ def _list_sources(
 ) -> list[SourcedValue]:
     """Return each value that one of these broker configs has, the strongest first: dynamic, static, default.
 
-    As in Kafka, the list begins with the config `first_name` (by default, the first synonym). Stronger values are left
-    out, and the list is empty if that config has no value.
+    As in Kafka, the list is cut so that it begins with the strongest value of the config `first_name`, which defaults
+    to the first synonym. If that config has no value, the list is empty.
     """
     names = [synonym.name for synonym in synonyms]
     configs = [BROKER_CONFIGS[name] for name in names if name in BROKER_CONFIGS]
@@ -345,4 +344,7 @@ def _list_sources(
     sources = []
     for level, values in values_by_level.items():
         sources += [SourcedValue(name, values[name], level) for name in names if name in values]
-    return list(dropwhile(lambda source: source.name != (first_name or names[0]), sources))
+    for index, source in enumerate(sources):
+        if source.name == (first_name or names[0]):
+            return sources[index:]
+    return []
