@@ -247,7 +247,15 @@ class RedBroker(StreamSources):
             topics[topic_name] = topic
         if dlq is True:
             dlq = f"{name}.dlq"
-        options = QueueOptions(topics[name], tuple(topics.values()), lock_ms, keep_ms, retry, dlq or None, value)
+        options = QueueOptions(
+            topic=topics[name],
+            levels=tuple(topics.values()),
+            lock_ms=lock_ms,
+            keep_ms=keep_ms,
+            retry=retry,
+            dlq=dlq or None,
+            value_type=value,
+        )
         queue = Queue[V](self._sender, options, concurrency, drain_s)
         for topic in topics.values():
             self._declared.add_topic(topic)

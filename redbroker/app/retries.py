@@ -12,7 +12,7 @@ the state of its attempts:
     redbroker-due-ms            time of the next attempt; in retry topics only
     redbroker-group             group whose handler failed
     redbroker-origin            topic/partition/offset/timestamp in ms of the original record
-    redbroker-cause             class and text of the exception
+    redbroker-cause             class and message of the exception
     redbroker-traceback         end of the traceback; in dead letters only
 """
 

@@ -107,7 +107,7 @@ class Handler:
         self._clock = clock or Clock()
         self._is_cancelled = is_cancelled
         self._context_type = kind
-        self.is_async = any(map(inspect.iscoroutinefunction, layers))  # then it runs in the event loop
+        self.is_async = any(map(inspect.iscoroutinefunction, layers))  # an async one runs in the event loop
         self._awaiting_tasks = set[asyncio.Task[Any] | None]()  # they await what a sync function has returned
         self.value_type: Any = Parameter.empty
         """The annotation of the value, if there is one."""
@@ -122,7 +122,7 @@ class Handler:
         self._bind = self._bind_value_and_context if signature is None else signature.bind
         self._loop_hooks = [hook for hook in hooks if self.is_async or hook.is_async]
         self._sync_hooks = [hook for hook in hooks if hook not in self._loop_hooks]
-        self._is_bare = not (timeout_s or self._loop_hooks)  # then a call needs no context managers
+        self._is_bare = not (timeout_s or self._loop_hooks)  # a bare call needs no context managers
         self._threads = threads or Threads()
         self._in_child = in_child
 
@@ -185,8 +185,8 @@ class Handler:
         """Raise RuntimeError if too many calls still run after `timeout_s`."""
         if self._threads.late_call_count >= LATE_CALLS_MAX:
             raise RuntimeError(
-                f"{self._threads.late_call_count} calls of {self.name} still run after timeout_s, and threads cannot be cancelled."
-                " Fix: set a timeout in the client that the handler waits for."
+                f"{self._threads.late_call_count} calls of {self.name} still run after timeout_s, and threads cannot"
+                " be cancelled. Fix: set a timeout in the client that the handler waits for."
             )
 
     # --- inside --------------------------------------------------------------------------------------------------

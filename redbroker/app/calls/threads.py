@@ -59,7 +59,7 @@ class Threads:
     async def run(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run a call in a thread with the caller's context, and return its result or raise its exception.
 
-        A cancellation ends the wait, but does not stop the call. Until that ends, it counts in `late`.
+        A cancellation ends the wait, but does not stop the call. Until that ends, it counts in `late_call_count`.
         """
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Any] = loop.create_future()

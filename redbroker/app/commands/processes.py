@@ -120,8 +120,9 @@ class Processes:
         return bool(self._first_signal_s or self._exit_code)
 
     def _on_signal(self, signal_number: int, _: object) -> None:
-        """Ask all children to stop. If this signal comes more than `DUPLICATE_SIGNAL_S` after the first one, kill them."""
-        now_s = time.monotonic()  # only once: on a busy machine, this call can take longer than SAME_S
+        """Ask all children to stop. Kill them if this signal comes over `DUPLICATE_SIGNAL_S` after the first one."""
+        # Read the clock only once: on a busy machine, this method can take longer than `DUPLICATE_SIGNAL_S`.
+        now_s = time.monotonic()
         self._first_signal_s = self._first_signal_s or now_s
         for child in self._children:
             child.stop()

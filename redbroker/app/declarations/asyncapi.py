@@ -11,7 +11,7 @@ from types import NoneType
 from typing import TYPE_CHECKING, Any, get_origin
 
 from redbroker.app.values.json_schemas import as_draft_7, written_schema
-from redbroker.app.values.value_types import fields_of, members_of, text_of
+from redbroker.app.values.value_types import fields_of, format_type, members_of
 from redbroker.schemas.protobuf import Protobuf
 from redbroker.streams.values.windowed_key import WindowedKey
 
@@ -64,7 +64,7 @@ class Document:
             if value_encoding.schema or not all(map(fields_of, message_types)):
                 message_types = [topic.value_type]  # only a union of record classes has a message for each member
             for message_type in message_types:
-                type_name = text_of(message_type)
+                type_name = format_type(message_type)
                 content = self._describe_encoding(f"{name}.{type_name}", message_type, value_encoding)
                 description = _read_docstring(message_type) if fields_of(message_type) else None
                 bindings = _kafka_bindings(key=key_payload)
@@ -151,7 +151,7 @@ class Document:
         if isinstance(selector, str):
             name += f".{selector}"
         elif selector is not Any:
-            name += f".{text_of(selector)}"
+            name += f".{format_type(selector)}"
         message = self._message_references.get((topic, selector))
         self._unread_topics.discard(topic)
         key = _make_unique_key(name, self._operations)

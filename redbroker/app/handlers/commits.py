@@ -60,13 +60,19 @@ class OwnedPartition:
     __slots__ = ("committed", "count_below_offset", "deliveries", "marked_batch_end", "offset")
 
     def __init__(self, offset: int, deliveries: dict[int, int], count_below_offset: int) -> None:
-        """`deliveries` has a count by offset, from the last commit. The count 0 marks the last record of a batch."""
-        self.offset = offset  # the one to commit
+        """Begin with what the previous owner has committed.
+
+        offset              the offset to commit if no further record is done
+        deliveries          how often unfinished records were delivered, by offset. A count of 0 is a mark instead:
+                            a handler had begun a batch that ends at this offset, and may have died of any record in it
+        count_below_offset  for records below this offset, each delivery is counted in a commit before the handler runs
+        """
+        self.offset = offset
         # How often each record that is not done was delivered, by offset.
         self.deliveries = {record_offset: count for record_offset, count in deliveries.items() if count}
         batch_marks = deliveries.keys() - self.deliveries.keys()
-        self.marked_batch_end = max(batch_marks, default=NO_OFFSET)  # the last offset of a marked batch
-        self.count_below_offset = count_below_offset  # deliveries of records below this offset are committed
+        self.marked_batch_end = max(batch_marks, default=NO_OFFSET)  # the last offset of an unfinished batch
+        self.count_below_offset = count_below_offset
         self.committed: tuple[int, str] | None = None  # offset and metadata of this member's last commit
 
 

@@ -7,7 +7,7 @@ from types import NoneType
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from redbroker.app.calls.handler import Handler
-from redbroker.app.values.value_types import differs, text_of
+from redbroker.app.values.value_types import differs, format_type
 from redbroker.base.callables import is_decorated
 
 if TYPE_CHECKING:
@@ -46,17 +46,21 @@ class EventGroup:
         ValueError if the group has a handler for it already, and RuntimeError if the app is running.
         """
         if kind is not None and kind not in self._types.members:
-            type_names = ", ".join(map(text_of, self._types.members))
-            raise TypeError(f"{text_of(kind)} is not a type of this topic. Fix: call on(…) with one of {type_names}.")
+            type_names = ", ".join(map(format_type, self._types.members))
+            raise TypeError(
+                f"{format_type(kind)} is not a type of this topic. Fix: call on(…) with one of {type_names}."
+            )
         member = kind or NoneType
-        name = text_of(kind)
+        name = format_type(kind)
 
         def register(function: Callable[..., Any]) -> Callable[..., Any]:
             handler = Handler(function)
             if member in self._handlers:
                 raise ValueError(f"The group has a handler for {name} already. Fix: use another group.")
             if differs(member, handler.value_type) and not is_decorated(function):
-                raise TypeError(f"{handler.name} takes {text_of(handler.value_type)}. Fix: annotate it with {name}.")
+                raise TypeError(
+                    f"{handler.name} takes {format_type(handler.value_type)}. Fix: annotate it with {name}."
+                )
             self._before_handler(self)
             self._handlers[member] = function
             return function

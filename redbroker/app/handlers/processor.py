@@ -24,7 +24,7 @@ from redbroker.app.retries import History, build_failure_headers, find_earlier_a
 from redbroker.app.sending.copies import ByteSender, send_copy, send_to_dlq
 from redbroker.app.sending.result_buffer import ResultBuffer
 from redbroker.app.sending.sender import Sender
-from redbroker.app.values.value_types import text_of
+from redbroker.app.values.value_types import format_type
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import format_error, format_error_location
 from redbroker.base.retry_topics import choose_retry_topic
@@ -174,7 +174,7 @@ class RecordProcessor:
     def _log_unhandled(self, event_type: Any, record: ConsumerRecord) -> None:
         """Log once for each type that it has no handler. A string is the name of a type that the topic lacks."""
         is_undeclared = isinstance(event_type, str)
-        type_name = repr(event_type[:100]) if is_undeclared else text_of(event_type)
+        type_name = repr(event_type[:100]) if is_undeclared else format_type(event_type)
         if type_name in self._logged_types or len(self._logged_types) >= LOGGED_TYPES_MAX:
             return
         self._logged_types.add(type_name)

@@ -108,7 +108,14 @@ class SubscriptionRunner(Runner, RebalanceListener):
             restart_positions=restart_positions,
         )
         topic = subscription.topic.name
-        self._chain = Chain(topic, subscription.group, self._clock, self._is_cancelled, instance.failures, hooks)
+        self._chain = Chain(
+            topic=topic,
+            group=subscription.group,
+            clock=self._clock,
+            is_cancelled=self._is_cancelled,
+            failures=instance.failures,
+            hooks=hooks,
+        )
         processor_class = RecordProcessor if subscription.batch is None else BatchProcessor
         self.processor = processor_class(
             subscription, self.consumer, commits=self.commits, sender=sender, chain=self._chain, buffer=self.buffer

@@ -75,9 +75,8 @@ class Host:
                 " test it with a real server, as the pytest fixture `redbroker_storage` starts one."
             )
         if for_thread and self._shared_connection is not None:  # it belongs to the event loop of the caller
-            instance = Instance(
-                self.declared, Connection(self._shared_connection.settings, client_id=self._shared_connection.client_id)
-            )
+            own_connection = Connection(self._shared_connection.settings, client_id=self._shared_connection.client_id)
+            instance = Instance(self.declared, own_connection)
         else:
             instance = self.new_instance()
         await self.start(instance, only_sends=True, for_thread=for_thread)

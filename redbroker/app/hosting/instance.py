@@ -281,7 +281,16 @@ class Instance:
             )
             factories.append(make_runner)
         for queue, worker in self._workers:
-            factories.append(partial(QueueRunner, queue, worker, self, sender, declared.hooks.job, self._processes))
+            make_queue_runner = partial(
+                QueueRunner,
+                queue,
+                worker,
+                instance=self,
+                sender=sender,
+                hooks=declared.hooks.job,
+                processes=self._processes,
+            )
+            factories.append(make_queue_runner)
         if declared.relay is not None:
             factories.append(declared.relay)
         if declared.topology.nodes:
@@ -289,13 +298,13 @@ class Instance:
 
             factories.append(
                 lambda: StreamRunner(
-                    declared.topology,
-                    declared.application_id,
-                    self.connection,
-                    sender.clock,
-                    declared.config,
-                    consumer_settings,
-                    self._create_topics,
+                    topology=declared.topology,
+                    application_id=declared.application_id,
+                    connection=self.connection,
+                    clock=sender.clock,
+                    config=declared.config,
+                    settings=consumer_settings,
+                    create_topics=self._create_topics,
                 )
             )
         return factories

@@ -28,21 +28,23 @@ class AwaitedJob:
     `is_new` is false if a job with the same `unique` key was there already. That one may store no result.
     """
 
-    def __init__(self, sender: Sender, queue: str, place: RecordLocation, *, is_new: bool) -> None:
+    def __init__(self, sender: Sender, queue: str, location: RecordLocation, *, is_new: bool) -> None:
         self._sender = sender
         self._queue = queue
-        self._place = place
+        self._location = location
         self._stores_result = is_new
 
     async def find_error_if_gone(self) -> bytes | None:
         """Return an encoded error that says why no result can come any more, or None if one can. Raises KafkaError."""
         try:
-            reason = await get_queue_store(self._sender, self._queue).find(*self._place, is_known=self._stores_result)
+            reason = await get_queue_store(self._sender, self._queue).find(
+                *self._location, is_known=self._stores_result
+            )
         except KafkaError as error:
             if error.code not in TOPIC_DELETED_CODES:
                 raise
             reason = "lost"
         if reason:
-            return encode_no_result(self._place.id, self._queue, reason)
+            return encode_no_result(self._location.id, self._queue, reason)
         self._stores_result = True  # the next call need not check that again
         return None

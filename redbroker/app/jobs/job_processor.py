@@ -128,22 +128,23 @@ class JobProcessor:
         }
         self._single_callee = self._callees.get(ONLY)  # None in a queue with functions
         self._unknown_since_ms = dict[str, int]()  # for each reason why a call was unknown, when it first occurred
-        self._returned_count = 0
-        self._last_returned_ms = 0
+        self._unknown_job_count = 0
+        self._last_unknown_job_ms = 0
         self.running_attempts = set[Attempt]()
         """The attempts at jobs with `result=` that run now."""
 
     @property
     def unknown_job_count(self) -> int:
-        """How many jobs this process has lately left to another version of the app.
+        """How often this process has lately put a job back into the queue because it does not know the job's call.
 
-        Reading it resets the count if no job was returned for twice the longest delay.
+        Such jobs wait for another version of the app. The fetcher allows that many more jobs in flight, so that they
+        do not block the others. Reading this resets it to 0 if there was none for twice `UNKNOWN_DELAY_MS_MAX`.
         """
-        if self._returned_count:
-            quiet_ms = self._sender.clock.now_ms() - self._last_returned_ms
+        if self._unknown_job_count:
+            quiet_ms = self._sender.clock.now_ms() - self._last_unknown_job_ms
             if quiet_ms > 2 * UNKNOWN_DELAY_MS_MAX:
-                self._returned_count = 0
-        return self._returned_count
+                self._unknown_job_count = 0
+        return self._unknown_job_count
 
     async def process(self, job: LockedJob, span: Any) -> None:
         """Decode a job, call its function, and finish the job: as succeeded, for a retry, or as a dead letter.
@@ -242,10 +243,10 @@ class JobProcessor:
 
     def _return_unknown_job(self, job: LockedJob, reason: str) -> None:
         """Return a job to the queue for another version of the app, after a delay. It loses no attempt."""
-        self._returned_count += 1
-        self._last_returned_ms = self._sender.clock.now_ms()
+        self._unknown_job_count += 1
+        self._last_unknown_job_ms = self._sender.clock.now_ms()
         # The delay grows in whole seconds, because neighbouring jobs with the same delay are stored together.
-        extra_delay_ms = self._returned_count // 1000 * 1000
+        extra_delay_ms = self._unknown_job_count // 1000 * 1000
         self._reporter.note_error(job, reason)
         job.finish("return", min(UNKNOWN_DELAY_MS + extra_delay_ms, UNKNOWN_DELAY_MS_MAX))
 
@@ -312,7 +313,7 @@ class JobProcessor:
             history = parse_origin(record._replace(headers=()))
         history = history._replace(attempts=attempts - 1)
         if self._queue.dlq is not None:
-            await send_to_dlq(self._sender, self._queue.dlq, record, error, self._queue.name, history)
+            await send_to_dlq(self._sender, self._queue.dlq, record, error, group=self._queue.name, before=history)
         else:
             log.error(
                 "%s failed for the last time. To keep such jobs, set dlq=True. The error: %s%s",

@@ -45,9 +45,9 @@ async def prepare_kafka_group(
     if targets:
         attempts = max(queue.retry.attempts, *(target.retry.attempts for target in targets))
         # If the process of the last attempt dies, one more delivery stores the dead letter.
-        needed_configs[DELIVERY_LIMIT] = str(
-            max(DELIVERY_LIMIT_MIN, attempts + 1, int(stored_configs.get(DELIVERY_LIMIT, 0)))
-        )
+        needed_limit = max(DELIVERY_LIMIT_MIN, attempts + 1)
+        stored_limit = int(stored_configs.get(DELIVERY_LIMIT, 0))
+        needed_configs[DELIVERY_LIMIT] = str(max(needed_limit, stored_limit))
         needed_configs["share.record.lock.duration.ms"] = str(queue.lock_ms)
     try:
         if changed_configs := dict(needed_configs.items() - stored_configs.items()):

@@ -334,7 +334,7 @@ class Queue(Generic[V]):
             job_headers.append((UNIQUE_HEADER, unique))
         headers = (*headers, *job_headers)
 
-        place = None  # it stays unknown if the job is buffered, and with acks=0
+        location = None  # it stays unknown if the job is buffered, and with acks=0
         if start.is_later or unique:
             record = await self.sender.encode(topic, value, key=key, headers=headers)
             store_job = functools.partial(
@@ -347,24 +347,24 @@ class Queue(Generic[V]):
                 origin=origin,
             )
             if buffer is None:
-                place = await store_job()
+                location = await store_job()
             else:
                 buffer.add_delayed_job(DelayedJob(record.nbytes, store_job))
         else:
             sent = await self._append_job(topic, value, key, headers)
             if sent.offset >= 0:
-                place = RecordLocation(self.sender.engine.topics.all()[topic], sent.partition, job_id, sent.offset)
+                location = RecordLocation(self.sender.engine.topics.all()[topic], sent.partition, job_id, sent.offset)
             if origin is not None and buffer is None:
-                await self._waiting_jobs.register(job_id, origin, place)
+                await self._waiting_jobs.register(job_id, origin, location)
             elif origin is not None and buffer is not None:
-                store_state = functools.partial(self._waiting_jobs.register, job_id, origin, place=None)
+                store_state = functools.partial(self._waiting_jobs.register, job_id, origin, location=None)
                 buffer.add_delayed_job(DelayedJob(0, store_state))  # it adds no bytes to the buffer
 
-        stored_id = job_id if place is None else place.id  # that of an earlier job, if that has the same `unique`
+        stored_id = job_id if location is None else location.id  # that of an earlier job, if that has the same `unique`
         is_new = stored_id == job_id
         if origin is None:
             return SentJob(stored_id, is_new=is_new)
-        awaited = None if place is None else AwaitedJob(self.sender, self.name, place, is_new=is_new)
+        awaited = None if location is None else AwaitedJob(self.sender, self.name, location, is_new=is_new)
         return SentJob(stored_id, self.sender, self.name, origin.function, is_new=is_new, awaited=awaited)
 
     def _build_origin(self, value: V, start: StartTime, result: bool | Duration) -> Origin:

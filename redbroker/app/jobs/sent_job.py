@@ -65,11 +65,11 @@ class JobStatus:
 
 
 class LoadedJob(NamedTuple):
-    """What is stored of a job. `place` is None if it is unknown or not needed, or if the topic is gone."""
+    """What is stored of a job. `location` is None if it is unknown or not needed, or if the topic is gone."""
 
     state: StoredJob
     origin: Origin
-    place: RecordLocation | None
+    location: RecordLocation | None
 
 
 class SentJob(Generic[R]):
@@ -155,9 +155,8 @@ class SentJob(Generic[R]):
         sender = self._get_sender()
         if not self._has_valid_id:
             return None
-        return await sender.calls.run_async(
-            partial(call_with_retries, self._load_status, REQUEST_TIMEOUT_S, setting="")
-        )
+        load_status = partial(call_with_retries, self._load_status, REQUEST_TIMEOUT_S, setting="")
+        return await sender.calls.run_async(load_status)
 
     async def cancel(self) -> bool:
         """Cancel the job. Return False if there is no such job, or if it has succeeded or failed.
@@ -222,17 +221,17 @@ class SentJob(Generic[R]):
         # A cancelled job needs its position even after its end, because `_cancel` may have to be finished.
         has_ended_by_itself = state.value is not None and not state.cancel
         if not origin.topic or has_ended_by_itself:
-            return LoadedJob(state, origin, place=None)
+            return LoadedJob(state, origin, location=None)
         topic = engine.topics.get(origin.topic)
         if topic is None or str(topic.id) != origin.topic_id:
             await engine.topics.reload()
             topic = engine.topics.get(origin.topic)
         if topic is None or str(topic.id) != origin.topic_id:
             state = state._replace(value=state.value or encode_no_result(self.id, state.queue, "lost"))
-            return LoadedJob(state, origin, place=None)
-        place = RecordLocation(topic, origin.partition, self.id, origin.offset, origin.unique)
-        self._awaited = AwaitedJob(self._get_sender(), state.queue, place, is_new=True)
-        return LoadedJob(state, origin, place)
+            return LoadedJob(state, origin, location=None)
+        location = RecordLocation(topic, origin.partition, self.id, origin.offset, origin.unique)
+        self._awaited = AwaitedJob(self._get_sender(), state.queue, location, is_new=True)
+        return LoadedJob(state, origin, location)
 
     async def _find_final_error(self) -> bytes | None:
         """Return the encoded error with which the wait for the result ends, or None if a result can still come.
@@ -298,7 +297,7 @@ class SentJob(Generic[R]):
         state = job.state
         if not state.cancel and (state.value or await self._find_error_if_gone(state)):
             return False
-        topic, partition, job_id, offset, unique = job.place or (None, 0, self.id, NO_OFFSET, "")
+        topic, partition, job_id, offset, unique = job.location or (None, 0, self.id, NO_OFFSET, "")
         store = get_queue_store(self._get_sender(), state.queue)
         return await store.cancel(topic, partition, job_id, offset=offset, unique=unique, keep_ms=job.origin.keep_ms)
 

@@ -74,29 +74,28 @@ class WaitingJobs:
             return RecordLocation(topic, partition, stored_id, unique=unique)
 
         try:
-            place = await call_with_retries(store_job, self._timeout_s)
+            location = await call_with_retries(store_job, self._timeout_s)
         except KafkaError as error:
-            partition = None
             failed_record = ProducerRecord(
-                record.topic, record.value, record.key, record.headers, partition, due_by_app_ms
+                record.topic, record.value, record.key, record.headers, partition=None, timestamp_ms=due_by_app_ms
             )
             raise DeliveryError(error.code, error.message, failed_record) from error
-        if origin is not None and place.id == id:
-            await self.register(id, origin, place)
-        return place
+        if origin is not None and location.id == id:
+            await self.register(id, origin, location)
+        return location
 
-    async def register(self, job_id: str, origin: Origin, place: RecordLocation | None) -> None:
+    async def register(self, job_id: str, origin: Origin, location: RecordLocation | None) -> None:
         """Store the first state of a job with `result=`, so that `app.job(id)` finds it.
 
-        `place` is None if it is unknown where the job is. The job itself is stored already, so an error is only logged.
+        `location` is None if it is unknown. The job itself is stored already, so an error is only logged.
         """
-        topic, partition, place_id, offset, unique = place or (None, 0, job_id, NO_OFFSET, "")
+        topic, partition, stored_id, offset, unique = location or (None, 0, job_id, NO_OFFSET, "")
         delay_ms = max(0, origin.due_ms - self._sender.clock.now_ms())
         store_state = partial(
             self.store.register,
             topic,
             partition,
-            place_id,
+            stored_id,
             offset,
             unique,
             function=origin.function,

@@ -61,7 +61,7 @@ def make_record_event(topic: TypedTopic[Any, Any], value: Any, *, key: Any = Non
         encode_value=encoders["value"],
         error_class=SerializationError,
     )
-    schemas = {schema.part: schema.text for schema in topic.schemas}
+    schemas = {schema.part: schema.source for schema in topic.schemas}
     return _make_event(secrets.token_hex(16), topic.name, key_bytes, value_bytes, headers, schemas=schemas)
 
 
@@ -109,7 +109,7 @@ def make_job_event(
 
 def _make_event(event_id: str, topic: str, key: Any, value: bytes | None, headers: Any, **details: Any) -> Event:
     """Return the row for an encoded record. Add the headers with the trace and the event's id, and hash its key."""
-    key, value, headers, _ = encode_record(topic, key, value, headers, None, None)
+    key, value, headers, _ = encode_record(topic, key, value, headers, encode_key=None, encode_value=None)
     tracing_api = load_opentelemetry()
     trace_headers = make_trace_headers(tracing_api) if tracing_api else ()
     id_header = (HEADER, f"{topic}/{event_id}".encode())
@@ -135,7 +135,7 @@ async def send_event(declared: Declarations, event: Event) -> None:
     parts = {part: bytes(data) for part, data in (("key", event.key), ("value", event.value)) if data is not None}
     for schema in topic.schemas:
         if schema.part in parts and schema.part in schema_sources:
-            id_prefix = await schema.head_for(schema_sources[schema.part], REGISTRY_S)
+            id_prefix = await schema.load_id_prefix(schema_sources[schema.part], REGISTRY_S)
             parts[schema.part] = id_prefix + parts[schema.part]
     key = parts.get("key")
     value = parts.get("value")

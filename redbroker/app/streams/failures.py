@@ -49,7 +49,9 @@ ONE_TO_ONE = (
 def check_failures(topic: str, on_failure: OnFailure | None, dlq: str | None) -> OnFailure:
     """Return what happens to failed records of a topic: by default "raise", or "dead-letter" if there is a `dlq`.
 
-    Raises ValueError if the arguments are wrong.
+    Raises ValueError if `on_failure` is unknown, if it is "dead-letter" without a `dlq`, or if `dlq` is the topic
+    itself. Raises TypeError if `dlq` is not a string, and `KafkaError` (INVALID_TOPIC_EXCEPTION) if it is not a valid
+    topic name.
     """
     if on_failure not in (None, "raise", "skip", "dead-letter"):
         raise ValueError(f"on_failure = {on_failure!r} is wrong: raise, skip or dead-letter.")

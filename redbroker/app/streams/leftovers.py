@@ -1,4 +1,4 @@
-"""Looks at what the version before has left in Redis, before another one starts: waiting records, and stored values."""
+"""Looks at what the previous version has left in Redis, before a new one starts: waiting records, and stored values."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def check_topic_is_drained(engine: Engine, previous: Application, name: st
     is_running = await _has_running_processes(engine, previous.id)
     if is_running and needs_stop:
         raise build_refusal(
-            previous.id, f"{problem}, and the version before still runs", "stop its processes first, or "
+            previous.id, f"{problem}, and the version before still runs", alternative="stop its processes first, or "
         )
     topic = await engine.topics.find(name)
     if topic is None:
@@ -50,14 +50,10 @@ async def check_topic_is_drained(engine: Engine, previous: Application, name: st
     results = await engine.log.bounds([(topic, partition) for partition in range(topic.partitions)])
     all_bounds = list(map(value_or_raise, results))
     call = engine.storage.call
-    unsent_count = 0
     for part in previous.parts:
-        if name in part.topics:
+        if name in part.topics:  # one subtopology reads the topic, with a task for each partition
             readers = _list_task_keys(engine, previous, part)
-        is_sender = any(operation.topic == name and operation.parents for operation in part.operations)
-        if is_sender and not is_running:
-            for sender in _list_task_keys(engine, previous, part):
-                unsent_count += await call(sender.outbox, "LLEN", sender.outbox)
+    unsent_count = 0 if is_running else await _count_unsent(engine, previous, name)
     for _ in range(POLLS if is_running else 1):
         offsets = await asyncio.gather(*(call(reader.task, "HGET", reader.task, f"in {name}") for reader in readers))
         waiting_count = unsent_count
@@ -70,8 +66,22 @@ async def check_topic_is_drained(engine: Engine, previous: Application, name: st
     raise build_refusal(
         previous.id,
         f"{problem}, while {waiting_count} records wait in it",
-        f"run the version before until it has no lag, or drop them with `redbroker topic delete {name}`, or ",
+        alternative=(
+            f"run the version before until it has no lag, or drop them with `redbroker topic delete {name}`, or "
+        ),
     )
+
+
+async def _count_unsent(engine: Engine, application: Application, topic: str) -> int:
+    """Count what waits in the outboxes of the tasks that send to `topic`: results that are stored, but not sent."""
+    unsent_count = 0
+    for part in application.parts:
+        # An operation with a topic writes to it, unless it is a source. Only sources have no parents.
+        is_sender = any(operation.topic == topic and operation.parents for operation in part.operations)
+        if is_sender:
+            for sender in _list_task_keys(engine, application, part):
+                unsent_count += await engine.storage.call(sender.outbox, "LLEN", sender.outbox)
+    return unsent_count
 
 
 async def _has_running_processes(engine: Engine, application_id: str) -> bool:

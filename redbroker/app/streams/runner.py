@@ -94,9 +94,10 @@ class StreamRunner(Runner, RebalanceListener):
         self._create_topics = create_topics
         self._creating = asyncio.Lock()
         subtopologies = topology.subtopologies()
-        self._subtopologies = {
-            source.topic: subtopology for subtopology in subtopologies for source in subtopology.sources
-        }
+        self._subtopologies: dict[str, Subtopology] = {}  # by the topics that they read
+        for subtopology in subtopologies:
+            for source in subtopology.sources:
+                self._subtopologies[source.topic] = subtopology
         self._internal = frozenset(topology.internal)
         self._cache = CacheLimit(config.state_cache_bytes)
         self._turns = Turns()
@@ -185,7 +186,7 @@ class StreamRunner(Runner, RebalanceListener):
         try:
             return await self._is_settled()
         except Exception:
-            self._supervisor.raise_if_failed()  # then the consumer is closed, and its error is not the cause
+            self._supervisor.raise_if_failed()  # a failed runner has closed the consumer: raise the real cause
             raise
 
     async def _is_settled(self) -> bool:
@@ -342,11 +343,10 @@ class StreamRunner(Runner, RebalanceListener):
 
         Only its lag depends on this, so errors are ignored.
         """
-        offsets = {
-            TopicPartition(topic, task.partition): OffsetAndMetadata(position.offset)
-            for task in tasks
-            for topic, position in task.commits.positions.items()
-        }
+        offsets: dict[TopicPartition, OffsetAndMetadata] = {}
+        for task in tasks:
+            for topic, position in task.commits.positions.items():
+                offsets[TopicPartition(topic, task.partition)] = OffsetAndMetadata(position.offset)
         if offsets:
             try:
                 await self.consumer.commit(offsets, timeout_ms=COMMIT_TIMEOUT_MS)
@@ -473,7 +473,7 @@ class StreamRunner(Runner, RebalanceListener):
 
         Fail the runner if a topic with state has got more partitions.
         """
-        if self.is_stopping:  # then nothing would stop them
+        if self.is_stopping:  # tasks that start now would never be stopped
             return
         assigned = self.consumer.assignment()
         for subtopology, partition in self._find_tasks(partitions):
@@ -490,6 +490,8 @@ class StreamRunner(Runner, RebalanceListener):
     async def on_revoked(self, partitions: Iterable[TopicPartition]) -> None:
         """Store what the tasks have processed, and stop them. If that takes too long, the next owner repeats it."""
         tasks = await self._stop_tasks(partitions)
+        # Tasks process internal topics by time, so they may have skipped over records. After a rollback, the next owner
+        # can be an earlier version that reads in log order. For it, `close` first processes the skipped records.
         for_earlier_version = False
         if any(task.awaited_topics for task in tasks):
             with contextlib.suppress(KafkaError):

@@ -86,22 +86,23 @@ async def prepare(engine: Engine, application_id: str, topology: Topology) -> No
 
 
 async def _create_topics(engine: Engine, topology: Topology, partition_counts: Mapping[str, int]) -> None:
-    """Create the missing internal, dead-letter and other topics of a topology.
+    """Create all topics of a topology that do not exist.
 
-    The first two kinds get their configs.
+    Internal topics and dead-letter topics also get the configs that they need and lack, even if they exist already.
     """
     topics = engine.topics
     for name in topology.internal:
-        configs = {**WORK_TOPIC_CONFIGS, "max.message.bytes": READABLE_BYTES}  # whatever the app has read fits
-        await add_missing_work_configs(topics, await topics.ensure(name, partition_counts[name], configs))
+        # An internal topic must accept the largest record that the app can read from a source.
+        configs = {**WORK_TOPIC_CONFIGS, "max.message.bytes": READABLE_BYTES}
+        internal_topic = await topics.ensure(name, partition_counts[name], configs)
+        await add_missing_work_configs(topics, internal_topic)
     for source in topology.sources.values():
         if source.dlq is not None:
             source_topic = await topics.ensure(source.topic)
             max_bytes = max(source_topic.max_message_bytes + FAILURE_BYTES_MAX, READABLE_BYTES)
             configs = {**build_dead_letter_configs(source_topic), "max.message.bytes": max_bytes}
-            await add_missing_configs(
-                topics, await topics.ensure(source.dlq, source_topic.partitions, configs), configs
-            )
+            dlq_topic = await topics.ensure(source.dlq, source_topic.partitions, configs)
+            await add_missing_configs(topics, dlq_topic, configs)
     for node in topology.nodes:
         if node.topic is not None:
             await topics.ensure(node.topic)

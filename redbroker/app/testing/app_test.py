@@ -51,7 +51,7 @@ SETTLE_S = 10.0
 STEP_S = 1.0
 """Real time that `advance` waits for handlers before it moves the clock to the next retry or time limit."""
 HANGING_STEP_S = 0.02
-"""The same before the clock moves, and after a step in which a handler has taken longer."""
+"""Real time that `advance` waits for handlers, instead of `STEP_S`, after a step in which they did not finish."""
 CHECKS_MIN = 25
 POLL_S = 0.002
 ALL_BYTES = 1 << 30
@@ -231,7 +231,8 @@ class AppTest:
 
         Raises `DeserializationError` if a record does not have the declared types.
         """
-        return [record.value for record in await self.records(topic)]
+        records = await self.records(topic)
+        return [record.value for record in records]
 
     async def jobs(self, function: JobFunction[..., Any, Any]) -> list[dict[str, Any]]:
         """Return the arguments of all jobs of a function, by name: first those in its queue, then the delayed ones.

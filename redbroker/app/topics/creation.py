@@ -81,7 +81,8 @@ class AppTopics:
                 declared = self._declared[name]
                 with contextlib.suppress(KafkaError):
                     await self._engine.topics.ensure(name, declared.new_partitions, declared.configs)
-            # This process has built the message (`Permission.format_missing`), so the version of the worker does not matter.
+            # This process has built the message (`Permission.format_missing`), so the version of the worker does not
+            # matter.
             if "permission Create" not in error.message:
                 raise
             message = f"A topic does not exist. If it is that of another team, they must create it. {error.message}"

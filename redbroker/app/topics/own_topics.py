@@ -76,7 +76,10 @@ async def add_missing_configs(topics: ClientTopics, topic: Topic, configs: Mappi
 
 
 async def add_missing_work_configs(topics: ClientTopics, topic: Topic) -> None:
-    """Set the configs of `WORK_TOPIC_CONFIGS` that a topic lacks. Warn if it has other values, with which it can lose records."""
+    """Set the configs of `WORK_TOPIC_CONFIGS` that a topic lacks.
+
+    Warn if it has other values for them, with which it can lose records.
+    """
     topic = await add_missing_configs(topics, topic, WORK_TOPIC_CONFIGS)
     unsafe_configs = {
         name: value for name, value in topic.configs.items() if str(WORK_TOPIC_CONFIGS.get(name, value)) != value

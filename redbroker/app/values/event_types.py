@@ -17,7 +17,7 @@ from pydantic import ValidationError
 from pydantic.json_schema import JsonSchemaMode
 
 from redbroker.app.values.json_schemas import json_schema_of
-from redbroker.app.values.value_types import class_of, members_of, text_of
+from redbroker.app.values.value_types import class_of, format_type, members_of
 from redbroker.base.types import format_record_position
 from redbroker.client.errors import DeserializationError
 from redbroker.client.serializers import JSON, describe_error
@@ -48,11 +48,12 @@ class EventTypes:
         self._has_deserializer = has_deserializer
         self._classes = {member: class_of(member) or object for member in self.members}
         self._tag_keys: tuple[str, ...] = ()  # the names that the field with the tag can have in JSON
-        self._members_by_name: dict[Any, Any] = {text_of(member): member for member in self.members}  # or by tag
+        # The key is the name of a member, or its tag.
+        self._members_by_name: dict[Any, Any] = {format_type(member): member for member in self.members}
         if has_deserializer:
             if any(member is not cls for member, cls in self._classes.items()):
                 raise TypeError(
-                    f"{text_of(value_type)} is no union of classes. Fix: declare one, as value=Paid | Refunded."
+                    f"{format_type(value_type)} is no union of classes. Fix: declare one, as value=Paid | Refunded."
                 )
         elif schema is None or schema.definition._format == "JSON":
             self._tag_keys, self._members_by_name = _find_tag_field(self.members)
@@ -65,7 +66,7 @@ class EventTypes:
         `record_names` is None if the schema's records are not known.
         """
         for member in self.members:
-            name = text_of(member)
+            name = format_type(member)
             is_class = isinstance(member, type) and self._classes[member] not in (dict, object)
             is_unique = self._members_by_name[name] is member
             is_in_schema = record_names is None or record_names.count(name) == 1
@@ -100,7 +101,7 @@ class EventTypes:
                 raise _undecodable_error(record, problem) from error.__cause__
             raise
         if not isinstance(decoded.value, self._classes[member]):
-            problem = f"it is a {text_of(member)}, but is read as {type(decoded.value).__name__}"
+            problem = f"it is a {format_type(member)}, but is read as {type(decoded.value).__name__}"
             raise _undecodable_error(record, problem)
         return member, decoded
 
@@ -151,10 +152,11 @@ def _find_tag_field(members: list[Any]) -> tuple[FieldKeys, dict[Any, Any]]:
     named_type = [keys for keys in with_usual_name if keys.name == "type"]
     best = named_type or with_usual_name or list(candidates)
     if len(best) != 1:
-        name = text_of(members[0]).lower()
+        name = format_type(members[0]).lower()
         raise TypeError(
-            f"No single field shows the type of a record in {' | '.join(map(text_of, members))}. Fix: give each class"
-            f' the field `type` with a string of its own, as in `type: Literal["{name}"] = "{name}"`.'
+            f"No single field shows the type of a record in {' | '.join(map(format_type, members))}."
+            " Fix: give each class the field `type` with a string of its own,"
+            f' as in `type: Literal["{name}"] = "{name}"`.'
         )
     return best[0], candidates[best[0]]
 
@@ -184,7 +186,7 @@ def _describe_member_error(error: BaseException | None, member: Any) -> str | No
     """Return why a value is not this member, from pydantic's error for the whole union. None if that does not say."""
     if isinstance(error, ValidationError):
         for detail in error.errors():
-            if detail["loc"][:1] == (text_of(member),):
+            if detail["loc"][:1] == (format_type(member),):
                 path = ".".join(map(str, detail["loc"]))
                 return f"{path}: {detail['msg']}"
     return None

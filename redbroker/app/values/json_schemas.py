@@ -1,4 +1,4 @@
-"""The JSON Schema of a type, as `serializer_for` encodes it."""
+"""The JSON Schema of a type, as `make_serializer` encodes it."""
 
 from __future__ import annotations
 

@@ -139,24 +139,24 @@ class TopicSchema:
         return self._readers.read(data, peek=True)
 
     @property
-    def text(self) -> str | None:
-        """The source of the schema, for `head_for`. None for Protobuf, whose bytes mean the same in each version."""
+    def source(self) -> str | None:
+        """The source of the schema, for `load_id_prefix`. None for Protobuf, whose bytes fit each version."""
         return None if isinstance(self._schema, Protobuf) else self._schema._text
 
     def encode_without_id(self, value: Any) -> bytes | None:
-        """Encode a value without the registry. The result of `head_for` must be put before it when it is sent."""
+        """Encode a value without the registry. The result of `load_id_prefix` must be put before it when it is sent."""
         if value is None or self._schema._text is None:
             return self._encode(value)  # it returns None, or raises because this process only reads
         return self._write(value)
 
-    async def head_for(self, text: str | None, within_s: float) -> bytes:
-        """Register the schema with the source `text`, and return the id prefix for values that were encoded with it.
+    async def load_id_prefix(self, source: str | None, within_s: float) -> bytes:
+        """Register the schema with this `source`, and return the id prefix for values that were encoded with it.
 
         Another version of the app may have encoded them; None means this version's schema. Raises `SerializationError`
         if the registry rejects it, and ValueError if this process has no schema to write with. After `within_s`, it
         raises `DeliveryError`, and the registration continues in the background.
         """
-        version = self._version_for(text)
+        version = self._version_for(source)
         is_registering = version._registration is not None and not version._registration.done()
         if version._id_prefix is None and not is_registering:
             version._registration = asyncio.create_task(version.register(LOG_S))
@@ -169,17 +169,17 @@ class TopicSchema:
 
     # --- inside --------------------------------------------------------------------------------------------------
 
-    def _version_for(self, text: str | None) -> TopicSchema:
-        """Return this object if `text` is None or its own source. Otherwise return a cached copy with that source."""
-        if text is None or text == self.text:
+    def _version_for(self, source: str | None) -> TopicSchema:
+        """Return this object if `source` is None or its own. Otherwise return a cached copy with that source."""
+        if source is None or source == self.source:
             return self
-        if text not in self._versions:
+        if source not in self._versions:
             version = copy.copy(self)
-            self._versions[text] = version
+            self._versions[source] = version
             version._schema = copy.copy(self._schema)
-            version._schema._text = text
+            version._schema._text = source
             version.connect(self._registry)
-        return self._versions[text]
+        return self._versions[source]
 
     def _iter_data_without_schema(self, records: Iterable[Any]) -> Iterator[Any]:
         """Yield the keys or values of those records whose schema is not loaded. It is lazy, so it sees each load."""
@@ -209,10 +209,11 @@ class TopicSchema:
 
     async def _register(self) -> None:
         """Ask the registry for the schema's id, once. Set `_id_prefix`, or `_rejection` if the registry refuses."""
+        fetch_prefix = partial(
+            self._registry.send_request, lambda client: self._schema._fetch_prefix(client, self._subject)
+        )
         try:
-            self._id_prefix = await self._registry.run_in_thread(
-                partial(self._registry.send_request, lambda client: self._schema._fetch_prefix(client, self._subject))
-            )
+            self._id_prefix = await self._registry.run_in_thread(fetch_prefix)
         except RejectedError as error:
             verb = "rejects"
             fix = "make it compatible with the earlier versions: new fields need defaults"

@@ -42,11 +42,11 @@ def check_value_type(
     is_wrong_job_class = source == "queue" and are_dataclasses and not issubclass(passed, annotation)
     if not is_wrong_job_class and (is_decorated(function) or not differs(passed, annotation)):
         return None
-    fix = f"annotate it with {text_of(passed)}, or change value= of the {source}"
+    fix = f"annotate it with {format_type(passed)}, or change value= of the {source}"
     if source == "topic" and not batch and not differs(GenericAlias(list, declared), annotation):
-        fix = f"annotate it with {text_of(passed)}, or subscribe with batch=500 to receive lists"
-    actual = f"a batch is a {text_of(passed)}" if batch else f"the {source} has values of {text_of(passed)}"
-    message = f"{name} takes {text_of(annotation)}, but {actual}. Fix: {fix}."
+        fix = f"annotate it with {format_type(passed)}, or subscribe with batch=500 to receive lists"
+    actual = f"a batch is a {format_type(passed)}" if batch else f"the {source} has values of {format_type(passed)}"
+    message = f"{name} takes {format_type(annotation)}, but {actual}. Fix: {fix}."
     if batch or is_wrong_job_class or lacks_a_field(passed, annotation):
         raise TypeError(message)
     return message
@@ -77,8 +77,8 @@ def _member_differs(passed: Any, annotation: Any) -> bool:
     annotated_class = class_of(annotation)
     if passed_class is None or annotated_class is None or (passed_class, annotated_class) in PROMOTED:
         return False
-    if passed_class is object or not (passed_class.__module__ == "builtins" or fields_of(passed_class) is not None):
-        return False  # its values may have any class, as those of `Sequence[int]` or `EmailStr`
+    if not _is_class_of_its_values(passed_class):
+        return False
     try:
         if not issubclass(passed_class, annotated_class):
             return True
@@ -86,6 +86,17 @@ def _member_differs(passed: Any, annotation: Any) -> bool:
         return False
     has_items = get_origin(passed) in (list, set, frozenset, dict) and not is_typeddict(get_origin(annotation))
     return has_items and any(map(differs, get_args(passed), get_args(annotation)))
+
+
+def _is_class_of_its_values(cls: Any) -> bool:
+    """Return whether values that are declared with `cls` have exactly that class when they are decoded.
+
+    That holds for built-in classes and for classes with fields. Values of `object`, `Sequence[int]` or pydantic's
+    `EmailStr` may have any class.
+    """
+    if cls is object:
+        return False
+    return cls.__module__ == "builtins" or fields_of(cls) is not None
 
 
 def members_of(data_type: Any, with_aliases: bool = False) -> list[Any]:
@@ -139,6 +150,6 @@ def lacks_a_field(passed: Any, annotation: Any) -> bool:
     return any(name not in passed_fields and not hasattr(passed, name) for name in annotated_fields)
 
 
-def text_of(data_type: Any) -> str:
+def format_type(data_type: Any) -> str:
     """Format a type as a program writes it, without modules: `list[Order]`."""
     return data_type.__name__ if isinstance(data_type, type) else re.sub(r"(\w+\.|<locals>\.)+", "", repr(data_type))

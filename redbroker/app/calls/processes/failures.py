@@ -1,7 +1,7 @@
-"""Takes an exception from a child to the app, with its class, text, traceback and causes.
+"""Takes an exception from a child to the app, with its class, message, traceback and causes.
 
-Many exceptions cannot be pickled, or come back with another text. For those, the app creates a subclass with the same
-name and text, so that `isinstance` still works. It imports nothing: that would block its event loop.
+Many exceptions cannot be pickled, or come back with another message. For those, the app creates a subclass with the
+same name and message, so that `isinstance` still works. It imports nothing: that would block its event loop.
 """
 
 from __future__ import annotations

@@ -37,8 +37,8 @@ def forward_to_app(handlers: dict[int, logging.Handler], calls: socket.socket) -
             if os.getpid() != pid:  # the function has forked
                 return type(handler).emit(handler, record)
             line = None
-            if handler.formatter is not None:  # only here does it find the objects and the context variables
-                with contextlib.suppress(Exception):  # then the app tries it
+            if handler.formatter is not None:  # format in the child, which has the objects and context variables
+                with contextlib.suppress(Exception):  # if it fails, the app formats the record
                     line = handler.format(record)
             message = record.msg if isinstance(record.msg, dict) and not record.args else record.getMessage()
             error = record.exc_info[1] if record.exc_info else None

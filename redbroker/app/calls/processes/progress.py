@@ -18,8 +18,8 @@ SEND_INTERVAL_S = 0.05
 class Progress:
     """The progress of one call. Any thread can report it."""
 
-    def __init__(self, calls: socket.socket) -> None:
-        self._calls = calls
+    def __init__(self, app_socket: socket.socket) -> None:
+        self._app_socket = app_socket
         self._pid = os.getpid()
         self._lock = threading.Lock()
         self._unsent: list[Any] = []  # at most one value
@@ -48,9 +48,11 @@ class Progress:
     def _send_or_set_timer(self) -> None:
         """Send the unsent value if the interval has passed and the socket has room. Otherwise, try again in a timer."""
         poller = select.poll()
-        poller.register(self._calls, select.POLLOUT)
+        poller.register(self._app_socket, select.POLLOUT)
         if time.monotonic() >= self._next_send_s and poller.poll(0):
-            self._send_unsent()  # not in the timer: the function may next call a library that lets no other thread run
+            # Send from the reporting thread. If the job's function next calls a library that holds the GIL, the thread
+            # of a timer could not run until that returns.
+            self._send_unsent()
         else:
             self._timer = threading.Timer(SEND_INTERVAL_S, self._on_timer)
             self._timer.start()
@@ -65,5 +67,5 @@ class Progress:
         """Send the unsent value, if there is one. This blocks while the socket is full."""
         if self._unsent:
             with contextlib.suppress(OSError):  # the app has died
-                send(self._calls, "progress", self._unsent.pop())
+                send(self._app_socket, "progress", self._unsent.pop())
             self._next_send_s = time.monotonic() + SEND_INTERVAL_S

@@ -34,7 +34,7 @@ class Watch:
         self._app = app
         self._earlier_instance = app.instance
         session_ms = app.config.session_timeout_ms or app.connection.settings.group_consumer_session_timeout_ms
-        self._session_s = session_ms / 1000  # then the groups have removed this process
+        self._session_s = session_ms / 1000  # after this long without heartbeats, groups remove this process
         self._sampled_s = time.monotonic()
         self._redis_replied_s = self._sampled_s
         self._has_started = False
