@@ -110,10 +110,16 @@ class Audit:
             self._line_counts_by_user[session.user_or_machine] += 1
 
     def _record_change(self, user: str, fields: dict[str, str]) -> None:
-        """Write a change. If it failed, or the user makes too many, those that differ only in values count as one."""
+        """Write a change to the audit log, or only count it as a repetition, so that it cannot flood the log.
+
+        Usually each change has a line. But if it failed, or the user has made over `CLIENT_LINES_MAX` changes since the
+        last flush, repetitions are only counted. A repetition changes the same resource in the same way: it may differ
+        only in `VALUE_FIELDS`, such as the new offsets.
+        """
         self._change_counts_by_user[user] += 1
-        is_frequent = self._change_counts_by_user[user] > CLIENT_LINES_MAX and not VALUE_FIELDS.isdisjoint(fields)
-        if is_frequent or "error" in fields:
+        is_over_limit = self._change_counts_by_user[user] > CLIENT_LINES_MAX
+        has_value_fields = not VALUE_FIELDS.isdisjoint(fields)  # a change without any always gets its own line
+        if "error" in fields or (is_over_limit and has_value_fields):
             key = tuple((name, value) for name, value in fields.items() if name not in VALUE_FIELDS)
             self._write_unless_repeated(key, fields)
         else:

@@ -63,7 +63,7 @@ class Request:
     """One decoded request. If `error` is set, it is the response, and the handler is not called.
 
     If `closes` is True after `respond`, the connection ends after this response. If the request `is_large`, its
-    response is encoded in a thread, because this may take a second. `opened` is the `FetchContext` of a Fetch request
+    response is encoded in a thread, because this may take a second. `fetch_context` is set for a Fetch request
     that has begun on the fast path (`repeated/fetch.py`), which has already advanced its fetch session.
     """
 

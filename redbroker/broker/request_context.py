@@ -103,7 +103,7 @@ class Broker:
         self.failed_log = RateLimitedLog(logging.getLogger("redbroker.broker.dispatch"))
         self.budget = FrameBudget(settings.frame_bytes_in_flight_max, receivers=())  # the server sets its own
         self.reading_fetch_count = 0  # Fetch requests that read from Redis now
-        self.turns = WeakValueDictionary[tuple[str, str], asyncio.Semaphore]()  # see `queue_quotas.take_turn`
+        self.turns = WeakValueDictionary[tuple[str, str], asyncio.Semaphore]()  # see `get_user_semaphore`
         self.leaving = False
         self.draining = asyncio.Event()
         self.followers: set[Follower] = set()
@@ -152,7 +152,7 @@ class RequestContext(Caller):
     """The context of one request.
 
     `version` is that of the `api`. `session` is the client's when the request began. `connection` is what its
-    connection keeps between requests. `login` is None if its listener requires no login. `opened` is the context of
+    connection keeps between requests. `login` is None if its listener requires no login. `fetch_context` is that of
     the fetch session, if the request has already advanced that on the fast path.
 
     The handler may set these:

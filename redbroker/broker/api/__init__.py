@@ -74,7 +74,7 @@ class Api:
       disconnects. Requests of other APIs always run to their end.
     * `pipelined`: a request begins before the responses to earlier requests of this API are sent (Produce).
     * `coordinator`: the default error response has the codes that clients of a coordinator understand.
-    * `bulk`: requests contain records, which are not decoded.
+    * `has_records`: requests contain records, which are not decoded.
     * `fallback`: the version of the response if the request's version is not implemented. Without it, the
       connection is closed. `plain_header`: flexible versions have the response header v0. Both: only ApiVersions.
     """

@@ -66,9 +66,9 @@ LIMITED_CALLS = ("read", "acknowledge", "copied")
 LIMITED_AT_ONCE = 8
 """So many of the `LIMITED_CALLS` of one request run at the same time."""
 RESPONSE_BYTES = 4 << 20
-"""When the results have more bytes, no further call begins that has waited for its turn."""
+"""When the results have more bytes, no further call begins that has waited for a semaphore."""
 TURNS_S = 0.1
-"""Calls that wait for their turn can begin for so long after the first of them."""
+"""Calls that wait for a semaphore can begin for so long after the first of them."""
 
 
 @API
@@ -77,7 +77,7 @@ async def call_queues(request: Any, ctx: RequestContext) -> Any:
     if len(request.calls) > CALLS_MAX or sum(len(call.arguments) for call in request.calls) > JSON_BYTES_MAX:
         limits = f"{CALLS_MAX} calls, with {JSON_BYTES_MAX:,} bytes of arguments"
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"A request can have at most {limits}.")
-    # Calls that can read much take turns. All calls of one group share one semaphore.
+    # Only a few of the calls that can read much run at a time. All calls of one group share one semaphore.
     semaphores = dict.fromkeys(LOADING_CALLS, asyncio.Semaphore(1))
     semaphores |= dict.fromkeys(LIMITED_CALLS, asyncio.Semaphore(LIMITED_AT_ONCE))
     quotas = ctx.broker.quotas
@@ -86,8 +86,12 @@ async def call_queues(request: Any, ctx: RequestContext) -> Any:
     has_consuming_call = any(call.call in CONSUMING_CALLS for call in request.calls)
     is_over_quota = has_consuming_call and quotas.throttle_if_exceeded(CONSUMER_BYTES, ctx)
 
-    async def run_in_turn(call: Any) -> Any:
-        """Run one call and return its `Result`. A call that takes turns is rejected if a limit is used up by then."""
+    async def run_within_limits(call: Any) -> Any:
+        """Run one call and return its `Result`.
+
+        A call that can read much first waits for its semaphore. It is then rejected if the request has used up its
+        bytes or its time, or if it consumes and the client is above its quota.
+        """
         nonlocal response_bytes, deadline_s
         async with semaphores.get(call.call) or nullcontext():
             if call.call in semaphores:
@@ -109,5 +113,5 @@ async def call_queues(request: Any, ctx: RequestContext) -> Any:
             response_bytes += len(json)
             return Result(json=json)
 
-    results = await gather_results(map(run_in_turn, request.calls))
+    results = await gather_results(map(run_within_limits, request.calls))
     return API.Response(results=results)

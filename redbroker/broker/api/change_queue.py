@@ -16,7 +16,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.queue_permissions import require_queue_permissions
-from redbroker.broker.requests.queue_quotas import take_turn
+from redbroker.broker.requests.queue_quotas import limit_and_charge
 from redbroker.engine.loads import count_load
 from redbroker.security.permissions import Permission
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES
@@ -50,15 +50,18 @@ QUOTAS = {"cancel": CONSUMER_BYTES, "empty": CONSUMER_BYTES, "run": PRODUCER_BYT
 
 @API
 async def change_queue(request: Any, ctx: RequestContext) -> Any:
-    """Check the permissions, wait for a turn if the change loads jobs, make the change, and return its outcome."""
+    """Check the permissions, make the change, and return its outcome.
+
+    A change that loads jobs waits while too many of the same user run, and the loaded bytes count for a quota.
+    """
     if request.change not in PERMISSIONS:
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the command. fix: update it")
     await ctx.engine.topics.reload()
     for permission, name in list_required_permissions(request.change, request.queue, ctx.engine.topics.all()):
         ctx.require(permission, name)
     quota = QUOTAS.get(request.change)
-    turn = take_turn(request.change, quota, ctx) if quota else nullcontext()
-    async with turn:
+    limits = limit_and_charge(category=request.change, quota=quota, ctx=ctx) if quota else nullcontext()
+    async with limits:
         require_queue_permissions(ctx, PERMISSIONS[request.change], request.queue)  # also after the wait
         count_load(len(request.job))
         outcome = await ctx.cluster.change_queue(request.queue, request.change, request.job)

@@ -134,7 +134,10 @@ def build_heartbeat_event(request: Any, ctx: RequestContext) -> ConsumerHeartbea
 
 def parse_owned_partitions(topic_partitions: Any) -> Partitions:
     """Return the partitions that a member reports, as pairs of a topic id in hex and a partition index."""
-    return frozenset((topic.topic_id.hex, index) for topic in topic_partitions for index in topic.partitions)
+    partitions = []
+    for topic in topic_partitions:
+        partitions += [(topic.topic_id.hex, index) for index in topic.partitions]
+    return frozenset(partitions)
 
 
 def choose_response_member_id(member_id: str, epoch: int, version: int) -> str | None:

@@ -56,9 +56,12 @@ UNKNOWN_OFFSET = -1
 async def delete_records(request: Any, ctx: RequestContext) -> Any:
     """Delete the records before the requested offsets. Return the new log start offset or error of each partition."""
     await refresh_topics(ctx)
-    duplicates = find_duplicates(
-        (topic.name, partition.partition_index) for topic in request.topics for partition in topic.partitions
-    )
+    partition_keys = []
+    for requested_topic in request.topics:
+        partition_keys += [
+            (requested_topic.name, partition.partition_index) for partition in requested_topic.partitions
+        ]
+    duplicates = find_duplicates(partition_keys)
     response = Response()
     deletions: list[tuple[Topic, int, int]] = []
     results: list[Any] = []  # in the order of `deletions`

@@ -88,9 +88,9 @@ UNKNOWN_OFFSET = -1
 @API
 async def describe_quorum(request: Any, ctx: RequestContext) -> Any:
     """Ask the voters for their state, and return it as that of Kafka's metadata partition."""
-    requested_partitions = [
-        (topic.topic_name, partition.partition_index) for topic in request.topics for partition in topic.partitions
-    ]
+    requested_partitions = []
+    for topic in request.topics:
+        requested_partitions += [(topic.topic_name, partition.partition_index) for partition in topic.partitions]
     if requested_partitions != [(METADATA_TOPIC, METADATA_PARTITION)]:
         return build_partition_errors(
             request, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "Only __cluster_metadata-0 has voters."

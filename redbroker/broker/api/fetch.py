@@ -183,9 +183,8 @@ async def fetch(request: Any, ctx: RequestContext) -> Any:
         if not isinstance(topic, Topic):
             results[partition] = build_error_result(partition, KafkaError(topic), request)
         elif not 0 <= partition.partition < topic.partitions:
-            results[partition] = build_error_result(
-                partition, KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION), request
-            )
+            error = KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
+            results[partition] = build_error_result(partition, error, request)
         else:
             readings.append((partition, topic, build_read(partition, topic, committed)))
     readings = await drop_diverged(readings, results, request, ctx)
@@ -232,7 +231,8 @@ def build_read(partition: FetchedPartition, topic: Topic, committed: bool) -> Re
     """Return the `Read` for a partition of the request. With `committed`, it ends at the last stable offset."""
     offset = partition.fetch_offset
     max_bytes = max(1, partition.max_bytes)
-    return Read(topic, partition.partition, offset, max_bytes, partition.current_leader_epoch, committed, recent=True)
+    leader_epoch = partition.current_leader_epoch
+    return Read(topic, partition.partition, offset, max_bytes, leader_epoch, committed=committed, recent=True)
 
 
 async def read_until_enough(

@@ -102,9 +102,10 @@ class Lookup(NamedTuple):
 @API
 async def list_offsets(request: Any, ctx: RequestContext) -> Any:
     """Return for each partition the offset that its timestamp asks for, or its error."""
-    occurrences = Counter(
-        (topic.name, partition.partition_index) for topic in request.topics for partition in topic.partitions
-    )
+    occurrences: Counter[tuple[str, int]] = Counter()
+    for requested_topic in request.topics:
+        for partition in requested_topic.partitions:
+            occurrences[requested_topic.name, partition.partition_index] += 1
     response = build_error_response(request, KafkaError(ErrorCode.NONE), ctx.version)  # is filled in below
     lookups = []
     topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, [topic.name for topic in request.topics])

@@ -79,7 +79,7 @@ RECORDS_MAX = 20_000
 BYTES_MAX = 4 << 20
 ATTEMPTS_MAX = 25
 READERS_MAX = 4
-"""A connection keeps its last readers, and with them what the worker knows of their partitions."""
+"""A connection keeps its last readers, so that the cached state of their partitions is not freed."""
 
 
 @API
@@ -126,7 +126,8 @@ async def lock_jobs(request: Any, ctx: RequestContext) -> Any:
 def keep_reader(reader: ShareReader, partitions: list[tuple[Topic, int]], ctx: RequestContext) -> None:
     """Store the reader in the connection, under the names of its topics. Beyond `READERS_MAX`, drop the oldest.
 
-    It is not used again, but while it exists, the worker keeps what it knows of these partitions.
+    The reader is never used again. It only keeps the cached state of its partitions alive for the next request: the
+    cache (`Shares.sources`) has weak references, and drops an entry when no reader refers to it.
     """
     readers = ctx.connection.job_readers
     topic_names = tuple(sorted({topic.name for topic, _ in partitions}))
@@ -176,10 +177,10 @@ def build_reader(request: Any, ctx: RequestContext, on_dead: OnDead) -> ShareRea
     reader = ShareReader(
         engine.shares,
         engine.log,
-        queue,
-        request.member_id,
-        lambda: ShareRules(limits, committed=True),
-        on_dead,
+        group=queue,
+        member=request.member_id,
+        rules=lambda: ShareRules(limits, committed=True),
+        on_dead=on_dead,
         keep=True,
         exists=group_exists,
     )

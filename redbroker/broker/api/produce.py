@@ -179,7 +179,10 @@ async def produce(request: Any, ctx: RequestContext) -> Any:
             order.release(turn)
 
     if appends:
-        outcomes = [await future for future in futures]  # all appends already run
+        outcomes = []
+        for future in futures:  # all appends already run
+            outcome = await future
+            outcomes.append(outcome)
         if request.transactional_id is not None:
             outcomes = await retry_outdated_appends(appends, outcomes, request.transactional_id, timeout_ms, ctx)
         append_error_code = write_outcomes(appends, outcomes, append_results, now_ms, ctx)
@@ -317,7 +320,14 @@ def convert_batch(append: Append, now_ms: int) -> Append:
             batch = with_max_timestamp(batch, largest_ms)
     if topic.codec is not None and topic.codec != header.codec:
         current_header = read_header(batch)  # the timestamps may have changed above
-        batch = recompress(batch, current_header, topic.codec, topic.codec_level, topic.max_message_bytes, topic.name)
+        batch = recompress(
+            batch,
+            current_header,
+            topic.codec,
+            level=topic.codec_level,
+            bytes_max=topic.max_message_bytes,
+            topic=topic.name,
+        )
     if batch is append.batch:
         return append
     return append._replace(batch=batch, header=read_header(batch))

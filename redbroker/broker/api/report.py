@@ -24,7 +24,7 @@ from redbroker.base.errors import ErrorCode, KafkaError, UsageError, hide_redis_
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import refresh_topics
-from redbroker.broker.requests.queue_quotas import take_turn
+from redbroker.broker.requests.queue_quotas import limit_and_charge
 from redbroker.security.permissions import Permission
 from redbroker.security.quotas import CONSUMER_BYTES
 
@@ -73,18 +73,23 @@ PERMISSIONS = {
 }
 """The permission on `name` for a report, or for all that begin with a word. None: the report has no name."""
 JOB_REPORTS = frozenset({"queue", "queue.jobs", "queues", "topic.work"})
-"""The reports that load jobs. They take turns, and count for the quota to consume."""
+"""The reports that load jobs. Only a few of one user run at a time, and they count for the quota to consume."""
 
 
 @API
 async def report(request: Any, ctx: RequestContext) -> Any:
-    """Return the requested report as JSON. One that loads jobs first waits for its turn."""
+    """Return the requested report as JSON. Raise UNSUPPORTED_VERSION if this worker does not know it.
+
+    Reports that load jobs are expensive. Only a few of one user run at a time, and the others wait. The bytes that they
+    load count for the client's quota to consume.
+    """
     if request.report == "principal":
         return API.Response(json=orjson.dumps(ctx.session.principal))
     if request.report not in REPORTS:
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the command. fix: update it")
-    turn = take_turn("report", CONSUMER_BYTES, ctx) if request.report in JOB_REPORTS else nullcontext()
-    async with turn:
+    loads_jobs = request.report in JOB_REPORTS
+    limits = limit_and_charge(category="report", quota=CONSUMER_BYTES, ctx=ctx) if loads_jobs else nullcontext()
+    async with limits:
         json = await build_report_json(request, ctx)
         return API.Response(json=json)
 
@@ -100,7 +105,7 @@ async def build_report_json(request: Any, ctx: RequestContext) -> bytes:
         topic_permission = Permission.READ_TOPIC if request.report == "queue.jobs" else Permission.DESCRIBE_TOPIC
         for name in list_queue_topics(ctx.engine.topics.all(), request.name):
             ctx.require(topic_permission, name)
-    question = ReportRequest(
+    report_request = ReportRequest(
         request.name,
         [(offsets.partition, offsets.start, offsets.end) for offsets in request.ranges],
         sees_topic=partial(ctx.allows, Permission.DESCRIBE_TOPIC, quiet=True),
@@ -113,6 +118,6 @@ async def build_report_json(request: Any, ctx: RequestContext) -> bytes:
     )
     build_report = REPORTS[request.report]
     try:
-        return orjson.dumps(await build_report(ctx.engine, question))
+        return orjson.dumps(await build_report(ctx.engine, report_request))
     except UsageError as error:
         raise KafkaError(ErrorCode.INVALID_REQUEST, str(error)) from None

@@ -157,8 +157,11 @@ async def open_session(request: Any, ctx: RequestContext) -> ShareSession:
     """Begin or continue the member's session, add and remove the partitions of this request, and return the session."""
     sessions = ctx.broker.share_sessions
     if request.share_session_epoch == BEGIN_EPOCH:
-        if any(partition.acknowledgement_batches for topic in request.topics for partition in topic.partitions):
-            raise KafkaError(ErrorCode.INVALID_REQUEST, "The first request of a session cannot acknowledge records.")
+        for topic in request.topics:
+            if any(partition.acknowledgement_batches for partition in topic.partitions):
+                raise KafkaError(
+                    ErrorCode.INVALID_REQUEST, "The first request of a session cannot acknowledge records."
+                )
         try:
             session = sessions.begin(request.group_id, request.member_id, ctx.connection)
         except KafkaError:
@@ -166,8 +169,12 @@ async def open_session(request: Any, ctx: RequestContext) -> ShareSession:
             raise
     else:
         session = sessions.advance(request.group_id, request.member_id, request.share_session_epoch)
-    added = [(topic.topic_id, partition.partition_index) for topic in request.topics for partition in topic.partitions]
-    forgotten = [(topic.topic_id, index) for topic in request.forgotten_topics_data for index in topic.partitions]
+    added = []
+    for topic in request.topics:
+        added += [(topic.topic_id, partition.partition_index) for partition in topic.partitions]
+    forgotten = []
+    for topic in request.forgotten_topics_data:
+        forgotten += [(topic.topic_id, index) for index in topic.partitions]
     existing_count = sum(topic.partitions for topic in ctx.engine.topics.all().values())
     session.change_partitions(added, forgotten, existing_count + UNKNOWN_PARTITIONS_MAX)
     if request.share_session_epoch == BEGIN_EPOCH:

@@ -69,7 +69,9 @@ async def write_txn_markers(request: Any, ctx: RequestContext) -> Any:
     if not ctx.allows(Permission.ALTER_CLUSTER, quiet=True):
         ctx.require(Permission.CLUSTER_ACTION_CLUSTER)
     response = build_error_response(request, KafkaError(ErrorCode.NONE), ctx.version)  # is filled in below
-    names = [topic.name for marker in request.markers for topic in marker.topics]
+    names = []
+    for marker in request.markers:
+        names += [topic.name for topic in marker.topics]
     topics = await find_topics(ctx, permission=None, keys=names)
     topics_by_name = dict(zip(names, topics, strict=True))
     writes = []

@@ -449,14 +449,20 @@ class ClientConnection(asyncio.BufferedProtocol):
         return True
 
     def _begin_on_fast_path(self, slot: RequestSlot, repetition: Repetition) -> None:
-        """Begin the requests of a slot without a task. `repetition` calls `_finish_fast_path` with their result."""
+        """Begin the requests of a slot on the fast path, which uses callbacks instead of a task.
+
+        `repetition` runs them: a Fetch request, or Produce requests. It calls `_finish_fast_path` with their result.
+        """
         slot.repetition = repetition
         slot.pipelined = repetition.pipelined
         slot.has_begun = True
         repetition.begin(partial(self._finish_fast_path, slot, repetition))
 
     def _finish_fast_path(self, slot: RequestSlot, repetition: Repetition, result: Any) -> None:
-        """Complete a slot that has run without a task, with the responses for `result`.
+        """Build the responses of a slot that has run on the fast path (without a task), and complete the slot.
+
+        `repetition` is the slot's Fetch request or its Produce requests. It calls this when its read or append has
+        ended, with the outcome in `result`.
 
         If the fast path cannot answer after all, start a task that handles the request as any other. After an
         exception, the connection is closed.
@@ -505,7 +511,7 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._complete(slot)
 
     def _complete(self, slot: RequestSlot) -> None:
-        """Mark a slot as complete, release its request, and have its response sent as soon as it is its turn."""
+        """Mark a slot as complete, release its request, and have its response sent after all earlier ones."""
         slot.is_complete = True
         slot.request = None
         slot.task = None

@@ -8,7 +8,7 @@ iteration. Therefore the scratch buffer is empty between iterations, and an idle
 frames are copied as `bytes`. An incomplete frame moves to its own buffer, which receives the rest without further
 copies.
 
-The size that a client announces needs no memory. The buffer of an incomplete frame never exceeds `FIRST_BYTES` or
+The size that a client declares needs no memory. The buffer of an incomplete frame never exceeds `FIRST_BYTES` or
 `GROWTH` times the received bytes. `FrameBudget` counts these buffers.
 """
 

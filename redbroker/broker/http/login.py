@@ -140,7 +140,9 @@ class HttpLogin:
         def is_valid_token() -> bool:
             return any(hmac.compare_digest(digest, valid_digest) for valid_digest in valid_digests)
 
-        return await self._token_checks.check(b"".join(valid_digests), credentials.secret, is_valid_token, host)
+        # `check` caches its result under the stored tokens, so a token is verified again after they have changed.
+        stored_digests = b"".join(valid_digests)
+        return await self._token_checks.check(stored_digests, credentials.secret, is_valid_token, host)
 
     @property
     def has_users(self) -> bool:
@@ -156,6 +158,7 @@ class HttpLogin:
         hashes = self._users_file.load_current()
         if not hashes:
             return False
+        # `check` caches its result under the user's entry in the file, so a changed password is verified again.
         stored_entry = credentials.user + b":" + hashes.get(credentials.user, b"")
         verify = functools.partial(verify_password, hashes, credentials.user, credentials.secret)
         return await self._password_checks.check(stored_entry, credentials.secret, verify, host)

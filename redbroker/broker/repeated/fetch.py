@@ -165,7 +165,7 @@ def try_follow(broker: Broker, request: Request, client: Session) -> Following |
     """Begin to wait, without a task, for the records that a Fetch request asks for. Call `begin` on the result at once.
 
     Return None if the normal handler must serve the request. Its fetch session may have advanced by then, so the
-    context of that is stored in `request.opened`.
+    context of that is stored in `request.fetch_context`.
     """
     body = request.body
     settings = broker.settings

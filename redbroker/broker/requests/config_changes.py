@@ -133,9 +133,8 @@ def prepare_resource(
         if not name:
             raise build_request_error("Default group resources are not allowed.")
         values = {config.name: config.value or "" for config in describe_resource(resource_type, name, ctx)}
-        current = CurrentConfigs(
-            GROUP_CONFIGS, topics.configs.get_group_configs(name), lambda config_name: values[config_name]
-        )
+        group_configs = topics.configs.get_group_configs(name)
+        current = CurrentConfigs(GROUP_CONFIGS, group_configs, lambda config_name: values[config_name])
         return current, partial(topics.configs.change_group, name)
 
     worker = find_worker(resource_type, name, ctx)

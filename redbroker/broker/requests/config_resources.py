@@ -122,9 +122,8 @@ def describe_resource(resource_type: int, name: str, ctx: RequestContext) -> lis
     if resource_type == ConfigResourceType.GROUP:
         if not name:
             raise build_request_error("Group name must not be empty")
-        return sorted(
-            describe_group(stored_configs.get_group_configs(name), stored_configs.broker, build_worker_configs(ctx))
-        )
+        group_configs = stored_configs.get_group_configs(name)
+        return sorted(describe_group(group_configs, stored_configs.broker, build_worker_configs(ctx)))
     worker = find_worker(resource_type, name, ctx)
     static_values = build_worker_configs(ctx, worker)
     configs = sorted(describe_broker(get_cluster_defaults(ctx, static_values), static_values))

@@ -19,7 +19,7 @@ from redbroker.broker.requests.queue_permissions import (
     may_store,
     require_queue_permissions,
 )
-from redbroker.broker.requests.queue_quotas import get_user_semaphore, take_turn
+from redbroker.broker.requests.queue_quotas import get_user_semaphore, limit_and_charge
 from redbroker.broker.requests.queue_results import QueueResults
 from redbroker.engine.loads import count_load
 from redbroker.engine.metadata.topic import Topic
@@ -44,9 +44,10 @@ RESULT_BYTES_MAX = (1 << 20) + 1
 
 
 async def run_call(call: Any, ctx: RequestContext) -> bytes:
-    """Run one call of a CallQueues request when it is its turn, and return its result as JSON.
+    """Run one call of a CallQueues request, and return its result as JSON.
 
-    Permissions are checked after the wait. Raise KafkaError if the call is unknown, is rejected or fails.
+    It waits while too many calls of the same user run, and its permissions are checked after the wait.
+    Raise KafkaError if the call is unknown, is rejected or fails.
     """
     call_name = call.call
     queue = call.queue
@@ -72,7 +73,7 @@ async def run_call(call: Any, ctx: RequestContext) -> bytes:
         category = "member" if permissions is MEMBER_PERMISSIONS else "call"
         concurrent_max = CALLS_MAX
     quota = CONSUMER_BYTES if call_name in CONSUMING_CALLS else PRODUCER_BYTES
-    async with take_turn(category, quota, ctx, concurrent_max, waits_for_quota=False):
+    async with limit_and_charge(category, quota, ctx, concurrent_max, waits_for_quota=False):
         count_load(len(queue) + len(call.arguments) + len(call.data or b""))
         return await execute_call(call, authorize(), ctx)
 

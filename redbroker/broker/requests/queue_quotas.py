@@ -60,7 +60,7 @@ def get_user_semaphore(category: str, ctx: RequestContext, concurrent_max: int) 
 
 
 @asynccontextmanager
-async def take_turn(
+async def limit_and_charge(
     category: str,
     quota: str,
     ctx: RequestContext,

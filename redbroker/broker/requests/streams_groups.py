@@ -135,7 +135,10 @@ def estimate_member_bytes(request: Any) -> int:
 
 def parse_tasks(entries: Iterable[Any]) -> frozenset[Task]:
     """Return the tasks in a field of a request, as pairs of a subtopology id and a partition."""
-    return frozenset((entry.subtopology_id, partition) for entry in entries for partition in entry.partitions)
+    tasks = []
+    for entry in entries:
+        tasks += [(entry.subtopology_id, partition) for partition in entry.partitions]
+    return frozenset(tasks)
 
 
 def parse_task_offsets(entries: Sequence[Any] | None) -> dict[Task, int] | None:

@@ -131,7 +131,7 @@ class ShareSessions:
     def advance(self, group: str, member: str, epoch: int) -> ShareSession:
         """Return the member's existing session for a request with this epoch, and advance it to the next epoch.
 
-        With the epoch `END_EPOCH`, only return it. Raises KafkaError if there is no session, or if it has another epoch.
+        With `END_EPOCH`, only return it. Raises KafkaError if there is no session, or if it has another epoch.
         """
         session = self._sessions.get((group, member))
         if session is None:
