@@ -161,8 +161,9 @@ class SentinelElections(RedisElections):
         try:
             return await ask_all(parse_address(address), self._target.seed_access, *commands, ignored=ignored)
         except OSError as error:
+            reason = str(error) or "timeout"  # a TimeoutError has no message
             raise command_error(
-                f"The Sentinel at {address} does not reply: {error or 'timeout'}. It could select a master later."
+                f"The Sentinel at {address} does not reply: {reason}. It could select a master later."
                 f" fix: start it, or run SENTINEL RESET {self._target.sentinel} at the others"
             ) from None
 
@@ -213,7 +214,8 @@ class ClusterElections(RedisElections):
         try:
             return await ask_all(parse_address(node), self._access, *commands, ignored=ignored)
         except OSError as error:
-            raise command_error(f"Redis at {node} does not reply: {error or 'timeout'}. fix: start it") from None
+            reason = str(error) or "timeout"  # a TimeoutError has no message
+            raise command_error(f"Redis at {node} does not reply: {reason}. fix: start it") from None
 
 
 def select_elections(target: Target, nodes: Sequence[str], *, redis_cluster: bool) -> RedisElections:
