@@ -76,12 +76,13 @@ NEVER_MS = 10**10
 async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifetime) -> Engine:
     """Check the permissions, count the replicas, check the servers' settings, and build the engine.
 
-    The checks run while the metadata is read, so all of this takes two round trips. Raises `StorageError` if Redis
-    cannot be used.
+    The metadata is read in two round trips, and the checks run concurrently with them: permissions and replicas with
+    the first, settings with the second. What the checks find is stored in `Engine.findings`; findings about permissions
+    are logged. Background tasks run until `lifetime` ends. Raises `StorageError` if Redis cannot be used.
     """
     durability = Durability(settings, storage.replicas, storage.source)
     embedded = is_embedded(settings.storage_url)
-    logger = logging.getLogger(check_permissions.__module__)
+    logger = logging.getLogger(check_permissions.__module__)  # users filter these warnings by that name
     replica_counts = None
     if not storage.keeps_in_sync and not embedded:
         replica_counts = ReplicaCounts(storage, MetaKeys(settings.key_prefix), settings, durability)
@@ -186,16 +187,23 @@ async def assemble(
         await log.drop_partitions(topic)
 
     changes = Changes(storage, keys, settings)
-    security = Security(storage, SecurityKeys(settings.key_prefix), keys, settings, durability, changes)
+    security = Security(
+        storage=storage,
+        keys=SecurityKeys(settings.key_prefix),
+        meta_keys=keys,
+        settings=settings,
+        durability=durability,
+        changes=changes,
+    )
     topics = Topics(
-        storage,
-        keys,
-        settings,
-        durability,
-        changes,
-        open_partitions,
-        drop_partitions,
-        tier_problem or (lambda: workers.tier_problem()),
+        storage=storage,
+        keys=keys,
+        settings=settings,
+        durability=durability,
+        changes=changes,
+        open_partitions=open_partitions,
+        drop_partitions=drop_partitions,
+        tier_problem=tier_problem or (lambda: workers.tier_problem()),
     )
     pressure = Pressure(storage, settings)
     log = Log(
@@ -220,13 +228,27 @@ async def assemble(
     shares = Shares(storage, log, notifications, settings, durability.required_copies)
     shares.is_paused = topics.configs.is_paused
     shares.format_copies_advice = durability.format_copies_advice
-    groups = Groups(storage, notifications, settings, durability, topics, shares)
+    groups = Groups(
+        storage=storage,
+        notifications=notifications,
+        settings=settings,
+        durability=durability,
+        topics=topics,
+        shares=shares,
+    )
     lifetime.at_end(groups.close)
     offsets = Offsets(groups, settings, topics)
     pending_offsets = PendingOffsets(groups, offsets, settings)
     producer_ids = ProducerIds()
     markers = Markers(storage, log, pending_offsets, topics, settings)
-    transactions = Transactions(storage, settings, durability, markers, producer_ids.new_transactional, expiry)
+    transactions = Transactions(
+        storage=storage,
+        settings=settings,
+        durability=durability,
+        markers=markers,
+        new_producer_id=producer_ids.new_transactional,
+        expiry=expiry,
+    )
     lifetime.at_end(transactions.close)
     abandoned = Abandoned(storage, log, pending_offsets, transactions, markers)
     group_maintenance = GroupMaintenance(
@@ -239,7 +261,9 @@ async def assemble(
     status = ClusterStatus(storage, settings)
     evictable = Evictable(cast("RedisStorage", storage), topics, status, settings.key_prefix)
     pressure.measure = evictable.estimate_bytes
-    janitor = Janitor(storage, log, shares, topics, workers, settings, pressure)
+    janitor = Janitor(
+        storage=storage, log=log, shares=shares, topics=topics, workers=workers, settings=settings, pressure=pressure
+    )
     relayed_tier = RelayedTier(storage, settings, workers, notifications)
     log.partitions.tier = relayed_tier
     lifetime.at_end(relayed_tier.close)
@@ -273,18 +297,18 @@ async def assemble(
         _load_or_create_cluster_id(storage, keys, settings),
     )
     tier = WorkerTier(
-        storage,
-        keys,
-        settings,
-        cluster_id,
-        log.partitions,
-        topics,
-        workers,
-        durability,
-        pressure,
-        notifications,
-        janitor.list_led_partitions,
-        janitor.retention.run,
+        storage=storage,
+        keys=keys,
+        settings=settings,
+        cluster_id=cluster_id,
+        partitions=log.partitions,
+        topics=topics,
+        workers=workers,
+        durability=durability,
+        pressure=pressure,
+        notifications=notifications,
+        own_partitions=janitor.list_led_partitions,
+        trim=janitor.retention.run,
     )
     lifetime.at_end(tier.close)
     for part in (topics, workers, group_maintenance, transaction_maintenance, held_up, pressure, janitor, expiry):
@@ -306,8 +330,15 @@ async def assemble(
         share_offsets=ShareOffsets(groups, shares, topics),
         activity=Activity(storage, pressure, settings.key_prefix),
         delayed=Delayed(shares, pressure),
-        results=Results(storage, notifications, settings, durability, topics.get, expiry),
-        lags=Lags(groups, offsets, shares, topics, log, status),
+        results=Results(
+            storage=storage,
+            notifications=notifications,
+            settings=settings,
+            durability=durability,
+            find_topic=topics.get,
+            expiry=expiry,
+        ),
+        lags=Lags(groups=groups, offsets=offsets, shares=shares, topics=topics, logs=log, status=status),
         dead_letters=dead_letters,
         status=status,
         pressure=pressure,

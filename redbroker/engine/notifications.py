@@ -45,9 +45,9 @@ class Waiter:
 
     __slots__ = ("gained", "required_growth", "seen_counters")
 
-    def __init__(self, known: Mapping[bytes, int], missing: int) -> None:
-        self.seen_counters = known
-        self.required_growth = max(1, missing)
+    def __init__(self, seen_counters: Mapping[bytes, int], required_growth: int) -> None:
+        self.seen_counters = seen_counters
+        self.required_growth = max(1, required_growth)
         self.gained: dict[bytes, int] = {}
 
     def note_counter(self, channel: bytes, counter: int) -> None:
@@ -73,8 +73,8 @@ class WaitingTask(Waiter):
 
     __slots__ = ("woken",)
 
-    def __init__(self, known: Mapping[bytes, int], missing: int) -> None:
-        super().__init__(known, missing)
+    def __init__(self, seen_counters: Mapping[bytes, int], required_growth: int) -> None:
+        super().__init__(seen_counters, required_growth)
         self.woken: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
     def wake(self, result: bool) -> None:
@@ -130,15 +130,15 @@ class Notifications:
 
     # --- for readers ---------------------------------------------------------------------------------------------
 
-    async def wait(self, known: Mapping[bytes, int], missing: int, timeout_s: float) -> bool:
-        """Wait until the counters together exceed those in `known` (by channel) by `missing`.
+    async def wait(self, seen_counters: Mapping[bytes, int], required_growth: int, timeout_s: float) -> bool:
+        """Wait until the counters together exceed `seen_counters` (by channel) by `required_growth`.
 
         Return False at the timeout.
 
         True may come too early: when a subscription begins or breaks, notifications can be lost. So the caller reads
         and, if necessary, waits again.
         """
-        waiter = WaitingTask(known, missing)
+        waiter = WaitingTask(seen_counters, required_growth)
         timer = self._loop.call_later(timeout_s, waiter.wake, False)
         try:
             self.enter(waiter)

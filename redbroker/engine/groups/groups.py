@@ -421,7 +421,7 @@ class Groups:
             batch = EventBatch(cached, events, self.settings_of(cached.name), self._context)
             if not batch.changed:
                 if not just_loaded:
-                    await self._load(cached)  # the responses are right only if the cached group was up to date
+                    await self._load(cached)  # the responses are correct only if the cached group was up to date
                 if cached.version == batch.version:
                     batch.complete(cached)
                     return

@@ -56,7 +56,7 @@ def parse_rejection_reason(reply: str) -> str | None:
         return "snapshot" if " RDB " in reply else "append-only-file"
     if "cluster_state:fail" in reply:
         return "cluster"
-    if error_code == "MASTERDOWN" or reply.startswith("is a replica"):  # the latter is from `master_ids`
+    if error_code == "MASTERDOWN" or reply.startswith("is a replica"):  # the latter is from `read_master_ids`
         return "replica"
     reasons = {"OOM": "memory", "NOREPLICAS": "replicas", "READONLY": "replica", "LOADING": "loading"}
     return reasons.get(error_code)

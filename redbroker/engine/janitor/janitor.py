@@ -89,7 +89,14 @@ class Janitor:
         self._workers = workers
         self._pressure = pressure
         self.stats = JanitorStats()
-        self.retention = Retention(storage, log.partitions, topics, settings, pressure, self.stats)
+        self.retention = Retention(
+            storage=storage,
+            partitions=log.partitions,
+            topics=topics,
+            settings=settings,
+            pressure=pressure,
+            stats=self.stats,
+        )
         self.finished_jobs = FinishedJobs(log, shares, settings, pressure, self.stats)
 
     async def run(self) -> None:

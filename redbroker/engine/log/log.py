@@ -455,7 +455,7 @@ class Log:
         return self._storage.master_of(PartitionKeys.states(self._prefix, topic.name) % partition_index)
 
     async def load_leader_epochs(self, partitions: Sequence[tuple[Topic, int]]) -> list[int | KafkaError]:
-        """Return the leader epochs of partitions, which must all be on one master (see `by_master`).
+        """Return the leader epochs of partitions, which must all be on one master (see `group_by_master`).
 
         Most are read in bulk. Only the others, for example after a failover, need a script call of their own.
         """

@@ -84,10 +84,10 @@ async def save_resent(storage: Storage, partition: Partition, resent: OffsetRang
     await storage.call(key, "HSET", key, RESENT, str(resent))
 
 
-async def take_resend_lease(storage: Storage, first_partition: Partition, holder: str, lease_ms: int) -> int:
+async def take_resend_lease(storage: Storage, first_partition: Partition, lease_id: str, lease_ms: int) -> int:
     """Take the lease to resend the dead letters of a topic. With a `lease_ms` of 0, release it.
 
     Return 0 on success, or for how many more milliseconds another holder has the lease.
     """
     keys = (first_partition.keys.resending,)
-    return int(await storage.run(script("take_resending"), keys, (holder, lease_ms)))
+    return int(await storage.run(script("take_resending"), keys, (lease_id, lease_ms)))

@@ -10,7 +10,7 @@ equals the log end offset, and this module costs nothing.
                (only while a reader waits; one round at a time per Redis node)
 
 One script returns log end and leader epoch, and writes. The WAIT after it covers this write, on the same connection. So
-the high watermark is right for this epoch of this log, even if a failover follows.
+the high watermark is correct for this epoch of this log, even if a failover follows.
 
 Each worker determines the high watermark itself. The next append or confirmation stores it in Redis (`confirmed`).
 Other workers use it from there, also when no replica is left.

@@ -198,7 +198,8 @@ class Durability:
             return f"broker config {MIN_INSYNC}"
         if self._static_min_insync is not None:
             return "min_insync_replicas"
-        return f"{format_count_range(self.replicas_min, self.replicas_max, 'replica', 'replicas')} {KNOWN_FROM[self.source]}"
+        replicas = format_count_range(self.replicas_min, self.replicas_max, "replica", "replicas")
+        return f"{replicas} {KNOWN_FROM[self.source]}"
 
     @property
     def replication_factor(self) -> int:
@@ -217,9 +218,9 @@ class Durability:
         return f"{format_count_range(self.copies_default, copies_max, 'copy', 'copies')} ({self.known_from})"
 
 
-def format_count_range(fewest: int, most: int, singular: str, plural: str) -> str:
+def format_count_range(minimum: int, maximum: int, singular: str, plural: str) -> str:
     """Format a number or range: `1 copy`, `2 copies`, `1 to 2 copies`."""
-    if fewest != most:
-        return f"{fewest} to {most} {plural}"
-    noun = singular if fewest == 1 else plural
-    return f"{fewest} {noun}"
+    if minimum != maximum:
+        return f"{minimum} to {maximum} {plural}"
+    noun = singular if minimum == 1 else plural
+    return f"{minimum} {noun}"

@@ -65,7 +65,7 @@ class Security(NotifiedFollower):
         """Reloads change it in place, whereas they replace `users` and `quotas`."""
         self.quotas: Mapping[str, bytes] = {}
         self.secret = secrets.token_bytes(SECRET_BYTES)
-        """The same in all workers as soon as there is a user."""
+        """A random secret. All workers share one value as soon as there is a user."""
         self.on_change: list[Callable[[], None]] = []
         """Called after each reload that found a change."""
         self.reloads = 0
@@ -105,11 +105,13 @@ class Security(NotifiedFollower):
 
         Each is a list: author, table, field, value; or, if a command changed very much: author, number of other fields.
         """
-        return [orjson.loads(entry) for entry in await self._unlogged.take()]
+        entries = await self._unlogged.take()
+        return [orjson.loads(entry) for entry in entries]
 
     async def waiting_changes(self) -> list[list[Any]]:
         """Return all changes by commands that are not in an audit log yet, and leave them for a worker."""
-        return [orjson.loads(entry) for entry in await self._unlogged.list_waiting()]
+        entries = await self._unlogged.list_waiting()
+        return [orjson.loads(entry) for entry in entries]
 
     async def _read(self) -> None:
         """Apply what has changed since the last read, or replace everything. After a change, call `on_change`."""

@@ -28,7 +28,11 @@ class TopicCache:
         self._tiered: set[str] = set()
         self._dotted_names: dict[str, str] = {}  # names with `.`, by their spelling with `_`
         self._watchers: set[Callable[[], None]] = set()
-        self.refused: dict[str, KafkaError] = {}  # always empty: the password of Redis permits everything
+        self.refused: dict[str, KafkaError] = {}
+        """The authorization error of each topic that this process may not use, by name.
+
+        It is always empty here, because direct access to Redis has no ACLs for topics. Only remote clients fill theirs.
+        """
         self.version = 0
         """Grows with each change. Callers compare it to notice changes."""
 

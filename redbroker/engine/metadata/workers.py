@@ -127,8 +127,8 @@ class Workers:
             return live
         self._forget_gone()
         live_ids = {worker.node_id for worker in live}
-        gone = (worker.for_listener(listener) for worker in self._gone_since_s if worker.node_id not in live_ids)
-        return sorted((*live, *filter(None, gone)))
+        departed = (worker.for_listener(listener) for worker in self._gone_since_s if worker.node_id not in live_ids)
+        return sorted((*live, *filter(None, departed)))
 
     def leader(self, topic: str, partition: int, listener: str | None = None) -> Worker:
         """Return the worker that clients use for a partition. Raises LEADER_NOT_AVAILABLE without live workers."""
@@ -514,14 +514,14 @@ class Workers:
         self._led_cache = {}
         self._forget_gone()
         live = {worker.node_id: worker for worker in self._live.workers}
-        gone = [worker for worker in before.workers if live.get(worker.node_id) != worker]
-        self._gone_since_s |= dict.fromkeys(gone, anyio.current_time())
+        departed = [worker for worker in before.workers if live.get(worker.node_id) != worker]
+        self._gone_since_s |= dict.fromkeys(departed, anyio.current_time())
         self._gone_since_s = {
             worker: since for worker, since in self._gone_since_s.items() if live.get(worker.node_id) != worker
         }
         # If this worker finds others when it joins, one may have left just before.
         joined_others = not before.workers and any(worker != self._own_worker for worker in self._live.workers)
-        if self._own_worker and (gone or joined_others):
+        if self._own_worker and (departed or joined_others):
             self._on_gone()
 
 

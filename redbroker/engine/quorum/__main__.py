@@ -1,7 +1,8 @@
 """The process of `redbroker voter`: a voter and its keeper.
 
 The command replaces itself by this module, which imports neither the settings nor the command line: it needs half the
-memory then. The settings are in the environment variable `OPTIONS_VARIABLE` as JSON, because other users can read arguments.
+memory then. The settings are in the environment variable `OPTIONS_VARIABLE` as JSON, because other users can read
+arguments.
 """
 
 from __future__ import annotations

@@ -84,8 +84,9 @@ async def _examine_server(name: str, access: Access) -> Server:
     try:
         reply, copy_list, config_reply = await ask(parse_address(name), access, *commands, optional=3)
     except OSError as error:
+        reason = describe_connection_error(error)
         raise command_error(
-            f"Redis at {name} does not reply ({describe_connection_error(error)}). fix: start it, or correct the address"
+            f"Redis at {name} does not reply ({reason}). fix: start it, or correct the address"
         ) from None
     if reply is None:
         raise command_error(f"{name} rejects INFO. fix: name a Redis server, not a voter, and a user who may run INFO")

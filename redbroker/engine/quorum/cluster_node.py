@@ -23,7 +23,7 @@ class ClusterNode(NamedTuple):
     """One server of a Redis Cluster."""
 
     node: str
-    """Its id."""
+    """The id of the node."""
     master: str = NO_MASTER
     """The id of a replica's master."""
     follows: frozenset[str] = frozenset()

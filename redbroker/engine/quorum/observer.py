@@ -234,7 +234,9 @@ class Observer(Owner):
         """Log an error if the voter's Redis user lacks a permission. Otherwise only the next failover would show it."""
         check: tuple[Argument, ...] = ("EVAL", PERMISSION_CHECK_SCRIPT, 0, *build_voter_check_requests())
         (reply,) = await connection.request(check, timeout_s=self._copy_timeout_s)
-        if forbidden_commands := reply[0] + reply[1]:
+        denied, denied_with_fewer_arguments, _unknown = reply
+        if forbidden_commands := denied + denied_with_fewer_arguments:
+            # The reply repeats each command with its arguments. Only the words before the key are its name.
             key_argument = f" {copies_key().decode()}"
             names = ", ".join(command.decode().partition(key_argument)[0] for command in forbidden_commands)
             log.error(

@@ -40,7 +40,7 @@ class Copy:
     lag_s: float | None = None
     """The time since it has last acknowledged something; 0 if it lacks nothing."""
     empty: bool = False
-    """It has no data: it is new, or its disk was lost."""
+    """Whether the copy has no data: it is new, or its disk was lost."""
     restored: bool = False
     """No master leads, and this copy has a newer copy list than the voters: its data are a backup of other voters."""
 

@@ -51,10 +51,13 @@ class Finding:
     level: Literal["risk", "note", "advice"]
     server: str
     sentence: str
+    """What was found, such as "repl-timeout is 60"."""
     loses: str
+    """The consequence: what can be lost or go wrong because of it."""
     fix: str = ""
 
     def __str__(self) -> str:
+        """Format the finding as `<server>: <what was found>: <its consequence>. Fix: <fix>`."""
         description = f"{self.server}: {self.sentence}: {self.loses}."
         if self.fix:
             description += f" Fix: {self.fix}"

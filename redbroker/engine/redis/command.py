@@ -27,7 +27,7 @@ class Command(PendingReply):
     attempts: int = 0
     """How often it was sent again."""
     once: bool = False
-    """It must not be sent again."""
+    """Whether the command must never be sent a second time."""
     retry_until_s: float | None = None
     """The end of its retries; None until something fails."""
 

@@ -137,12 +137,18 @@ def format_voter_rules() -> str:
 
 
 def build_voter_check_requests() -> list[str]:
-    """Return the arguments of `PERMISSION_CHECK_SCRIPT` that ask for all permissions of voters. Each begins with its command."""
+    """Return the arguments of `PERMISSION_CHECK_SCRIPT` that ask for all permissions of voters.
+
+    Each begins with its command.
+    """
     return [format_check_request(command, copies_key().decode()) for command in VOTER_COMMANDS]
 
 
 def format_check_request(command: str, key: str) -> str:
-    """Return the argument of `PERMISSION_CHECK_SCRIPT` that asks whether a command may run with `key` as each of its arguments."""
+    """Return the argument of `PERMISSION_CHECK_SCRIPT` that asks whether a command may run.
+
+    Each argument of the command is `key`.
+    """
     return " ".join([command, *[key] * CHECK_ARGUMENTS])
 
 
@@ -198,8 +204,8 @@ def _check_master(
 ) -> list[Finding]:
     """Judge one master by its replies to the probes, and update `config_access` of the storage.
 
-    Raises `StorageError` if the master cannot be used. `requests` are those that `PERMISSION_CHECK_SCRIPT` has got, and `unneeded` are
-    the commands that may be missing without a finding.
+    Raises `StorageError` if the master cannot be used. `requests` are those that `PERMISSION_CHECK_SCRIPT` has got,
+    and `unneeded` are the commands that may be missing without a finding.
     """
     server_info = replies.pop("server", None)
     crdt_info = replies.pop("crdt", None)
@@ -284,7 +290,10 @@ def read_check_reply(reply: Any, requests: Mapping[str, str]) -> CheckResult:
 
 
 def build_check_requests(settings: Settings, *, cluster: bool, voters: bool) -> dict[str, str]:
-    """Return the arguments of `PERMISSION_CHECK_SCRIPT` that ask for all needed permissions, each mapped to its command or rule."""
+    """Return the arguments of `PERMISSION_CHECK_SCRIPT` that ask for all needed permissions.
+
+    Each is mapped to its command or rule.
+    """
     commands = {*script_commands(), *COMMANDS}
     if cluster:
         commands.update(CLUSTER)
@@ -299,9 +308,10 @@ def build_check_requests(settings: Settings, *, cluster: bool, voters: bool) -> 
 
 
 def find_missing_rules(denied: set[str], settings: Settings) -> list[str]:
-    """Return the ACL rules that a user lacks, if `PERMISSION_CHECK_SCRIPT` has reported these commands as denied. CONFIG is not needed.
+    """Return the ACL rules that a user lacks, if `PERMISSION_CHECK_SCRIPT` has reported these commands as denied.
 
-    If the keys or the channels are forbidden, many commands are denied because of that. Then only this rule is named.
+    CONFIG is not needed. If the keys or the channels are forbidden, many commands are denied because of that. Then
+    only this rule is named.
     """
     if ALL_KEYS in denied:
         return [f"~{settings.key_prefix}:*"]

@@ -1,7 +1,7 @@
 """Tries commands and scripts on each master, in one pipeline, without changing any data.
 
-`CHECK` in `permissions.py` asks Redis which commands it knows and allows. It cannot see what a proxy before Redis
-rejects.
+`PERMISSION_CHECK_SCRIPT` in `permissions.py` asks Redis which commands it knows and allows. It cannot see what a proxy
+before Redis rejects.
 """
 
 from __future__ import annotations

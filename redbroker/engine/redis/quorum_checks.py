@@ -181,10 +181,11 @@ def _check_shard(name: str, shard: Shard, copies_min: int, copies: Mapping[str, 
     spare_count = in_sync_count - copies_min
     if spare_count < 0:
         has_silent_copy = any(isinstance(copies[copy], str) for copy in shard.copies)
+        in_sync_copies = format_count_range(in_sync_count, in_sync_count, "copy", "copies")
         yield Finding(
             "risk",
             name,
-            f"{format_count_range(in_sync_count, in_sync_count, 'copy', 'copies')} in sync, and acks=all needs {copies_min}",
+            f"{in_sync_copies} in sync, and acks=all needs {copies_min}",
             "acks=all is rejected",
             "start the missing copies: they join by themselves"
             if has_silent_copy

@@ -39,9 +39,9 @@ class Replica(NamedTuple):
     """Its address for clients; None: unknown."""
     names: Names
     loading: bool = False
-    """It has not received its first copy of the data."""
+    """Whether the replica has not yet received its first copy of the data."""
     unverified: bool = False
-    """It is a replication client, but this process cannot connect to it to check that it is a replica."""
+    """Whether this is a replication client that this process cannot connect to, to check that it is a replica."""
 
 
 def names_of(hosts: Iterable[str], ports: Iterable[int]) -> Names:

@@ -186,9 +186,9 @@ class Delayed:
         script_keys = keys.shares, keys.delayed, keys.delayed_batches
         return bool(await self._write(topic, "advance_delayed", script_keys, (record.id, record.key, record.batch)))
 
-    async def find(self, place: RecordLocation, group: str) -> tuple[RecordState, int]:
+    async def find(self, location: RecordLocation, group: str) -> tuple[RecordState, int]:
         """Return the state of a record that a group should handle, and its offset (-1 if unknown). Raise KafkaError."""
-        topic, partition, id, offset, unique = place
+        topic, partition, id, offset, unique = location
         keys = self._partition_keys(topic, partition)
         share_keys = ShareKeys(self._prefix, TopicPartition(topic.name, partition), group)
         state, offset = await self._storage.run(
@@ -210,10 +210,10 @@ class Delayed:
         key = self._partition_keys(topic, partition).delayed
         await self._storage.call(key, "ZREM", key, id)
 
-    async def load_waiting_batch(self, place: RecordLocation) -> bytes | None:
+    async def load_waiting_batch(self, location: RecordLocation) -> bytes | None:
         """Return the batch of a record that waits for its time, or None if it does not wait."""
-        key = self._partition_keys(place.topic, place.partition).delayed_batches
-        batch: bytes | None = await self._storage.call(key, "HGET", key, place.id)
+        key = self._partition_keys(location.topic, location.partition).delayed_batches
+        batch: bytes | None = await self._storage.call(key, "HGET", key, location.id)
         return count_reply(batch)
 
     async def begin(self, topic: str, partition: int, offset: int, id: str, unique: str | None = None) -> bool:

@@ -394,7 +394,7 @@ class ShareReader:
                 source.end = result.last_stable_offset if committed else result.high_watermark
                 self._track_kept_bytes(source, result.nbytes)
             elif result.code == ErrorCode.OFFSET_OUT_OF_RANGE:
-                source.due_s = 0.0  # retention has deleted the record: `acquire` returns the right offset
+                source.due_s = 0.0  # retention has deleted the record: `acquire` returns the correct offset
             else:
                 results[source] = result
 

@@ -437,7 +437,10 @@ class Shares:
         self.is_paused: Callable[[str], bool] = lambda group: False
         """Whether the members of a group must not acquire records."""
         self.format_copies_advice: Callable[[Topic, int], str] = lambda topic, slot: ""
-        """Returns advice on missing copies that ends an error message, by topic and hash slot: `Durability.format_copies_advice`."""
+        """Returns advice on missing copies that ends an error message, by topic and hash slot.
+
+        The engine sets it to `Durability.format_copies_advice`.
+        """
 
     async def write(self, topic: Topic, operation: str, keys: tuple[bytes, ...], args: Sequence[Any]) -> Any:
         """Run a script for a partition, and wait until as many copies have its result as acks=all requires."""

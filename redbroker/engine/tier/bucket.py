@@ -110,7 +110,10 @@ class Bucket:
         return version not in (None, "null") and self._scheme != "gs"  # there, each object has a version
 
     async def put(self, path: str, data: Buffer) -> str | None:
-        """Write an object, and return its version, if it has one. It is durable then. Do not change `data` before."""
+        """Write an object durably. Return its version, or None if the bucket keeps no versions.
+
+        The caller must not change `data` until this returns.
+        """
         async with self._guard_call(path):
             _, store = self._open()
             written = await store.put_async(path, data, use_multipart=False)

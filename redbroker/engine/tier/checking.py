@@ -141,7 +141,9 @@ class Checking:
             await self._topics.reload()
             topics = [topic for topic in self._topics.all().values() if topic.tiered or topic.id.hex in object_counts]
             checked.problems += await self._find_unknown_topics(object_counts)
-        partitions = [(topic, index) for topic in topics for index in range(topic.partitions)]
+        partitions: list[tuple[Topic, int]] = []
+        for topic in topics:
+            partitions += [(topic, index) for index in range(topic.partitions)]
         for chunk in split_into_chunks(partitions, PARTITIONS_AT_ONCE):
             results = await asyncio.gather(*(self.check(topic, index) for topic, index in chunk))
             for result in results:

@@ -171,7 +171,7 @@ class Copying:
         """
         keys = partition.keys
         topic = partition.topic
-        holder = secrets.token_hex(16)
+        lease_id = secrets.token_hex(16)
         bytes_min = self._settings.tier_object_bytes
         if self._pressure.filling.is_set():
             bytes_min //= FILLING_DIVISOR
@@ -180,7 +180,7 @@ class Copying:
             (keys.state, keys.janitor, keys.waste, keys.objects, keys.log),
             (
                 topic.hex,
-                holder,
+                lease_id,
                 self._settings.janitor_lease_ms,
                 *self._partitions.get_watermark_arguments(partition),
                 bytes_min,
@@ -195,20 +195,20 @@ class Copying:
                 await self._partitions.confirm(partition)
             return False
         try:
-            return await self._may_write() and await self._write_object(partition, holder, CopyRange._make(reply))
+            return await self._may_write() and await self._write_object(partition, lease_id, CopyRange._make(reply))
         finally:
-            await self._storage.run(script("release_lease"), keys.compaction, (holder,))
+            await self._storage.run(script("release_lease"), keys.compaction, (lease_id,))
 
-    async def _write_object(self, partition: Partition, holder: str, copy_range: CopyRange) -> bool:
+    async def _write_object(self, partition: Partition, lease_id: str, copy_range: CopyRange) -> bool:
         """Build one object from the records in `copy_range`, upload it, read it back, and record it in Redis.
 
-        Return False if there are no records, or if `holder` has lost the lease.
+        Return False if there are no records, or if the lease with `lease_id` was lost.
         """
         topic = partition.topic
         keys = partition.keys
         first_offset = copy_range.first_offset
         started_s = time.monotonic()
-        lease_args = (topic.hex, holder, self._settings.janitor_lease_ms, copy_range.replication_id)
+        lease_args = (topic.hex, lease_id, self._settings.janitor_lease_ms, copy_range.replication_id)
         await self._partitions.load_epochs(partition, first_offset)
         epoch = partition.get_epoch(first_offset)
         # The operating system provides this memory only when it is used.

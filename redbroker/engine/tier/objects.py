@@ -35,6 +35,7 @@ class LogObject(NamedTuple):
     max_timestamp: int
     leader_epoch: int
     written: int
+    """A running total: the bytes that were ever appended to the partition, up to the end of this object."""
     token: str
     timed: bool = True
 

@@ -63,30 +63,30 @@ class Owner:
         keys: MetaKeys,
         bucket: Bucket,
         cluster_id: str,
-        replaces: Callable[[], bool] = lambda: False,
+        should_replace_token: Callable[[], bool] = lambda: False,
         wait_s: float = CHECK_S,
-        failed: Callable[[str], None] = lambda reason: None,
+        report_failure: Callable[[str], None] = lambda reason: None,
     ) -> None:
-        """Prepare the checks.
+        """Prepare the ownership checks, which compare a random token in the bucket with the newest tokens in Redis.
 
-        `replaces` returns whether this process is the one that replaces the token now. A new token is in Redis for
-        `wait_s` before it is written to the bucket. `failed` is called with the reason after each check that has found
-        another owner.
+        `should_replace_token` returns whether this process is the one that replaces the token now. A new token is in
+        Redis for `wait_s` before it is written to the bucket. `report_failure` is called with the reason after each
+        check that has found another owner.
         """
         self._storage = storage
         self._keys = keys
         self._bucket = bucket
         self._cluster_id = cluster_id
-        self._replaces_token = replaces
+        self._should_replace_token = should_replace_token
         self._wait_ms = round(wait_s * 1000)
         self._path = OWNERS + cluster_id
-        self._report_failure = failed
+        self._report_failure = report_failure
         self._checked_s = float("-inf")
         self._check_lock = asyncio.Lock()
         self.owned = True
-        """The result of the last check."""
+        """Whether this cluster owned its records in the bucket at the last check."""
         self.is_paused = False
-        """It does not own them now, as planned: Redis has a new master, or this is a test cluster."""
+        """Whether `owned` is False for an expected reason: Redis has a new master, or this is a test cluster."""
 
     async def may_write(self) -> bool:
         """Return whether this process may copy records to the bucket, and delete objects. Call it before each.
@@ -106,7 +106,7 @@ class Owner:
             return self.owned
 
     async def check(self) -> None:
-        """Compare the tokens now, and replace them if it is time. Update `owned` and `pauses`, and log a change."""
+        """Compare the tokens, and replace them if it is time. Update `owned` and `is_paused`, and log a change."""
         ownership = await self.compare()
         is_planned_pause = ownership in (WAITING, ONLY_READ)
         if is_planned_pause:
@@ -126,10 +126,10 @@ class Owner:
     async def compare(self) -> int:
         """Compare the token in the bucket with those in Redis, and replace it if it is time.
 
-        Return `OWNED`, or another result that `reason` explains. Nothing is logged, and `owned` does not change.
+        Return `OWNED`, or another result that `explain` describes. Nothing is logged, and `owned` does not change.
         Raises StorageError if Redis has another cluster id than this process.
         """
-        new_token = create_owner_token() if self._replaces_token() else ""
+        new_token = create_owner_token() if self._should_replace_token() else ""
         ownership, token_to_write, cluster_id = await self._storage.run(
             script("tier_own"),
             (self._keys.tier, self._keys.cluster),

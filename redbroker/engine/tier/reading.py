@@ -153,8 +153,10 @@ class TierReader(SearchedTier):
                 return
             # Where the next part begins is only known if this is a small object. Then the next object follows.
             previous = self._listing.find(partition, offset - 1)
-            object_bytes = log_object.written - previous.written if previous is not None else AHEAD_BYTES
-            if object_bytes > FIRST_BYTES:
+            if previous is None:  # the size of the object is unknown
+                return
+            object_bytes = log_object.written - previous.written  # `written` is a running total of bytes
+            if object_bytes > FIRST_BYTES:  # too large for the first request, so it may have several parts
                 return
             bytes_left -= object_bytes
             offset = log_object.last_offset + 1

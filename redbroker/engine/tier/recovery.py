@@ -300,7 +300,14 @@ class Recovery:
         keys = self._keys
         snapshot = self._snapshot
         changes = Changes(self._storage, keys, self._settings)
-        security = Security(self._storage, SecurityKeys(self._prefix), keys, self._settings, self._durability, changes)
+        security = Security(
+            storage=self._storage,
+            keys=SecurityKeys(self._prefix),
+            meta_keys=keys,
+            settings=self._settings,
+            durability=self._durability,
+            changes=changes,
+        )
         await security.load()
         acls = None if security.acls else snapshot.hashes.get("acls")
         quotas = None if security.quotas else snapshot.hashes.get("quotas")

@@ -66,7 +66,9 @@ class RestoredLog(NamedTuple):
 
 
 def plan_restore(objects: Iterable[LogObject], last_known: SavedLog) -> RestoredLog:
-    """Decide which log to restore from the objects of a partition. What was deleted in `find_last_known_state` stays deleted.
+    """Decide which log to restore from the objects of a partition.
+
+    What was deleted in `last_known` stays deleted.
 
     Without an object that has later records, the log is empty and begins where the lost one ended, so no offset is used
     twice.

@@ -232,7 +232,8 @@ class Snapshots:
             yield _encode_line({kind: _decode_hash(await self._storage.call(key, "HGETALL", key))})
         waste = await self._storage.call(keys.waste, "ZRANGE", keys.waste, 0, -1, "WITHSCORES")
         yield _encode_line({"waste": {name: int(due_ms) for name, due_ms in parse_hash(waste).items()}})
-        groups = sorted(name.decode() for name in await self._storage.call(keys.groups, "HKEYS", keys.groups))
+        group_names = await self._storage.call(keys.groups, "HKEYS", keys.groups)
+        groups = sorted(name.decode() for name in group_names)
         for chunk in split_into_chunks(groups, AT_ONCE):
             offset_keys = [GroupKeys(self._prefix, name).offsets for name in chunk]
             replies = await asyncio.gather(*(self._storage.call(key, "HGETALL", key) for key in offset_keys))

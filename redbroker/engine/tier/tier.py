@@ -141,7 +141,9 @@ class WorkerTier:
         partitions = self._partitions
         settings = self._settings
         failed = partial(self.stats.note_failure, "copy")
-        self.owner = Owner(storage, self._keys, bucket, self._cluster_id, self._workers.is_controller, failed=failed)
+        self.owner = Owner(
+            storage, self._keys, bucket, self._cluster_id, self._workers.is_controller, report_failure=failed
+        )
         self._snapshots = Snapshots(storage, settings.key_prefix, bucket, self._cluster_id, self.owner)
         restoring = Restoring(storage, settings.key_prefix, bucket, self._cluster_id, self._snapshots)
         self.reader = TierReader(storage, bucket, self._cluster_id, settings, stats=self.stats, restoring=restoring)
@@ -173,7 +175,8 @@ class WorkerTier:
 
     async def _warn_of_loss(self, bucket: Bucket) -> None:
         """Warn if Redis may have been emptied before this worker started. The bucket can also have other clusters."""
-        other_ids = [cluster_id for cluster_id in await list_clusters(bucket) if cluster_id != self._cluster_id]
+        cluster_ids = await list_clusters(bucket)
+        other_ids = [cluster_id for cluster_id in cluster_ids if cluster_id != self._cluster_id]
         if other_ids:
             log.warning(
                 "Redis has no topics, but %s has records of the cluster %s. If Redis has lost its data, stop all"

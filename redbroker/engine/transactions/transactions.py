@@ -326,7 +326,8 @@ class Transactions:
 
     async def list_ids(self) -> list[str]:
         """Return all transactional ids."""
-        return [name.decode() for name in await self._storage.call(self._ids_key, "HKEYS", self._ids_key)]
+        names = await self._storage.call(self._ids_key, "HKEYS", self._ids_key)
+        return [name.decode() for name in names]
 
     # --- apply, compare and set ------------------------------------------------------------------------------------
 
@@ -502,7 +503,7 @@ class Transactions:
         )
 
     async def _send_markers_with_outcome(self, cached: CachedTransaction, ending: Transaction, token: str) -> bool:
-        """Send the markers right behind their outcome. Return False if some are missing; a task then writes those."""
+        """Send the markers directly after their outcome. Return False if some are missing; a task then writes those."""
         try:
             await self._markers.write(cached.name, ending, self.now_ms(cached.name), token)
         except KafkaError as error:

@@ -88,7 +88,8 @@ class Service:
     def load_library(self, pipeline: Pipeline) -> None:
         """Start to load the library of functions on a node, unless that is under way. A failure is logged once.
 
-        It never uses REPLACE, which would forget the token.
+        It never uses REPLACE. That would reset the library's token: a variable that stands in for the replication id,
+        so that a new value looks like a failover (see library.py).
         """
 
         def note_result(call: asyncio.Future[Any]) -> None:
