@@ -181,7 +181,7 @@ async def add_running(stage: Stage) -> None:
     await add_jobs(stage)
     share = stage.engine.shares.of(stage.topic(), 0, "g")
     for _ in range(stage.size):
-        await share.acquire("ben", LIMITS, end=stage.size, most=1, begin=0)
+        await share.acquire("ben", LIMITS, end=stage.size, max_records=1, begin=0)
 
 
 async def add_delayed(stage: Stage) -> None:

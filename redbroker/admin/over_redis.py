@@ -357,7 +357,7 @@ class OverRedis(Cluster):
         if configs.is_paused(queue) == paused:
             return "unchanged"
         put = {PAUSED: "true"} if paused else {}
-        await configs.change_group(queue, put, [PAUSED], noted=False)
+        await configs.change_group(queue, put, [PAUSED], audit=False)
         return "done"
 
     async def _empty_queue(self, queue: str) -> int:
@@ -395,7 +395,7 @@ class OverRedis(Cluster):
             unset = [
                 config for config in configs.get_group_configs(name) if not config.startswith(("consumer.", "streams."))
             ]
-            await configs.change_group(name, {}, unset, noted=False)
+            await configs.change_group(name, {}, unset, audit=False)
         except KafkaError as error:
             log.warning("Configs of the queue %s may be left: %s See `redbroker config --group`.", name, error.message)
 

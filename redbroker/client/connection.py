@@ -126,7 +126,7 @@ class Connection:
         if self.api == "sdk":
             process = f"app {socket.gethostname()} (pid {os.getpid()})"
             # As in Kafka, a client can forbid the creation of topics for itself.
-            engine.own_rules.publish(process, f" {id(self):x}", but=("auto_create_topics",))
+            engine.own_rules.publish(process, f" {id(self):x}", excluded=("auto_create_topics",))
 
     async def __aexit__(
         self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None

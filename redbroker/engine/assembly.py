@@ -120,9 +120,9 @@ async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifet
         first_checks=first_checks,
         second_checks=[check_settings],
     )
-    notifications.stretch = engine.workers.interval_multiplier
+    notifications.interval_multiplier = engine.workers.interval_multiplier
     if replica_counts:
-        replica_counts.stretch = engine.workers.interval_multiplier
+        replica_counts.interval_multiplier = engine.workers.interval_multiplier
         lifetime.run(replica_counts.run())
         if storage.target.sentinel:
             lifetime.run(replica_counts.watch())
@@ -218,11 +218,11 @@ async def assemble(
     lifetime.at_end(log.close)
     expiry = Expiry(storage, pressure, settings.key_prefix)
     log.partitions.track_expiry = expiry.track_expiry
-    workers = Workers(storage, keys, settings, gone=log.note_worker_gone)
+    workers = Workers(storage, keys, settings, on_gone=log.note_worker_gone)
     workers.losses = lambda: topics.losses
     workers.on_removed = topics.maybe_lost
     topics.interval_multiplier = workers.interval_multiplier
-    changes.stretch = workers.interval_multiplier
+    changes.interval_multiplier = workers.interval_multiplier
     security.interval_multiplier = workers.interval_multiplier
     pressure.count_workers = lambda: len(workers.live())
     shares = Shares(storage, log, notifications, settings, durability.required_copies)

@@ -56,7 +56,7 @@ async def _accept_chunk(
     `log_end` is where the log ended when the removal began.
     """
     topic, partition = share.topic_partition
-    acquired = await share.acquire(member_id, LIMITS, end=chunk_end, most=CHUNK_OFFSETS, begin=0, new_first=True)
+    acquired = await share.acquire(member_id, LIMITS, end=chunk_end, max_records=CHUNK_OFFSETS, begin=0, new_first=True)
     locked_ranges = sorted(locked for locked in acquired.ranges if not locked.dead)
     old_ranges, later_ranges = split_ranges(locked_ranges, [(0, log_end)])
     if later_ranges:  # retries of jobs that were sent meanwhile

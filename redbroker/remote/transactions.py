@@ -58,11 +58,11 @@ class RemoteTransactions:
         self._timeouts_ms: dict[str, int] = {}
 
     async def init_producer(
-        self, name: str, timeout_ms: int, known: ProducerEpoch | None = None, *, outlives_restore: bool = False
+        self, name: str, timeout_ms: int, previous: ProducerEpoch | None = None, *, outlives_restore: bool = False
     ) -> ProducerEpoch:
-        """Return a new producer id and epoch for a transactional id. `known` is the one that the caller had before.
+        """Return a new producer id and epoch for a transactional id. `previous` is the one that the caller had before.
 
-        If the last EndTxn of `known` got no result, it is repeated first. Raises UNSUPPORTED_VERSION if the brokers
+        If the last EndTxn of `previous` got no result, it is repeated first. Raises UNSUPPORTED_VERSION if the brokers
         lack the second protocol of transactions.
         """
         if self._brokers.features.get("transaction.version", 0) < 2:
@@ -72,9 +72,9 @@ class RemoteTransactions:
                 " --feature transaction.version=2",
             )
         _remember(self._timeouts_ms, name, timeout_ms)
-        if known is not None and known in self._unanswered_ends:
-            await self._settle(name, known)
-        latest_producer = self._outcomes[known].next_producer if known in self._outcomes else known
+        if previous is not None and previous in self._unanswered_ends:
+            await self._settle(name, previous)
+        latest_producer = self._outcomes[previous].next_producer if previous in self._outcomes else previous
         return await self._request_epoch(name, latest_producer)
 
     async def add(

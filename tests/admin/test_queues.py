@@ -75,7 +75,7 @@ def fill(teams: Teams, name: str) -> dict[str, str]:
             await queue.send("extra", every="0 3 1 1 *", unique="nightly")
             engine = app.connection.engine
             share = engine.shares.of(engine.topics.all()[name], 0, name)
-            assert (await share.acquire("m", ShareLimits(lock_ms=600_000), end=1, most=1, begin=0)).ranges
+            assert (await share.acquire("m", ShareLimits(lock_ms=600_000), end=1, max_records=1, begin=0)).ranges
         return {"q": name, "delayed": delayed.id, "awaited": awaited.id}
 
     return asyncio.run(whole())

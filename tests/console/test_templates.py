@@ -83,7 +83,7 @@ async def fill_queue(connection: Connection) -> None:
     share = engine.shares.of(engine.topics.all()["mails"], 0, "mails")
     limits = ShareLimits(lock_ms=600_000)
     await engine.groups.share_heartbeat("mails", ShareHeartbeat("m", 0, topics=("mails",), client_id=name))
-    await share.acquire("m", limits, end=4, most=4, begin=0)
+    await share.acquire("m", limits, end=4, max_records=4, begin=0)
     await share.acknowledge("m", limits, [Acknowledgement("release", 0, 1, 600_000)])
     first, third = (build_record_key(*share.topic_partition, offset) for offset in (0, 2))
     period = Period(HOSTILE, now_ms := await engine.activity.now_ms("mails"), now_ms, 1)

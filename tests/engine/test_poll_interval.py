@@ -77,7 +77,7 @@ async def test_the_masters_are_read_less_often_only_in_a_redis_cluster(settings:
         ReplicaCounts(each, MetaKeys("rb"), settings.model_copy(update={"replicas": 0}), Mock())
         for each in (single, cluster)
     ]
-    counts[0].stretch = counts[1].stretch = lambda: 10_000
+    counts[0].interval_multiplier = counts[1].interval_multiplier = lambda: 10_000
     async with running(counts[0].run), running(counts[1].run):
         await until(lambda: single.masters.refresh_soon.call_count >= 2)
     assert not cluster.masters.refresh_soon.called

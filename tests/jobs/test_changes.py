@@ -255,7 +255,9 @@ async def test_the_results_of_a_deleted_queue_expire_soon(valkey: Server) -> Non
     async with (mails := Mails(valkey.url)).app.sending():
         engine = mails.app.connection.engine
         jobs = [await mails.send("0", delay=delay, result=True) for delay in (None, None, "9d")]
-        await engine.shares.of(engine.topics.all()["mails"], 0, "mails").acquire("dead", ShareLimits(), end=1, most=1)
+        await engine.shares.of(engine.topics.all()["mails"], 0, "mails").acquire(
+            "dead", ShareLimits(), end=1, max_records=1
+        )
         await engine.results.note(jobs[0].id, lock_ms=60_000)
         assert await jobs[0].cancel()
         await delete_queue(OverRedis(engine), "mails")

@@ -102,7 +102,7 @@ async def test_jobs_of_kafkas_clients(valkey: Server, monkeypatch: pytest.Monkey
         engine = app.connection.engine
         await asyncio.gather(*map(mails.send, range(40)))
         share = engine.shares.of(engine.topics.all()["mails"], 0, "mails")
-        await share.acquire("java", ShareLimits(), end=30, most=30, begin=0)
+        await share.acquire("java", ShareLimits(), end=30, max_records=30, begin=0)
         ends = [Acknowledgement("release" if each % 2 else "accept", each, each, 9_000) for each in range(20)]
         await share.acknowledge("java", ShareLimits(), [*ends, Acknowledgement("return", 20, 22)])
         assert (await list_jobs(engine, "mails", "running"))["jobs"] == []

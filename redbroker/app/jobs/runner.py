@@ -222,7 +222,7 @@ class QueueRunner(Runner):
                 due_times_ms += [schedule.next_ms for schedule in schedules.values()]
             share = engine.shares.of(topic, partition, self.queue.name)
             # With these arguments, the call locks no job and only returns the state.
-            state = await share.acquire(membership.member_id, self._locks.limits, end=0, most=0)
+            state = await share.acquire(membership.member_id, self._locks.limits, end=0, max_records=0)
             [bounds] = await engine.log.bounds([(topic, partition)])
             if isinstance(bounds, KafkaError) or state.next_offset < bounds.last_stable_offset:
                 return ALREADY_DUE

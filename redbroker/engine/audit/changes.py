@@ -104,7 +104,7 @@ class Changes:
         self._unlogged = UnloggedChanges(storage, keys)
         self.author = ""
         self.api = "sdk"
-        self.stretch: IntervalMultiplier = get_default_multiplier
+        self.interval_multiplier: IntervalMultiplier = get_default_multiplier
 
     def build_note(self, change: str, **details: str | int) -> Note:
         """Return the keys and arguments with which the script that makes a change also stores its note.
@@ -153,7 +153,7 @@ class Changes:
 
         The limit is `metadata_refresh_ms`, times the interval multiplier of a large cluster.
         """
-        with anyio.move_on_after(self._settings.metadata_refresh_ms / 1000 * self.stretch()):
+        with anyio.move_on_after(self._settings.metadata_refresh_ms / 1000 * self.interval_multiplier()):
             await self._changed.wait()
         self._changed = anyio.Event()
 

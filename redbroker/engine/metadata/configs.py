@@ -59,9 +59,9 @@ Check = Callable[[Mapping[str, str]], None]
 
 
 class Store(Protocol):
-    """Changes fields of a hash in Redis; None removes one. With `noted`, the audit log gets the change."""
+    """Changes fields of a hash in Redis; None removes one. With `audit`, the audit log gets the change."""
 
-    async def __call__(self, key: bytes, values: Mapping[str, str | None], *, noted: bool) -> None: ...
+    async def __call__(self, key: bytes, values: Mapping[str, str | None], *, audit: bool) -> None: ...
 
 
 def default_dlq_name(name: str) -> str:
@@ -199,7 +199,7 @@ class Configs:
         if self._durability.copies_default > copies_before:
             self._durability.use_broker_configs(self.broker)
         try:
-            await self._store(self._keys.configs, changed, noted=True)
+            await self._store(self._keys.configs, changed, audit=True)
         finally:
             self._durability.use_broker_configs(self.broker)
 
@@ -210,11 +210,11 @@ class Configs:
         unset: Iterable[str] = (),
         *,
         validate_only: bool = False,
-        noted: bool = True,
+        audit: bool = True,
     ) -> None:
         """Remove the configs of a group in `unset`, and store those in `set`. With `validate_only`, only check them.
 
-        With `noted`, the audit log gets the change. Raises INVALID_CONFIG or POLICY_VIOLATION.
+        With `audit`, the audit log gets the change. Raises INVALID_CONFIG or POLICY_VIOLATION.
         """
         parsed = {name: parse_group_config(name, value) for name, value in set.items()}
         changed: dict[str, str | None] = dict.fromkeys(unset) | parsed
@@ -231,7 +231,7 @@ class Configs:
             )
         if not validate_only:
             fields = {f"{name}:{group}": value for name, value in changed.items()}
-            await self._store(self._keys.group_configs, fields, noted=noted)
+            await self._store(self._keys.group_configs, fields, audit=audit)
 
     def _settings_with_rules(self, broker: Mapping[str, str]) -> Settings:
         """Return a copy of this process's own settings, overridden by the cluster rules in these broker configs."""

@@ -55,12 +55,12 @@ class OwnRules:
         self._configs = configs
         self._lifetime = lifetime
 
-    def publish(self, process: str, instance: str = "", but: Collection[str] = ()) -> None:
-        """Publish the rules whose settings differ from their defaults, except those in `but`, until the engine closes.
+    def publish(self, process: str, instance: str = "", excluded: Collection[str] = ()) -> None:
+        """Publish the rules whose settings differ from their defaults, until the engine closes.
 
-        An entry replaces an earlier one with the same `process` and `instance`.
+        The rules in `excluded` are left out. An entry replaces an earlier one with the same `process` and `instance`.
         """
-        values = {name: getattr(self._configs.own_settings, name) for name in RULES if name not in but}
+        values = {name: getattr(self._configs.own_settings, name) for name in RULES if name not in excluded}
         own_rules = {name: format_config_value(value) for name, value in values.items() if value != DEFAULTS[name]}
         if own_rules:
             self._lifetime.at_end(lambda: self._leave(process + instance))

@@ -464,14 +464,14 @@ class Topics(TopicCache, NotifiedFollower):
 
     # --- private -------------------------------------------------------------------------------------------
 
-    async def _store_configs(self, key: bytes, values: Mapping[str, str | None], *, noted: bool) -> None:
-        """Change fields of a hash of configs, and reload. None removes one. With `noted`, the audit log gets the
+    async def _store_configs(self, key: bytes, values: Mapping[str, str | None], *, audit: bool) -> None:
+        """Change fields of a hash of configs, and reload. None removes one. With `audit`, the audit log gets the
         change.
         """
         if not values:
             return
         keys = self._keys
-        note = self._changes.build_note("change configs", **format_assignments(values)) if noted else ((), ())
+        note = self._changes.build_note("change configs", **format_assignments(values)) if audit else ((), ())
         script_keys = key, keys.versions, keys.changes, keys.journal
         await self._write("set_configs", script_keys, (orjson.dumps(values),), note)
         await self.reload()

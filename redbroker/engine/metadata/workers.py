@@ -71,16 +71,16 @@ class Workers:
     """The live workers. If this process is a worker, also its registration and heartbeats."""
 
     def __init__(
-        self, storage: Storage, keys: MetaKeys, settings: Settings, gone: Callable[[], None] = lambda: None
+        self, storage: Storage, keys: MetaKeys, settings: Settings, on_gone: Callable[[], None] = lambda: None
     ) -> None:
-        """`gone` is called in a worker when another one has left, or may have left just before this one joined.
+        """`on_gone` is called in a worker when another one has left, or may have left just before this one joined.
 
         Not in apps: their producers send nothing through workers.
         """
         self._storage = storage
         self._keys = keys
         self._settings = settings
-        self._on_gone = gone
+        self._on_gone = on_gone
         self._instance = secrets.token_hex(8)
         self.tiered = 0
         """A checksum of the URL of the bucket for tiered topics, which this worker registers; 0 without a bucket."""

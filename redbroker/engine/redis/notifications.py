@@ -33,7 +33,7 @@ class RedisNotifications(Notifications):
         super().__init__()
         self._storage = storage
         self.database = storage.target.access.database
-        self.stretch: IntervalMultiplier = get_default_multiplier
+        self.interval_multiplier: IntervalMultiplier = get_default_multiplier
         self._timeout_s = settings.storage_timeout_ms / 1000
         self._idle_s = settings.wait_idle_ms / 1000
         self._subscribers: dict[Address, Subscriber] = {}

@@ -55,7 +55,7 @@ class ReplicaCounts:
         self._key = keys.replicas
         self._durability = durability
         self._interval_s = settings.metadata_refresh_ms / 1000
-        self.stretch: IntervalMultiplier = get_default_multiplier
+        self.interval_multiplier: IntervalMultiplier = get_default_multiplier
         self._count_by_node: dict[str, int] = {}  # by node id of a master or replica: the replicas of its master
         self._recognized: set[Names] = set()  # connected clients that have answered that they are replicas
         self._stored_count = 0  # the most ever seen, from Redis
@@ -87,7 +87,7 @@ class ReplicaCounts:
         a master was replaced.
         """
         while True:
-            multiplier = self.stretch() if self._storage.cluster else 1
+            multiplier = self.interval_multiplier() if self._storage.cluster else 1
             await asyncio.sleep(self._interval_s * multiplier)
             self._storage.masters.refresh_soon()
             try:
@@ -106,7 +106,7 @@ class ReplicaCounts:
         """
         lacked_replicas = False
         while True:
-            await asyncio.sleep(WATCH_S * self.stretch())
+            await asyncio.sleep(WATCH_S * self.interval_multiplier())
             with contextlib.suppress(KafkaError):
                 info = await self._storage.call(self._key, "INFO", "replication")
                 # A replica that still loads its first copy has the offset 0.

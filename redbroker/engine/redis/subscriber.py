@@ -31,7 +31,7 @@ PING_S = 1.0
 class Listener(Protocol):
     """What a subscriber reports to."""
 
-    stretch: IntervalMultiplier
+    interval_multiplier: IntervalMultiplier
 
     def received(self, channel: bytes, message: bytes) -> None:
         """Handle a message of a channel."""
@@ -163,7 +163,7 @@ class Subscriber(Owner):
             return
         loop = asyncio.get_running_loop()
         interval_s = min(PING_S, self._timeout_s / 3)
-        tolerated_s = interval_s * (self._listener.stretch() - 1)
+        tolerated_s = interval_s * (self._listener.interval_multiplier() - 1)
         silent_s = loop.time() - connection.last_reply_s - tolerated_s
         if silent_s > self._timeout_s:
             connection.abort(TimeoutError("no reply"))

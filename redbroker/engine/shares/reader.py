@@ -348,7 +348,7 @@ class ShareReader:
                 raise KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"There is no share group {self._group!r}.")
             first_offset = await self._find_first_offset(source)
             # This locks no record. It only stores the position, unless another member was faster.
-            acquired = await source.share.acquire(self._member, ShareLimits(), end=0, most=0, begin=first_offset)
+            acquired = await source.share.acquire(self._member, ShareLimits(), end=0, max_records=0, begin=first_offset)
             source.next_offset = acquired.next_offset
 
     async def _append_due(self, source: Source) -> None:
@@ -474,7 +474,7 @@ class ShareReader:
         read_errors: Outcomes = {}
         read = partial(self._read_new, [source], read_errors, max_bytes, committed)
         acquire = partial(
-            source.share.acquire, self._member, limits, most=max_records, whole=whole, new_first=self.new_first
+            source.share.acquire, self._member, limits, max_records=max_records, whole=whole, new_first=self.new_first
         )
         in_one_trip = self._has_few_new_records(source, max_bytes) and not (
             whole and self._count_notified_records(source) > max_records
@@ -496,7 +496,7 @@ class ShareReader:
                 _, last_result = source.last_read
                 end = source.next_offset + self._count_notified_records(source)
                 source.due_s = sent_s  # the read can find more records, which no notification shows to other members
-                _, acquired = await asyncio.gather(read(), acquire(end=end, announced_epoch=last_result.leader_epoch))
+                _, acquired = await asyncio.gather(read(), acquire(end=end, notified_epoch=last_result.leader_epoch))
                 span = source.new_span
             else:
                 end = span.find_end_by_count(max_records) if whole else span.end

@@ -193,17 +193,17 @@ class SharePartition:
         limits: ShareLimits,
         *,
         end: int,
-        most: int,
+        max_records: int,
         whole: bool = False,
         begin: int = NEW_GROUP,
         new_first: bool = False,
-        announced_epoch: int = -1,
+        notified_epoch: int = -1,
     ) -> Acquired:
-        """Lock up to `most` records for a member: first those that are due again, then new ones before offset `end`.
+        """Lock up to `max_records` records for a member: first those that are due again, then new ones before `end`.
 
         `whole`: all new ones before `end`. `begin`: where a group begins that is new in this partition. Without it,
         such a group gets `next_offset` -1 and no records. `new_first`: only new ones, if there are some.
-        `announced_epoch`: `end` is from a notification in this leader epoch, and the records are not read yet.
+        `notified_epoch`: `end` is from a notification in this leader epoch, and the records are not read yet.
         """
         leader_epoch, next_offset, wait_ms, delayed_ms, *ranges = await self._shares.storage.run(
             script("acquire"),
@@ -221,10 +221,10 @@ class SharePartition:
                 f"={member}",
                 begin,
                 end,
-                most,
+                max_records,
                 int(whole),
                 int(new_first),
-                announced_epoch,
+                notified_epoch,
                 limits.lock_ms,
                 limits.attempts_max,
                 limits.in_flight_max,

@@ -41,9 +41,9 @@ class Master:
 class Outages:
     """The outages that this process has noticed since it started."""
 
-    def __init__(self, storage: Storage, stretch: IntervalMultiplier = get_default_multiplier) -> None:
+    def __init__(self, storage: Storage, interval_multiplier: IntervalMultiplier = get_default_multiplier) -> None:
         self._storage = storage
-        self._interval_multiplier = stretch
+        self._interval_multiplier = interval_multiplier
         self._masters: dict[str, Master] = {}  # by address
 
     async def run(self) -> None:

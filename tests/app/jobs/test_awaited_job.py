@@ -114,7 +114,7 @@ async def test_a_job_that_is_deleted_or_skipped(jobs: Queue[str], delay: float |
 
     async def end(kind: str) -> None:
         """Acknowledge the next job, as a worker with a Kafka client."""
-        found = await share.acquire("kafka", limits, end=1 << 40, most=1, begin=0)
+        found = await share.acquire("kafka", limits, end=1 << 40, max_records=1, begin=0)
         said = Acknowledgement(kind, found.ranges[0].first_offset, found.ranges[0].last_offset)  # type: ignore[arg-type]
         assert await share.acknowledge("kafka", limits, [said]) == []
 

@@ -50,14 +50,14 @@ class Place:
 
     async def lock(self, offset: int) -> LockedJob | None:
         self.partition.begin_read()
-        [found] = (await self.share.acquire("ann", LIMITS, end=offset + 1, most=1, begin=0)).ranges
+        [found] = (await self.share.acquire("ann", LIMITS, end=offset + 1, max_records=1, begin=0)).ranges
         assert found.first_offset == offset
         return self.partition.add_job(
             ConsumerRecord("jobs", 0, offset, 0, None, b""), found.attempts, 0.0, expired=found.expired
         )
 
     async def ben_locks(self) -> int:
-        return len((await self.share.acquire("ben", LIMITS, end=1, most=1)).ranges)
+        return len((await self.share.acquire("ben", LIMITS, end=1, max_records=1)).ranges)
 
 
 @asynccontextmanager

@@ -400,7 +400,7 @@ async def test_a_job_runs_if_the_clock_moves_during_a_read(monkeypatch: pytest.M
 
     async def late(share: SharePartition, *args: Any, **kwargs: Any) -> Any:
         found = await acquire(share, *args, **kwargs)
-        if kwargs["most"] and not found.ranges and 0 < found.wait_ms < 5000:
+        if kwargs["max_records"] and not found.ranges and 0 < found.wait_ms < 5000:
             t._move_clock(t.clock.now_ms() + found.wait_ms)
             moved.set()
         return found

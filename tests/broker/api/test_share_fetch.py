@@ -190,7 +190,7 @@ async def test_a_fetch_with_a_late_acknowledgement_acquires_the_record_again(
 ) -> None:
     await put(topic, worker, b"0")
     share = worker.engine.shares.of(topic, 0, "g")
-    await share.acquire("ann", ShareLimits(lock_ms=0), end=1, most=1, begin=0)
+    await share.acquire("ann", ShareLimits(lock_ms=0), end=1, max_records=1, begin=0)
     ann = Member(worker, topic)
     await ann.fetch(max_records=0)
     [partition] = (await ann.fetch((0, 0, [ACCEPT]), max_wait_ms=20_000)).responses[0].partitions

@@ -47,7 +47,7 @@ async def stored(engine: Engine, topic: Topic) -> list[int]:
 async def finish(engine: Engine, topic: Topic, but: set[int], group: str = QUEUE) -> None:
     """Acquire all records, and accept them except for some offsets."""
     share = engine.shares.of(topic, 0, group)
-    end = (await share.acquire("ann", LIMITS, end=1 << 40, most=1 << 30, begin=0)).next_offset
+    end = (await share.acquire("ann", LIMITS, end=1 << 40, max_records=1 << 30, begin=0)).next_offset
     await share.acknowledge("ann", LIMITS, [Acknowledgement("accept", at, at) for at in range(end) if at not in but])
 
 

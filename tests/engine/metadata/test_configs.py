@@ -21,7 +21,7 @@ def configs(**settings: Any) -> Configs:
     """Return configs that are stored in memory."""
     stored: dict[str, bytes] = {}
 
-    async def store(key: bytes, changed: Mapping[str, str | None], noted: bool) -> None:
+    async def store(key: bytes, changed: Mapping[str, str | None], audit: bool) -> None:
         stored.update({name: value.encode() for name, value in changed.items() if value is not None})
         made.read({}, stored)
 

@@ -56,7 +56,7 @@ async def test_an_address_keeps_its_small_node_id(storage):
 async def test_the_callback_runs_once_for_each_worker_that_leaves(storage):
     calls = []
     settings = Settings(worker_timeout_ms=TIMEOUT_MS)
-    first, app = (Workers(storage, KEYS, settings, gone=lambda n=n: calls.append(n)) for n in ("gone", "app"))
+    first, app = (Workers(storage, KEYS, settings, on_gone=lambda n=n: calls.append(n)) for n in ("gone", "app"))
     second = workers(storage)
     await first.register("127.0.0.1", 9092)
     await second.register("127.0.0.1", 9093)
@@ -72,7 +72,7 @@ async def test_the_callback_runs_once_for_each_worker_that_leaves(storage):
 async def test_the_callback_runs_when_a_process_first_sees_other_workers(storage):
     calls = []
     settings = Settings(worker_timeout_ms=TIMEOUT_MS)
-    first, second = (Workers(storage, KEYS, settings, gone=lambda n=n: calls.append(n)) for n in (1, 2))
+    first, second = (Workers(storage, KEYS, settings, on_gone=lambda n=n: calls.append(n)) for n in (1, 2))
     await first.refresh()
     await first.register("127.0.0.1", 9092)
     assert calls == []

@@ -196,7 +196,7 @@ async def test_the_last_attempt_is_alone_unless_records_fail_one_by_one(
     limits = ShareLimits(attempts_max=3, one_by_one=one_by_one)
     sizes = []
     for _ in range(3):
-        found = await share.acquire("ann", limits, end=6, most=6, begin=0)
+        found = await share.acquire("ann", limits, end=6, max_records=6, begin=0)
         sizes.append(sum(each.last_offset - each.first_offset + 1 for each in found.ranges))
         await share.acknowledge("ann", limits, [Acknowledgement("release", *each[:2]) for each in found.ranges])
     assert sizes == ([6, 6, 6] if one_by_one else [6, 6, 1])
@@ -305,7 +305,7 @@ async def test_the_first_record_that_a_group_has_not_finished(engine: Engine, to
     await ann.say("accept", 3, 7)
     assert await share.find_first_unfinished() == 8
     other = engine.shares.of(topic, 0, "audit")
-    await other.acquire("eve", ShareLimits(), end=5, most=5, begin=2)
+    await other.acquire("eve", ShareLimits(), end=5, max_records=5, begin=2)
     assert await share.find_first_unfinished() == 2
     await engine.log.trim([(topic, 0, 4)])
     assert await share.find_first_unfinished() == await other.find_first_unfinished() == 4
@@ -358,7 +358,7 @@ async def test_no_record_is_lost_if_the_group_goes_back(engine: Engine, topic: T
         await put(engine, topic, number)
     assert await ann.read(5) == [*range(5)]
     await share.move(3)
-    [found] = (await share.acquire("ben", ShareLimits(), end=4, most=1)).ranges  # in another process
+    [found] = (await share.acquire("ben", ShareLimits(), end=4, max_records=1)).ranges  # in another process
     assert found.first_offset == 3
     await share.acknowledge("ben", ShareLimits(), [Acknowledgement("release", 3, 3)])
     assert await ann.read(1) == [3]
@@ -381,10 +381,10 @@ async def test_announced_records_are_locked_only_up_to_an_open_transaction(engin
 
 async def test_an_notification_from_before_a_failover_locks_nothing(engine: Engine, topic: Topic) -> None:
     await put(engine, topic, 0)
-    acquire = partial(engine.shares.of(topic, 0, GROUP).acquire, "ann", ShareLimits(), end=1, most=1, begin=0)
-    found = await acquire(announced_epoch=0)
+    acquire = partial(engine.shares.of(topic, 0, GROUP).acquire, "ann", ShareLimits(), end=1, max_records=1, begin=0)
+    found = await acquire(notified_epoch=0)
     assert not found.ranges
-    assert (await acquire(announced_epoch=found.leader_epoch)).ranges
+    assert (await acquire(notified_epoch=found.leader_epoch)).ranges
 
 
 async def test_a_member_does_not_wait_if_its_bytes_have_ended_before_the_records(engine: Engine, topic: Topic) -> None:

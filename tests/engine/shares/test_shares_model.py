@@ -80,7 +80,7 @@ def test_each_record_is_acquired_until_it_is_finished(
             self.flying: dict[int, State] = {}  # the records that are not finished
             self.deleted: dict[int, State] = {}  # records in flight that retention has deleted
             self.cancelled: set[int] = set()
-            runner.run(self.share.acquire("ann", self.limits, end=0, most=1, begin=0))
+            runner.run(self.share.acquire("ann", self.limits, end=0, max_records=1, begin=0))
 
         # --- steps -------------------------------------------------------------------------------------------
 
@@ -101,7 +101,7 @@ def test_each_record_is_acquired_until_it_is_finished(
             limits = self.limits._replace(lock_ms=lock_ms)
             before = dict(self.flying)
             first = self.next
-            options = {"end": self.end, "most": most, "whole": whole, "new_first": new_first}
+            options = {"end": self.end, "max_records": most, "whole": whole, "new_first": new_first}
             result = runner.run(self.share.acquire(member, limits, **options))
             if new_first and first < self.end and len(before) + len(self.deleted) < limits.in_flight_max:
                 assert all(each.first_offset >= first for each in result.ranges) and result.next_offset > first
@@ -269,7 +269,7 @@ def test_each_record_is_acquired_until_it_is_finished(
             for member in MEMBERS:
                 runner.run(self.share.release_member(member, uncounted=True))
             for _ in range(1000):
-                result = runner.run(self.share.acquire("ann", self.limits, end=self.end, most=50))
+                result = runner.run(self.share.acquire("ann", self.limits, end=self.end, max_records=50))
                 if not result.ranges:
                     break
                 runner.run(self.share.finish_copied([each for each in result.ranges if each.dead]))

@@ -148,7 +148,7 @@ async def test_share_groups_continue_at_their_first_unfinished_record(valkey: An
     async with tiered_engine(valkey.url, bucket) as engine:
         topic, copied = await filled(engine)
         busy, ahead = (engine.shares.of(topic, 0, name) for name in ("busy", "ahead"))
-        await busy.acquire("ann", ShareLimits(), end=60, most=60, begin=0)
+        await busy.acquire("ann", ShareLimits(), end=60, max_records=60, begin=0)
         done = [Acknowledgement("accept", 0, 29), Acknowledgement("accept", 35, 39)]
         assert await busy.acknowledge("ann", ShareLimits(), done) == []
         await ahead.move(219)

@@ -116,7 +116,7 @@ async def test_a_job_whose_last_process_has_died_becomes_a_dead_letter(
         engine = service.app.connection.engine
         await asyncio.gather(service.queue.send(0), service.queue.send(1))
         share = engine.shares.of(engine.topics.all()["numbers"], 0, "numbers")
-        await share.acquire("dead", ShareLimits(lock_ms=1_000), end=1, most=1, begin=0)
+        await share.acquire("dead", ShareLimits(lock_ms=1_000), end=1, max_records=1, begin=0)
     read = RemoteLog.read
     reads = itertools.count()
 
