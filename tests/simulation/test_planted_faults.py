@@ -37,7 +37,7 @@ FAULTS = {
     "consumers read beyond the high watermark": Planted(
         "groups",
         "engine/log/watermark.py",
-        "        if not self.replicas(partition):\n            partition.set_high",
+        "        if not self.count_required_replicas(partition):\n            partition.set_high",
         "        if True:\n            partition.set_high",
     ),
     "an aborted transaction commits its offsets": Planted(
