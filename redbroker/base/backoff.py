@@ -22,7 +22,7 @@ class Backoff:
     failures    the number of delays so far. Set it to 0 after a success
 
         >>> backoff = Backoff(1.0, 5.0)
-        >>> [backoff.next_s() for _ in range(4)]
+        >>> [backoff.next_delay_s() for _ in range(4)]
         [1.0, 2.0, 4.0, 5.0]
     """
 

@@ -2,7 +2,7 @@
 
 A number is in milliseconds if the name of the argument ends with `_ms`, and otherwise in seconds.
 
-    >>> [in_ms("delay", delay) for delay in ("30s", "1h30m", timedelta(minutes=2), 0.25)]
+    >>> [to_ms("delay", delay) for delay in ("30s", "1h30m", timedelta(minutes=2), 0.25)]
     [30000, 5400000, 120000, 250]
 """
 

@@ -1,6 +1,6 @@
 """Logs of a worker: standard library loggers, formatted by structlog as text or JSON, written to standard error.
 
-Only `configure` imports structlog, because most commands do not log.
+Only `configure_logging` imports structlog, because most commands do not log.
 """
 
 from __future__ import annotations
@@ -43,16 +43,16 @@ class StderrHandler(logging.Handler):
             self.handleError(record)
 
 
-def escape_controls(text: str) -> str:
+def escape_controls(string: str) -> str:
     """Escape the control characters in a string (as `\\x1b`), so that a name cannot control the terminal."""
-    if text.isprintable():
-        return text
-    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
+    if string.isprintable():
+        return string
+    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in string)
 
 
-def escape_controls_in_lines(text: str) -> str:
+def escape_controls_in_lines(string: str) -> str:
     """Escape the control characters in a string, but keep its line breaks."""
-    return "\n".join(map(escape_controls, text.split("\n")))
+    return "\n".join(map(escape_controls, string.split("\n")))
 
 
 @functools.cache
@@ -98,11 +98,11 @@ def _escape_traceback_part(part: str) -> str:
     return escape_controls(part[:-1]) + "\n"
 
 
-def escape_json_for_terminal(stream: TextIO, text: str) -> str:
+def escape_json_for_terminal(stream: TextIO, string: str) -> str:
     """Return JSON that is safe to write to `stream`: escape U+007F to U+009F if it is a terminal, which obeys them."""
     if not stream.isatty():
-        return text
-    return re.sub("[\x7f-\x9f]", lambda match: f"\\u{ord(match[0]):04x}", text)
+        return string
+    return re.sub("[\x7f-\x9f]", lambda match: f"\\u{ord(match[0]):04x}", string)
 
 
 def to_string_or_base64(data: Any) -> str | dict[str, str] | None:

@@ -35,8 +35,8 @@ fork_state = threading.local()
 def handle_stop_signals(stop: Callable[[], Any]) -> Iterator[None]:
     """Within this block, call `stop` in the running event loop when SIGTERM or SIGINT arrives.
 
-    A second signal goes to the previous handler, which ends the process at once, unless it follows within `DUPLICATE_SIGNAL_S`.
-    Outside of the main thread, this does nothing.
+    A second signal goes to the previous handler, which ends the process at once, unless it follows within
+    `DUPLICATE_SIGNAL_S`. Outside of the main thread, this does nothing.
     """
     global has_handlers
     if threading.current_thread() is not threading.main_thread():

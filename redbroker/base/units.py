@@ -50,20 +50,20 @@ CASE_SENSITIVE_UNIT = re.compile("M|[KMGTP]b")
 """Units whose case matters: M could be months, and Mb are megabits."""
 
 
-def parse_time_ms(text: str) -> int | None:
+def parse_time_ms(string: str) -> int | None:
     """Parse a time such as `1h30m`, and round it to milliseconds. Return None if it is not a time with a unit."""
-    ms = parse_exact_ms(text)
+    ms = parse_exact_ms(string)
     return None if ms is None else round(ms)
 
 
-def parse_exact_ms(text: str) -> float | None:
+def parse_exact_ms(string: str) -> float | None:
     """Parse a time such as `1.5ms` to milliseconds, without rounding. Return None if it is not a time with a unit."""
-    return _parse_amount(text, MS_BY_UNIT)
+    return _parse_amount(string, MS_BY_UNIT)
 
 
-def parse_size_bytes(text: str) -> int | None:
+def parse_size_bytes(string: str) -> int | None:
     """Parse a size such as `64MiB`, and round it to bytes. Return None if it is not a size with a unit."""
-    nbytes = _parse_amount(text, BYTES_BY_UNIT)
+    nbytes = _parse_amount(string, BYTES_BY_UNIT)
     return None if nbytes is None else round(nbytes)
 
 
@@ -72,16 +72,16 @@ def is_bare_number(value: object) -> bool:
     return isinstance(value, str) and bool(re.fullmatch(r"\s*[+-]?\d[\d_.]*\s*", value))
 
 
-def _parse_amount(text: str, units: Mapping[str, int]) -> float | None:
+def _parse_amount(string: str, units: Mapping[str, int]) -> float | None:
     """Add up the parts of a string such as `1h30m`, each multiplied by the size of its unit in `units`.
 
     The result is an int if it is whole. Return None if the string is malformed, or has an unknown unit.
     """
-    text = " ".join(text.split())  # web pages have other spaces before units
-    if len(text) > 100 or not re.fullmatch(rf"(?:{NUMBER_AND_UNIT}\s?)+", text, re.ASCII):
+    string = " ".join(string.split())  # web pages have other spaces before units
+    if len(string) > 100 or not re.fullmatch(rf"(?:{NUMBER_AND_UNIT}\s?)+", string, re.ASCII):
         return None
     billionths = 0  # with floats, 1.1 s would not be a whole number of ms
-    for number, unit_name in re.findall(NUMBER_AND_UNIT, text, re.ASCII):
+    for number, unit_name in re.findall(NUMBER_AND_UNIT, string, re.ASCII):
         keeps_case = unit_name in units or CASE_SENSITIVE_UNIT.fullmatch(unit_name)
         unit_size = units.get(unit_name if keeps_case else unit_name.lower())
         if unit_size is None:

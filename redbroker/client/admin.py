@@ -293,7 +293,8 @@ class Admin:
     async def list_groups(self) -> list[GroupListing]:
         """Return name, type and state of all groups, also of those that have only committed offsets."""
         async with self._use_cluster() as cluster:
-            return [GroupListing(group.name, group.type, group.state) for group in await cluster.list_groups()]
+            groups = await cluster.list_groups()
+            return [GroupListing(group.name, group.type, group.state) for group in groups]
 
     async def describe_group(self, name: str) -> GroupDescription:
         """Return the state, members, committed offsets and lag of a group.

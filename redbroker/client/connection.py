@@ -66,17 +66,19 @@ class Connection:
     """Whether it logs what can be lost with the settings of the Redis servers."""
 
     def __init__(self, storage: str | Settings | None = None, **settings: Unpack[ConnectionSettings]) -> None:
-        escape_own_logs()
+        """Read the settings, and import the modules that connecting needs. Only `async with` connects."""
+        escape_own_logs()  # from now on, control characters in RedBroker's log messages are escaped
         if isinstance(storage, Settings):
             self.settings = storage
         else:
             _, self.settings = build_configs(ConnectionConfig, storage, mapping=None, keywords=settings)
         self.client_id = settings.get("client_id", ClientConfig.model_fields["client_id"].default)
+        # Import now: later, slow imports would count against the time that a send waits for the connection.
         if is_kafka(self.settings.storage_url):
             from redbroker.remote.engine import preload_apis
 
             preload_apis()
-        preload(self.settings)  # a send of an app waits for the connection only for a limited time
+        preload(self.settings)
         self._context: contextlib.AbstractAsyncContextManager[ClientEngine] | None = None
         self._engine: ClientEngine | None = None
 
@@ -92,8 +94,9 @@ class Connection:
             raise RuntimeError("This connection is open already.")
         load_opentelemetry()  # a slow import
         if self.api == "sdk" and self.logs_risks and isinstance(self.settings.storage_url, NotGiven):
+            storage_name = format_storage_name(self.settings.storage_url)
             warn_once(
-                f"No storage address is given, so this process uses {format_storage_name(self.settings.storage_url)}. Other"
+                f"No storage address is given, so this process uses {storage_name}. Other"
                 " machines and containers get none of its records and jobs. Fix: set REDBROKER_STORAGE_URL to"
                 " redis://HOST:PORT, or to embedded: if you want this."
             )

@@ -1,6 +1,6 @@
 """Encode and decode keys and values: bytes, strings, JSON, dataclasses, and the models of pydantic and msgspec.
 
-    encode, decode = serializer_for(Order)
+    encode, decode = make_serializer(Order)
     Producer(…, value_serializer=encode)
 
 None stays None: in a compacted topic it deletes a key. Decoders raise ValueError or TypeError; `decode_record` turns
@@ -114,7 +114,7 @@ def make_serializer(annotation: Any) -> Serde:
     Typed values are stored as JSON, with the aliases of their fields. Raises TypeError if `annotation` is not a type of
     data. The encoder raises ValueError for a value that would not be decoded to an equal one.
 
-        >>> encode, decode = serializer_for(list[int])
+        >>> encode, decode = make_serializer(list[int])
         >>> decode(encode([1, 2]))
         [1, 2]
     """

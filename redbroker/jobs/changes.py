@@ -127,8 +127,8 @@ class QueueChanges:
             and self.belongs_to_queue(await self._load_state(job_id))
         ):
             await self._results.note(job_id, queue=self._queue)  # its sender may not have stored its state yet
-            place = RecordLocation(job.topic, record.partition, job_id, record.offset, read_unique_key(record))
-            was_cancelled = await self.cancel_by_id(job_id, read_result_keep_ms(record), place)
+            location = RecordLocation(job.topic, record.partition, job_id, record.offset, read_unique_key(record))
+            was_cancelled = await self.cancel_by_id(job_id, read_result_keep_ms(record), location)
             return "done" if was_cancelled else "finished"
         is_in_log = record.offset >= 0
         may_be_delayed = job.delayed_key or not is_in_log
@@ -166,20 +166,20 @@ class QueueChanges:
             has_cancelled |= await call_with_retries(unschedule, self._timeout_s)
         return has_cancelled
 
-    async def cancel_by_id(self, job_id: str, keep_ms: int, place: RecordLocation | None) -> bool:
+    async def cancel_by_id(self, job_id: str, keep_ms: int, location: RecordLocation | None) -> bool:
         """Cancel a job with `result=`, or notify the process that runs it. Return False if it has ended.
 
-        First its state is marked as cancelled. Then, if its `place` is known, the job is removed from there. The mark
-        has no expiry until no process can get the job any more. The call can be repeated.
+        First its state is marked as cancelled. Then, if its `location` is known, the job is removed from there. The
+        mark has no expiry until no process can get the job any more. The call can be repeated.
         """
         results = self._results
         cancelled_error = encode_no_result(job_id, self._queue, "cancelled")
-        topic_name = self._queue if place is None else place.topic.name
+        topic_name = self._queue if location is None else location.topic.name
         if not await results.cancel(job_id, cancelled_error, topic=topic_name, queue=self._queue):
             return False
-        if place is None:
+        if location is None:
             return True
-        topic, partition, _, offset, unique = place
+        topic, partition, _, offset, unique = location
         is_in_log = offset >= 0
         may_be_delayed = unique or not is_in_log
         if may_be_delayed and await self._cancel_unstarted(topic, partition, unique or make_lookup_key(job_id), job_id):
@@ -278,46 +278,46 @@ class QueueChanges:
 
     async def _find_jobs(self, name: str) -> AsyncIterator[FoundJob]:
         """Yield the unfinished jobs with this name. Any sender can use an id again, so they are loaded one by one."""
-        for place in await self._find_places(name):
+        for location in await self._find_locations(name):
             check_loads()
-            if job := await self._load_unfinished(place):
+            if job := await self._load_unfinished(location):
                 yield job
 
-    async def _find_places(self, name: str) -> list[RecordLocation]:
+    async def _find_locations(self, name: str) -> list[RecordLocation]:
         """Return all positions where a job can be, if `name` is its unique key, the name of its record, or its id."""
         topics = {topic.name: topic for topic in self.topics}
-        places = []
+        locations = []
         for topic in topics.values():
             job_id = await self._engine.delayed.find_id_by_unique_key(topic, UNIQUE_PARTITION, name)
             if job_id:
-                places.append(RecordLocation(topic, UNIQUE_PARTITION, job_id, unique=name))
+                locations.append(RecordLocation(topic, UNIQUE_PARTITION, job_id, unique=name))
         if match := RECORD_NAME.fullmatch(name):
             topic_name, partition, offset = match.groups()
             if topic_name in topics and int(partition) < topics[topic_name].partitions:
-                places.append(RecordLocation(topics[topic_name], int(partition), ANY_ID, int(offset)))
+                locations.append(RecordLocation(topics[topic_name], int(partition), ANY_ID, int(offset)))
         if GENERATED_ID.fullmatch(name):
-            places += await self._find_places_by_id(name, topics)
-        return places
+            locations += await self._find_locations_by_id(name, topics)
+        return locations
 
-    async def _find_places_by_id(self, job_id: str, topics: dict[str, Topic]) -> list[RecordLocation]:
+    async def _find_locations_by_id(self, job_id: str, topics: dict[str, Topic]) -> list[RecordLocation]:
         """Return the position in the state of a job. Without one, return all partitions: it may be delayed in any."""
         state = await self._load_state(job_id)
         origin = Origin() if state is None else Origin.from_state(state)
         origin_topic = topics.get(origin.topic)
         if origin_topic is not None and str(origin_topic.id) == origin.topic_id:
             return [RecordLocation(origin_topic, origin.partition, job_id, origin.offset, origin.unique)]
-        places = []
+        locations = []
         for topic in topics.values():
-            places += [RecordLocation(topic, partition, job_id) for partition in range(topic.partitions)]
-        return places
+            locations += [RecordLocation(topic, partition, job_id) for partition in range(topic.partitions)]
+        return locations
 
-    async def _load_unfinished(self, place: RecordLocation) -> FoundJob | None:
+    async def _load_unfinished(self, location: RecordLocation) -> FoundJob | None:
         """Return the job at a position, or None if there is none or it is finished.
 
         It looks among the delayed jobs first, because a job moves from there to the log.
         """
-        topic, partition, job_id, offset, _ = place
-        batch = await self._engine.delayed.load_waiting_batch(place) if offset < 0 else None
+        topic, partition, job_id, offset, _ = location
+        batch = await self._engine.delayed.load_waiting_batch(location) if offset < 0 else None
         if batch:
             _, timestamp_ms, key, value, headers = next(iter_records(batch))
             other_headers = [header for header in headers if header[0] != ID_HEADER]
@@ -326,7 +326,7 @@ class QueueChanges:
                 topic.name, partition, NO_OFFSET, timestamp_ms, key=key, value=value, headers=headers
             )
             return FoundJob(topic, record, batch=batch)
-        status, offset = await self._engine.delayed.find(place, self._queue)
+        status, offset = await self._engine.delayed.find(location, self._queue)
         if status != "unfinished":
             return None
         job = await self._read_job(topic, partition, offset)

@@ -43,9 +43,9 @@ class Origin:
     unique: str = ""
     call: str = ""  # the value of the job, for the results of Django's tasks
 
-    def with_location(self, place: RecordLocation) -> Origin:
-        """Return a copy with the topic, partition, offset and unique key of `place`."""
-        topic, partition, _, offset, unique = place
+    def with_location(self, location: RecordLocation) -> Origin:
+        """Return a copy with the topic, partition, offset and unique key of `location`."""
+        topic, partition, _, offset, unique = location
         return replace(
             self, topic=topic.name, topic_id=str(topic.id), partition=partition, offset=offset, unique=unique
         )

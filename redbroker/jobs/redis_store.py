@@ -148,21 +148,21 @@ class RedisStore:
 
         `is_known` says that the job was sent with `result=`, so that need not be checked.
         """
-        place = RecordLocation(topic, number, id, offset, unique)
-        status, offset = await self._delayed.find(place, self._queue)
+        location = RecordLocation(topic, number, id, offset, unique)
+        status, offset = await self._delayed.find(location, self._queue)
         if status not in ("waiting", "unfinished"):
             return status
-        if is_known or await self._stores_result(place, offset):
+        if is_known or await self._stores_result(location, offset):
             return ""
         return "unwanted"
 
-    async def _stores_result(self, place: RecordLocation, offset: int) -> bool:
+    async def _stores_result(self, location: RecordLocation, offset: int) -> bool:
         """Return whether a job with a unique key was sent with `result=`. If that is unclear, return True."""
         if offset < 0:
-            batch = await self._delayed.load_waiting_batch(place)
+            batch = await self._delayed.load_waiting_batch(location)
         else:
             one_batch_bytes = 1  # a read returns its first batch, however large it is
-            read = Read(place.topic, place.partition, offset, one_batch_bytes)
+            read = Read(location.topic, location.partition, offset, one_batch_bytes)
             [result] = await self._engine.log.read([read], max_bytes=one_batch_bytes)
             batches = value_or_raise(result).batches
             batch = batches[0].batch if batches else None
@@ -176,8 +176,8 @@ class RedisStore:
 
     async def cancel(self, topic: Topic | None, number: int, id: str, offset: int, unique: str, keep_ms: int) -> bool:
         """Cancel a job with `result=`, or notify the process that runs it. Return False if it has ended."""
-        place = None if topic is None else RecordLocation(topic, number, id, offset, unique)
-        return await self._changes.cancel_by_id(id, keep_ms, place)
+        location = None if topic is None else RecordLocation(topic, number, id, offset, unique)
+        return await self._changes.cancel_by_id(id, keep_ms, location)
 
     async def cancel_unique(self, topic: Topic, unique: str) -> bool:
         """Cancel the waiting job, or delete the schedule, with a unique key. Return whether there was one."""
@@ -213,9 +213,8 @@ class RedisStore:
             return False
         has_deleted = False
         for other in other_topics:
-            has_deleted |= await call_with_retries(
-                partial(delayed.unschedule, other, name, id=new_id()), self._timeout_s
-            )
+            unschedule = partial(delayed.unschedule, other, name, id=new_id())
+            has_deleted |= await call_with_retries(unschedule, self._timeout_s)
         return not has_deleted
 
     async def scheduled(self, topic: Topic) -> dict[str, str]:

@@ -29,7 +29,7 @@ PRODUCE = PartitionApi(
     partitions=("partition_data", "partition_responses"),
     number=("index", "index"),
 )
-REQUEST_BYTES = 1 << 20
+REQUEST_BYTES_MAX = 1 << 20
 """A batch that would make a request larger than this begins a new request."""
 ENGINE_CODES = {
     ErrorCode.UNKNOWN_PRODUCER_ID: ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER,
@@ -81,7 +81,7 @@ class Appends:
         route = Route(leader, acks or 1, min(timeout_ms, INT32_MAX), transactional_id)
         partition_key = (topic.hex, partition)
         request = self._unsent_requests.get(route)
-        if request is None or partition_key in request.parts or request.nbytes + len(entry.batch) > REQUEST_BYTES:
+        if request is None or partition_key in request.parts or request.nbytes + len(entry.batch) > REQUEST_BYTES_MAX:
             request = Request()
             self._unsent_requests[route] = request
             self._tasks.start(self._send(route, request))  # it runs in the next iteration of the event loop
@@ -111,7 +111,7 @@ class Appends:
                 PRODUCE,
                 list(request.parts.values()),
                 (Permission.WRITE_TRANSACTIONAL_ID, transactional_id or ""),
-                lane="produce",
+                connection_name="produce",
                 acks=acks,
                 timeout_ms=timeout_ms,
                 transactional_id=transactional_id,

@@ -97,19 +97,19 @@ class Brokers:
     # --- requests --------------------------------------------------------------------------------------------------
 
     async def ask(
-        self, name: str, /, *, to: Address | None = None, lane: str = "", wait_s: float = 0, **fields: Any
+        self, name: str, /, *, to: Address | None = None, connection_name: str = "", wait_s: float = 0, **fields: Any
     ) -> Any:
         """Send a request of the API `name`, and return the response. Raises NETWORK_EXCEPTION if none arrives.
 
-        to       the broker; by default, any
-        lane     the name of a connection. Requests with the same name use one connection, so they stay in order
-        wait_s   how long the request asks the broker to wait. The time limit is that much longer
-        fields   the fields of the request, with dicts for structs
+        to                the broker; by default, any
+        connection_name   requests with the same name use one connection, so they stay in order
+        wait_s            how long the request asks the broker to wait. The time limit is that much longer
+        fields            the fields of the request, with dicts for structs
         """
         load_api(name)  # it may import, which must not count against the time limit
         address = self._addresses[0] if to is None or self.uses_one_broker else to
-        if lane:
-            connection = self._choose_connection(address, lane, connections_max=1)
+        if connection_name:
+            connection = self._choose_connection(address, connection_name, connections_max=1)
         elif wait_s:
             connection = self._choose_connection(address, "waiting", connections_max=WAITING_MAX)
         else:
@@ -227,11 +227,10 @@ class Brokers:
             if not connection.pending_requests:
                 return connection
         if len(connections) < connections_max:
-            connections.append(
-                BrokerConnection(
-                    self.target, address, has_logged_in=lambda: bool(self.nodes) and not self.uses_one_broker
-                )
+            new_connection = BrokerConnection(
+                self.target, address, has_logged_in=lambda: bool(self.nodes) and not self.uses_one_broker
             )
+            connections.append(new_connection)
         return min(connections, key=lambda connection: connection.pending_requests)
 
     def _close_connections(self, key: tuple[Address, str]) -> None:

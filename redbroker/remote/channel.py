@@ -71,7 +71,7 @@ class Channel(asyncio.BufferedProtocol):
 
     @classmethod
     async def open(cls, host: str, port: int, tls: ssl.SSLContext | None = None, client_id: str = CLIENT_ID) -> Channel:
-        """Connect to a broker, with TLS if `tls` is set, and return the channel. Call `greet` next."""
+        """Connect to a broker, with TLS if `tls` is set, and return the channel. Call `load_api_versions` next."""
         channel = cls(client_id)
         await channel._loop.create_connection(lambda: CopyingProtocol(channel) if tls else channel, host, port, ssl=tls)
         return channel
@@ -86,8 +86,9 @@ class Channel(asyncio.BufferedProtocol):
     def ask(self, name: str, limit_s: float = math.inf, /, **fields: Any) -> asyncio.Future[Any]:
         """Send a request of the API in the module `broker/api/NAME.py` now. Structs in `fields` are dicts.
 
-        The future has the response, or an error in `CONNECTION_ERRORS`. The time limit begins after the earlier responses. The
-        request has the newest version that both sides know; without one, this raises UNSUPPORTED_VERSION.
+        The future has the response, or an error in `CONNECTION_ERRORS`. The time limit begins after the earlier
+        responses. The request has the newest version that both sides know; without one, this raises
+        UNSUPPORTED_VERSION.
         """
         api = load_api(name)
         version = min(api.high, self.versions.get(api.key, -1))

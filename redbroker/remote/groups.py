@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from redbroker.remote.topics import RemoteTopics
     from redbroker.settings.config import Settings
 
-GROUP_CONFIGS = 32
+GROUP_RESOURCE_TYPE = 32
 """The type of resource in DescribeConfigs."""
 SESSION_TIMEOUT_CONFIG = "consumer.session.timeout.ms"
 HEARTBEAT_GAP_S_MIN = 0.1
@@ -82,7 +82,7 @@ class RemoteGroups:
             response = await self._brokers.ask(
                 "consumer_group_heartbeat",
                 to=coordinator,
-                lane="heartbeats",
+                connection_name="heartbeats",
                 group_id=name,
                 member_id=heartbeat.member_id,
                 member_epoch=heartbeat.member_epoch,
@@ -112,7 +112,7 @@ class RemoteGroups:
         Without the permission to read it, the timeout in this process's settings is assumed.
         """
         resource = {
-            "resource_type": GROUP_CONFIGS,
+            "resource_type": GROUP_RESOURCE_TYPE,
             "resource_name": name,
             "configuration_keys": [SESSION_TIMEOUT_CONFIG],
         }

@@ -70,7 +70,7 @@ class RemoteOffsets:
             response = await self._brokers.ask(
                 shape.api,
                 to=coordinator,
-                lane="" if transaction else "commits",
+                connection_name="" if transaction else "commits",
                 group_id=name,
                 member_id=member_id,
                 generation_id_or_member_epoch=epoch,

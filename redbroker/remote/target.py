@@ -50,7 +50,7 @@ class Target(NamedTuple):
     """Where to connect, and how to log in.
 
     Without `tls`, nothing is encrypted. Without a `mechanism`, there is no login. `password` is called for each login,
-    because a token may have been replaced. `worded` adapts error messages to their reader.
+    because a token may have been replaced. `reword_message` adapts error messages to their reader.
     """
 
     addresses: list[Address]

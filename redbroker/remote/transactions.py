@@ -25,9 +25,9 @@ if TYPE_CHECKING:
     from redbroker.remote.brokers import Brokers
     from redbroker.remote.offsets import RemoteOffsets
 
-EPOCHS = 1 << 16
+EPOCHS_PER_PRODUCER_ID = 1 << 16
 """The number of a transaction is its producer id times this, plus its epoch."""
-CONNECTIONS = 3
+CONNECTIONS_PER_COORDINATOR = 3
 """The connections to each coordinator. A transactional id always uses the same one."""
 MARKERS_S = 2.0
 """For so long, a request waits for the markers of the transaction before."""
@@ -81,7 +81,7 @@ class RemoteTransactions:
         self, name: str, producer: ProducerEpoch, partitions: Iterable[tuple[Topic, int]], groups: Iterable[str]
     ) -> int:
         """Return the number of the producer's transaction. It sends nothing: each write adds its partition or group."""
-        return producer.id * EPOCHS + producer.epoch
+        return producer.id * EPOCHS_PER_PRODUCER_ID + producer.epoch
 
     async def append(self, name: str, number: int, entry: Append, timeout_ms: int) -> Appended | KafkaError:
         """Send a batch of a transaction with acks=all, and return its result."""
@@ -138,7 +138,7 @@ class RemoteTransactions:
 
         Raises UNKNOWN_SERVER_ERROR if another producer has the transactional id now, because the outcome is then lost.
         """
-        producer = ProducerEpoch(*divmod(number, EPOCHS))
+        producer = ProducerEpoch(*divmod(number, EPOCHS_PER_PRODUCER_ID))
         try:
             if producer in self._unanswered_ends:
                 await self._settle(name, producer)
@@ -187,7 +187,7 @@ class RemoteTransactions:
         It is retried while the transaction before is still ending. The requests of an id use one connection, so they
         stay in order: a cancelled InitProducerId that came late would fence its producer.
         """
-        fields |= {"lane": f"transactions {hash(name) % CONNECTIONS}"}
+        fields |= {"connection_name": f"transactions {hash(name) % CONNECTIONS_PER_COORDINATOR}"}
 
         async def ask() -> ProducerEpoch:
             async with self._brokers.use_coordinator(TRANSACTION_KEY_TYPE, name) as coordinator:

@@ -59,15 +59,15 @@ class Avro(Schema):
         subject: str | None = None,
         register: bool = True,
     ) -> None:
-        text = load_json_text(schema, "Avro")
-        if text is not None and text[0] == '"':  # only the name of a type, such as "string"
-            text = '{"type":' + text + "}"  # as confluent-kafka registers it
-        super().__init__(text, subject, register)
+        schema_json = load_json_text(schema, "Avro")
+        if schema_json is not None and schema_json[0] == '"':  # only the name of a type, such as "string"
+            schema_json = '{"type":' + schema_json + "}"  # as confluent-kafka registers it
+        super().__init__(schema_json, subject, register)
         self._fastavro = import_library("fastavro")
-        if text is not None:
+        if schema_json is not None:
             try:
-                self._fastavro.parse_schema(json.loads(text))  # the app's own schema must be flawless
-                self._type = parse(text)
+                self._fastavro.parse_schema(json.loads(schema_json))  # the app's own schema must be flawless
+                self._type = parse(schema_json)
                 self._reduced_schema = self._fastavro.parse_schema(reduce_schema(self._type))
                 builder = PreparerBuilder()
                 self._prepare = builder.build(self._type)

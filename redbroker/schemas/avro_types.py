@@ -68,7 +68,7 @@ class Type:
         return len(kinds) == 2 and kinds.count("null") == 1
 
 
-def parse(text: str, references: Iterable[str] = ()) -> Type:
+def parse(schema_json: str, references: Iterable[str] = ()) -> Type:
     """Parse the JSON of a schema. `references` are the schemas whose names it uses, each after those that it needs."""
     named_types: dict[str, Type] = {}
 
@@ -106,7 +106,7 @@ def parse(text: str, references: Iterable[str] = ()) -> Type:
 
     for reference in references:
         parse_type(json.loads(reference), namespace="")
-    return parse_type(json.loads(text), namespace="")
+    return parse_type(json.loads(schema_json), namespace="")
 
 
 def format_branch_name(union: Type, index: int) -> str:

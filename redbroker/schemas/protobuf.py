@@ -54,8 +54,8 @@ class Protobuf(Schema):
             raise TypeError(f"{message!r} is no Protobuf message. Fix: pass a class that protoc has generated.")
         self._message = message
         self._plain_structs = bool(plain_structs)
-        text = None if message is None else encode_file(self._message.DESCRIPTOR.file)
-        super().__init__(text, subject, register)
+        encoded_file = None if message is None else encode_file(self._message.DESCRIPTOR.file)
+        super().__init__(encoded_file, subject, register)
 
     def _copy_for_message_class(self) -> Protobuf:
         """Return a copy for a topic whose values stay messages, in which unset fields count less for the size limit."""
@@ -133,7 +133,7 @@ class Protobuf(Schema):
         file = self._parse_file(written)
         pool = None
         if self._message is None:
-            imported_files = {name: decode_file(text, name) for name, text in written.references.items()}
+            imported_files = {name: decode_file(content, name) for name, content in written.references.items()}
             pool = build_pool(file, imported_files)
 
         @functools.lru_cache(MESSAGES_MAX)

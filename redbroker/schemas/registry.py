@@ -28,7 +28,7 @@ THREADS_MAX = 32
 REQUESTS_PER_CALL = 4
 """A call may take as long as this many requests. It needs several for a schema with references."""
 REFERENCES_MAX = 1_000
-CAUSE_CHARS = 500
+CAUSE_CHARS_MAX = 500
 MOCKS: dict[str, Any] = {}
 """The registries in the memory of this process, by URL."""
 
@@ -183,7 +183,7 @@ class Registry:
         except package.SchemaRegistryError as error:
             raise self._translate_error(error) from None
         except Exception as error:
-            raise self.make_unavailable_error(f"{type(error).__name__}: {str(error)[:CAUSE_CHARS]}") from None
+            raise self.make_unavailable_error(f"{type(error).__name__}: {str(error)[:CAUSE_CHARS_MAX]}") from None
 
     def _translate_error(self, error: Any) -> Exception:
         """Return the `RejectedError` or `UnavailableError` for an HTTP error of Confluent's client.
@@ -192,7 +192,7 @@ class Registry:
         """
         status = error.http_status_code
         code = error.error_code
-        message = str(error.error_message)[:CAUSE_CHARS]
+        message = str(error.error_message)[:CAUSE_CHARS_MAX]
         if isinstance(code, int):
             if status == 404 and code // 100 == 404:  # such as 40403, "schema not found"
                 return RejectedError(message.rstrip("."))

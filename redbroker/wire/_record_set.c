@@ -4,7 +4,8 @@
      keyLength varint, -1 null | key | valueLength varint, -1 null | value
      headerCount varint | { keyLength varint | key | valueLength varint, -1 null | value } * headerCount
 
-   `split_records` and `add_record` in record_set.py are the specification, and ten times slower. Both return the same.
+   `iter_decoded_records` and `append_record` in record_set.py are the specification, and ten times slower. Both
+   return the same.
    For malformed bytes, this module raises a ValueError with the same sentence.
 
    The bytes can come from an attacker. Every length is compared with the remaining bytes before it is used, and memory
@@ -465,7 +466,7 @@ static PyMethodDef FUNCTIONS[] = {
     {"decode_records", (PyCFunction)(void (*)(void))decode_records, METH_FASTCALL,
      "As record_set.decode_records, but raises ValueError instead of CORRUPT_MESSAGE."},
     {"encode_records", (PyCFunction)(void (*)(void))encode_records, METH_FASTCALL,
-     "As record_set.join_columns, but the headers are encoded already."},
+     "As record_set.encode_columns, but the headers are encoded already."},
     {"newest_time", (PyCFunction)(void (*)(void))newest_time, METH_FASTCALL,
      "As record_set.newest_time, but raises ValueError instead of CORRUPT_MESSAGE."},
     {"count_headers", count_headers, METH_O, "As record_set.count_headers."},

@@ -22,7 +22,7 @@ def encode_records(
     times_ms: Sequence[int],
     /,
 ) -> bytes:
-    """Encode records from columns, as `record_set.join_columns` does. The headers are encoded already."""
+    """Encode records from columns, as `record_set.encode_columns` does. The headers are encoded already."""
 
 def newest_time(data: bytes | bytearray | memoryview, count: int, first_ms: int, /) -> int:
     """Return the largest timestamp of `count` records. Raises ValueError if they are malformed."""

@@ -59,7 +59,7 @@ class Block(NamedTuple):
 
 
 class AbortedRange(NamedTuple):
-    """An aborted transaction that has records in the object. `marker` is the offset of its marker."""
+    """An aborted transaction that has records in the object. `marker_offset` is the offset of its marker."""
 
     producer_id: int
     first_offset: int

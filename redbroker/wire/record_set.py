@@ -7,8 +7,8 @@
 Varints are zig-zag coded (0, -1, 1, -2 … become 0, 1, 2, 3 …), with seven bits per byte, the lowest first. Most have
 one byte, so this case needs no function call.
 
-`iter_decoded_records` and `append_record` define the format. `decode_records` and `encode_columns` do the same faster: they run
-`_record_set.c` if that could be compiled.
+`iter_decoded_records` and `append_record` define the format. `decode_records` and `encode_columns` do the same
+faster: they run `_record_set.c` if that could be compiled.
 """
 
 from __future__ import annotations

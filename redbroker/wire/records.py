@@ -316,7 +316,7 @@ def build_batch_from_payload(
     flags: int = 0,
     level: int | None = None,
 ) -> bytes:
-    """Compress `count` encoded records (`record_set.add_record`) with `codec`, and put a batch header before them.
+    """Compress `count` encoded records (`record_set.append_record`) with `codec`, and put a batch header before them.
 
     `last_delta` is the offset of the last record minus `base_offset`. `flags` are further bits of the attributes, and
     `level` is that of the compression. For leader epoch and producer, -1 is Kafka's "none".

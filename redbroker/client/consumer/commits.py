@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-RETRIES = 20
+RETRIES_MAX = 20
 RETRY_S = 0.05
 """The delay before the first retry. Each further delay is longer by this."""
 IN_TRANSACTION = (
@@ -175,8 +175,11 @@ class Commits:
         pending: PendingOffsets = {}
         for partition in partitions:
             state = self._partitions.get(partition)
-            if state is not None and state.has_position and state.done != state.committed:
-                pending[state.partition] = (OffsetAndMetadata(state.done, leader_epoch=state.record_epoch), state)
+            if state is not None and state.has_position and state.finished_offset != state.committed:
+                pending[state.partition] = (
+                    OffsetAndMetadata(state.finished_offset, leader_epoch=state.record_epoch),
+                    state,
+                )
         return pending
 
     async def commit_regularly(self) -> None:
@@ -221,7 +224,7 @@ class Commits:
         }
 
     def forget_first_position(self, partition: TopicPartition) -> None:
-        """Leave a partition out of `get_first_positions`: from now on, a commit of that offset could undo a later one."""
+        """Leave a partition out of `get_first_positions`: a commit of that offset could now undo a later one."""
         if state := self._partitions.get(partition):
             state.first_position = UNKNOWN
 
@@ -261,7 +264,7 @@ class Commits:
             for partition, (offset, _) in pending.items()
             if not self.is_deleted(self.get_topic(partition))
         ]
-        for attempt in range(RETRIES + 1):
+        for attempt in range(RETRIES_MAX + 1):
             membership = self.membership
             if membership is not None:
                 self._check_still_assigned(pending)
@@ -279,7 +282,7 @@ class Commits:
                     instance_id=self._config.group_instance_id,
                 )
             except KafkaError as error:
-                if attempt == RETRIES:
+                if attempt == RETRIES_MAX:
                     raise
                 if error.code is ErrorCode.STALE_MEMBER_EPOCH and membership is not None:
                     with contextlib.suppress(TimeoutError):
@@ -325,7 +328,7 @@ class Commits:
         for offset, state in pending.values():
             if state is not None:
                 state.committed = offset.offset
-                state.done = max(state.done, min(offset.offset, state.position))
+                state.finished_offset = max(state.finished_offset, min(offset.offset, state.position))
         self._buffer.finished.set()
 
     def _log_failure(self, task: asyncio.Task[None]) -> None:

@@ -30,7 +30,7 @@ from redbroker.client.consumer import log_offsets
 from redbroker.client.consumer.assignment import Assignment
 from redbroker.client.consumer.commits import IN_TRANSACTION, Commits, Offsets
 from redbroker.client.consumer.config import ConsumerConfig, RebalanceListener, validate_topics
-from redbroker.client.consumer.fetch_buffer import DECODED_BYTES, FetchBuffer
+from redbroker.client.consumer.fetch_buffer import DECODED_BYTES_MAX, FetchBuffer
 from redbroker.client.consumer.fetcher import Fetcher
 from redbroker.client.consumer.freed_memory import keep_freed_memory
 from redbroker.client.consumer.health import Health, compute_health
@@ -378,7 +378,7 @@ class Consumer:
         records = list[ConsumerRecord]()
         if not await self._poll(timeout_ms):
             return records
-        decoded_bytes_max = buffer.decoded_bytes + DECODED_BYTES
+        decoded_bytes_max = buffer.decoded_bytes + DECODED_BYTES_MAX
         while len(records) < max_records:
             if not buffer.records:
                 if buffer.decoded_bytes >= decoded_bytes_max:

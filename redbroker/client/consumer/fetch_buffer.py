@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from redbroker.client.consumer.partition_state import PartitionState
 
 
-DECODED_RECORDS = 500
+DECODED_RECORDS_MAX = 500
 """Batches are decoded until there are this many records. Then the event loop can run other tasks."""
-DECODED_BYTES = 32 * 1024 * 1024
-"""Or until they need this much memory: 500 small batches can contain gigabytes."""
+DECODED_BYTES_MAX = 32 * 1024 * 1024
+"""Decoding also stops when the records need this much memory: 500 small batches can contain gigabytes."""
 
 
 class FetchBuffer:
@@ -45,8 +45,8 @@ class FetchBuffer:
         "_config",
         "_end_epoch",
         "_end_offset",
+        "_first_iterated_index",
         "_in_progress",
-        "_iterated_from",
         "_partitions",
         "decoded_bytes",
         "finished",
@@ -69,7 +69,7 @@ class FetchBuffer:
         """Drop the decoded records, without changing the state of their partition."""
         self.records: Sequence[ConsumerRecord] = ()
         self.index = 0
-        self._iterated_from = 0  # `async for` has returned the records from this index up to `index`
+        self._first_iterated_index = 0  # `async for` has returned the records from this index up to `index`
         self._end_offset = 0  # after the last record, and the markers behind it
         self._end_epoch = -1  # leader epoch of the batch that ends there
         self.state: PartitionState | None = None
@@ -111,20 +111,27 @@ class FetchBuffer:
     def _fill_from(self, state: PartitionState) -> bool:
         """Fill the buffer with the records that a partition has set aside, or else by decoding some of its batches.
 
-        Returns False if the batches contain no records; the position then moves past them. An error of decoding is
-        stored in `state.error`, and the later batches are discarded.
+        Returns whether the buffer has records now.
         """
         if state.set_aside is not None:
             self.records, self.index, self._end_offset, self._end_epoch = state.set_aside
             self.state = state
             state.set_aside = None
-            self._iterated_from = self.index
+            self._first_iterated_index = self.index
             return True
+        return self._decode_batches(state)
+
+    def _decode_batches(self, state: PartitionState) -> bool:
+        """Fill the buffer by decoding a partition's batches, until a limit of records or bytes is reached.
+
+        Returns False if they contain no records; the position then moves past them. An error of decoding is stored in
+        `state.error`, and the later batches are discarded.
+        """
         records: list[ConsumerRecord] = []
         end_offset = state.position
-        decoded_bytes_max = self.decoded_bytes + DECODED_BYTES
+        decoded_bytes_max = self.decoded_bytes + DECODED_BYTES_MAX
         end_epoch = state.record_epoch
-        while state.batches and len(records) < DECODED_RECORDS:
+        while state.batches and len(records) < DECODED_RECORDS_MAX:
             if records and self.decoded_bytes >= decoded_bytes_max:
                 break
             batch = state.pop_batch()
@@ -145,12 +152,12 @@ class FetchBuffer:
         if not records:
             state.position = end_offset
             state.record_epoch = end_epoch
-            if state not in self._in_progress:
-                state.done = end_offset
+            if state not in self._in_progress:  # otherwise the caller still works on earlier records
+                state.finished_offset = end_offset
             return False
         self.records = records
         self.index = 0
-        self._iterated_from = 0
+        self._first_iterated_index = 0
         self.state = state
         self._end_offset = end_offset
         self._end_epoch = end_epoch
@@ -165,7 +172,7 @@ class FetchBuffer:
         assert state is not None
         taken = self.records[self.index : self.index + count]
         self.index += len(taken)
-        self._iterated_from = self.index
+        self._first_iterated_index = self.index
         self._advance_position(state)
         if self.index == len(self.records):
             self._drop_records()
@@ -175,10 +182,12 @@ class FetchBuffer:
         """Update the position after `async for`. Its last record is in progress, the ones before are finished."""
         state = self.state
         index = self.index
-        if state is not None and index > self._iterated_from:
+        if state is not None and index > self._first_iterated_index:
             self._advance_position(state)
             last_record = self.records[index - 1]
-            state.done = max(state.done, last_record.offset)  # a commit may have finished it already
+            state.finished_offset = max(
+                state.finished_offset, last_record.offset
+            )  # a commit may have finished it already
 
     def _advance_position(self, state: PartitionState) -> None:
         """Move the position to the next record that is not polled, and mark the partition as in progress."""
@@ -195,11 +204,11 @@ class FetchBuffer:
     def finish_polled(self) -> None:
         """Mark all polled records as finished, so that automatic commits include them, and set `finished`."""
         self.sync_position()
-        self._iterated_from = self.index
+        self._first_iterated_index = self.index
         if self.index == len(self.records):
             self._drop_records()
         for state in self._in_progress:
-            state.done = state.position
+            state.finished_offset = state.position
         if self._in_progress:
             self._in_progress.clear()
             self.finished.set()

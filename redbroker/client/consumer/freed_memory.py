@@ -17,9 +17,14 @@ largest_block_bytes = 0
 
 
 def keep_freed_memory(nbytes: int) -> None:
-    """Let glibc keep up to twice `nbytes` of free memory. Has no effect with other C libraries."""
+    """Let glibc keep up to twice `nbytes` of free memory. Has no effect with other C libraries.
+
+    This allocates one block of `nbytes` and frees it at once. glibc reacts to a freed block that is larger than all
+    before by raising the limit above which it returns free memory to the kernel.
+    """
     global largest_block_bytes
     nbytes = min(nbytes, NBYTES_MAX)
-    if nbytes > largest_block_bytes:  # a second block of this size would not be mapped, and clearing it takes time
-        largest_block_bytes = nbytes
-        bytes(nbytes)  # allocated with calloc: mapped, never written to, and freed
+    if nbytes <= largest_block_bytes:
+        return  # the limit is high enough; such a block would now come from the heap, where clearing it takes time
+    largest_block_bytes = nbytes
+    bytes(nbytes)  # cheap: calloc maps the block, and it is freed without a write

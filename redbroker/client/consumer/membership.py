@@ -88,7 +88,7 @@ class Membership:
         self.fatal: KafkaError | None = None
         """The error that ended the membership."""
         self.last_error: KafkaError | None = None
-        self.in_transaction = asyncio.Lock()
+        self.transaction_lock = asyncio.Lock()
         """Held while a transaction with the id and epoch of this member is stored."""
         self._wakeup = Wakeup()
         self._owned_reported = True  # whether the group knows `owned`
@@ -316,10 +316,9 @@ class Membership:
                 error,
             )
             await self._lose_partitions()
-            # After a failover, the group can give it the same epoch again. It would then accept the old transaction,
-            # whose records the member reads a second time.
-            async with self.in_transaction:
-                pass
+            # Do not join again while a transaction is being stored. After a failover, the group can give this member
+            # the same epoch again. It would then accept the old transaction, whose records the member reads again.
+            await self._wait_for_transaction_end()
         elif error.retriable:
             await asyncio.sleep(RETRY_S * random.uniform(0.5, 1.5))
         elif (
@@ -339,6 +338,11 @@ class Membership:
             await self._lose_partitions()
             self.fatal = error
 
+    async def _wait_for_transaction_end(self) -> None:
+        """Wait until the transaction that is being stored with this member's id and epoch has ended, if any."""
+        async with self.transaction_lock:
+            pass
+
     # --- assignment ----------------------------------------------------------------------------------------------
 
     async def _reconcile(self) -> None:
@@ -351,8 +355,8 @@ class Membership:
                 partitions = self._resolve_names(self.owned) & self._to_reassign
                 self._to_reassign.clear()
                 await self._apply_change(self._lose, partitions)
-                async with self.in_transaction:  # it may still commit offsets, and reading must start behind them
-                    pass
+                # A transaction may still commit offsets, and reading must start behind them.
+                await self._wait_for_transaction_end()
                 await self._apply_change(self._assign, partitions)
                 continue
             revoked = self.owned - self.target

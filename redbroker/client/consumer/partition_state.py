@@ -3,7 +3,8 @@
     log start offset … done ────── position ────── fetch_offset ────── end offset
                          in progress      buffered
 
-The caller has polled the records before `position`, and has finished those before `done`. Automatic commits use `done`.
+The caller has polled the records before `position`, and has finished those before `finished_offset`. Automatic
+commits use `finished_offset`.
 The end offset is the high watermark; with `read_committed`, it is the last stable offset.
 
 A position is an offset and a leader epoch in which the log had reached that offset. If that epoch ends before the
@@ -71,10 +72,10 @@ class PartitionState:
         "committed",
         "default_epoch",
         "default_offset",
-        "done",
         "end_offset",
         "error",
         "fetch_offset",
+        "finished_offset",
         "first_position",
         "from_beginning",
         "leader_epoch",
@@ -100,7 +101,7 @@ class PartitionState:
         self.topic = topic
         self.position = UNKNOWN
         self.fetch_offset = UNKNOWN
-        self.done = UNKNOWN
+        self.finished_offset = UNKNOWN
         self.committed = UNKNOWN  # what the group has stored, if this consumer knows it
         self.record_epoch = -1  # leader epoch of the position; -1 if it is unknown
         self.was_polled = False  # whether the caller has received a record
@@ -142,7 +143,7 @@ class PartitionState:
     @property
     def in_progress(self) -> bool:
         """Whether the caller may still work on a polled record."""
-        return self.has_position and self.done < self.position
+        return self.has_position and self.finished_offset < self.position
 
     @property
     def lag(self) -> int:
@@ -161,7 +162,7 @@ class PartitionState:
         self.clear_buffer()
         self.position = offset
         self.fetch_offset = offset
-        self.done = offset
+        self.finished_offset = offset
         self.record_epoch = epoch
         self.leader_epoch = epoch
         self.reset_to = None

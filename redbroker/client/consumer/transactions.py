@@ -65,8 +65,8 @@ class MemberTransactions:
     ) -> None:
         """Store records and offsets. Returns when that is certain. While Redis is unreachable, it waits.
 
-        Raises an error in `PARTITION_LOST_ERRORS` if the group has given a partition to another member, `Fenced`, and the error of a
-        record that can never be stored. Then nothing is stored.
+        Raises an error in `PARTITION_LOST_ERRORS` if the group has given a partition to another member, `Fenced`,
+        and the error of a record that can never be stored. Then nothing is stored.
         """
         membership = self._consumer_commits.membership
         if membership is None:
@@ -74,7 +74,7 @@ class MemberTransactions:
             return
         member_id = membership.member_id
         epoch = membership.epoch
-        async with membership.in_transaction:
+        async with membership.transaction_lock:
             await self._commit(records, offsets, member_id, epoch)
 
     async def _commit(

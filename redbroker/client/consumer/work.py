@@ -125,7 +125,9 @@ class WorkSource:
             pass
         self._buffer.set_all_aside()  # so that a poll during the transaction finds none, and raises
         self._polled = {
-            state: PolledRange(state.done, OffsetAndMetadata(state.position, leader_epoch=state.record_epoch))
+            state: PolledRange(
+                state.finished_offset, OffsetAndMetadata(state.position, leader_epoch=state.record_epoch)
+            )
             for state in self._partitions.values()
             if state.in_progress
         }

@@ -60,8 +60,8 @@ SEQUENCE_MASK = 0x7FFFFFFF
 GATHER_S = 0.01
 """The longest time for which `ProducerState.gather` holds back the open batches of a topic."""
 WINDOW_BYTES_MIN = 4 << 20
-WINDOW_SHARE = 8
-"""A window is this part of `buffer_bytes`, so that a producer far from its server can have a larger one."""
+WINDOWS_PER_BUFFER = 8
+"""A window is `buffer_bytes` divided by this, so that a producer far from its server can have a larger one."""
 
 TOPIC_CHANGED = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
 """Errors after which the topic is looked up again."""
@@ -74,7 +74,7 @@ class Window:
     """How many more bytes of one topic may be in flight to one master, before compression, and the queues that wait."""
 
     def __init__(self, buffer_bytes: int) -> None:
-        self.free = max(WINDOW_BYTES_MIN, buffer_bytes // WINDOW_SHARE)
+        self.free = max(WINDOW_BYTES_MIN, buffer_bytes // WINDOWS_PER_BUFFER)
         self.waiting: dict[PartitionQueue, None] = {}  # a set that keeps its order
 
     def release(self, nbytes: int) -> None:

@@ -29,7 +29,7 @@ from redbroker.client.producer.delivery import Delivery
 from redbroker.client.producer.partition_queue import ProducerState
 from redbroker.client.producer.topic_queues import KnownTopics
 from redbroker.client.producer.transactions import EncodedRecord, Transaction, TransactionalSessions
-from redbroker.client.producer.validation import RECORD_BYTES, encode_record, measure_headers
+from redbroker.client.producer.validation import RECORD_OVERHEAD_BYTES, encode_record, measure_headers
 from redbroker.client.tracing import OpenTelemetry, load_opentelemetry, make_trace_headers, merge_headers
 from redbroker.client.types import EncodedHeaders, Headers, Sent
 
@@ -127,7 +127,7 @@ class Producer:
             self._unwatch()
             error = KafkaError(ErrorCode.REQUEST_TIMED_OUT, "The producer was closed before the record was stored.")
             for topics in (self._topics, *self._sessions.topics):
-                topics.discard(error)
+                topics.fail_unstored_records(error)
             await stack.aclose()
 
     # --- sending -----------------------------------------------------------------------------------------------
@@ -202,7 +202,7 @@ class Producer:
             and timestamp_ms is None
             and not headers
             and not trace_headers
-            and (free_bytes := reserved.free_bytes - RECORD_BYTES - len(value)) >= 0
+            and (free_bytes := reserved.free_bytes - RECORD_OVERHEAD_BYTES - len(value)) >= 0
         ):
             now_ns = time_ns()
             if now_ns >= reserved.timestamp_until_ns:
@@ -244,7 +244,7 @@ class Producer:
                 nbytes += measure_headers(trace_headers)
         else:
             headers = ()
-            nbytes = RECORD_BYTES + len(value) + (0 if key is None else len(key))
+            nbytes = RECORD_OVERHEAD_BYTES + len(value) + (0 if key is None else len(key))
         if self._closed or not self._pool.take(nbytes):
             self._reject(topic, key, value, headers, nbytes)
         if topics.outdated:

@@ -211,7 +211,7 @@ class KnownTopics:
         if incomplete := self._state.incomplete:
             await asyncio.wait([batch.result.create_waiter(WHOLE_BATCH) for batch in incomplete])
 
-    def discard(self, error: KafkaError) -> None:
+    def fail_unstored_records(self, error: KafkaError) -> None:
         """Fail all records that are not stored: those that wait for a look-up, and those in batches."""
         self.close(error)
         self._state.close(error)

@@ -89,7 +89,7 @@ class TransactionalSession:
         self.undecided = False
         self._transaction_lock = asyncio.Lock()  # held from `begin` to the end of the transaction
         self._owner: asyncio.Task[Any] | None = None  # the task that has called `begin`
-        self._can_begin = False  # `state.producer` may begin a transaction
+        self._has_valid_epoch = False  # if not, the next `begin` gets a new one for `state.producer`
         self._committing = False
         self._closed = False
         self._fenced: Fenced | None = None
@@ -115,7 +115,7 @@ class TransactionalSession:
             if self._closed:
                 raise RuntimeError("The producer was closed before the transaction began.")
             await self.state.wait_for_joins()
-            if not self._can_begin:
+            if not self._has_valid_epoch:
                 await self._retry_until_timeout(self._initialize)
             self.state.begin(self.state.producer, group)
             self.undecided = False
@@ -137,30 +137,33 @@ class TransactionalSession:
         Raises `Aborted`, `Fenced`, the error of a record that can never be stored, or REQUEST_TIMED_OUT if the outcome
         is `undecided` after `delivery_timeout_ms`.
         """
-        if self._owner is None:
-            raise _make_aborted_error("The producer was closed.")  # `close` has aborted the transaction
+        if self._owner is None:  # no transaction is open any more, because `close` has aborted it
+            raise _make_aborted_error("The producer was closed.")
         state = self.state
         self._committing = True
         try:
             await self._store(offsets)
-            if state.number is not None:  # otherwise the transaction is empty
+            if state.number is not None:  # a transaction gets its number with its first record or offset
                 self.undecided = True
                 await self._retry_until_timeout(self._commit)
                 self.undecided = False
         except KafkaError as error:
-            if self.undecided and error.code not in TRANSACTION_OVER_ERRORS:
-                self._can_begin = False
+            ended_elsewhere = error.code in TRANSACTION_OVER_ERRORS  # by its timeout, or by another producer
+            if self.undecided and not ended_elsewhere:
+                # The commit was sent and may have succeeded, so this must not report an abort.
+                self._has_valid_epoch = False
                 raise
+            # The transaction is certainly not committed.
             self.undecided = False
-            await self._abort(fenced=error.code in TRANSACTION_OVER_ERRORS)
+            await self._abort(ended_elsewhere=ended_elsewhere)
             if self._fenced is not None:
                 raise self._fenced from error
-            if error.retriable or error.code in TRANSACTION_OVER_ERRORS:
+            if error.retriable or ended_elsewhere:  # a new transaction may succeed
                 raise _make_aborted_error(str(error)) from error
             raise
-        except BaseException:
-            self._can_begin = False
-            self.topics.discard(_make_aborted_error("The commit was cancelled."))
+        except BaseException:  # cancelled: the next `begin` aborts the transaction if it is still open
+            self._has_valid_epoch = False
+            self.topics.fail_unstored_records(_make_aborted_error("The commit was cancelled."))
             raise
         finally:
             self._committing = False
@@ -198,7 +201,7 @@ class TransactionalSession:
         if not self._committing:
             await self.abort()
         async with self._transaction_lock:
-            if self._can_begin and not self._lasting:
+            if self._has_valid_epoch and not self._lasting:
                 with contextlib.suppress(KafkaError):  # then it expires later
                     await self._transactions.forget(self.name)
 
@@ -248,7 +251,7 @@ class TransactionalSession:
                 self._fenced = Fenced(self.name)
                 raise self._fenced from error
             raise
-        self._can_begin = True
+        self._has_valid_epoch = True
 
     async def _store(self, offsets: GroupOffsets | None) -> None:
         """Store all records and the offsets. Raises the first error."""
@@ -289,33 +292,33 @@ class TransactionalSession:
         except KafkaError as error:
             if error.code not in TRANSACTION_OVER_ERRORS or not await self._is_committed():
                 raise
-            self._can_begin = False
+            self._has_valid_epoch = False
 
     async def _is_committed(self) -> bool:
         if self.state.number is None:
             return False
         return await self._transactions.is_committed(self.name, self.state.number)
 
-    async def _abort(self, *, fenced: bool = False) -> None:
+    async def _abort(self, *, ended_elsewhere: bool = False) -> None:
         """Discard all records, and abort the transaction. A failure is only logged.
 
-        With `fenced`, another process has ended it. Getting a new epoch then shows whether that was a timeout or
-        another producer.
+        With `ended_elsewhere`, another process has ended it. Getting a new epoch then shows whether that was a timeout
+        or another producer.
         """
         state = self.state
-        self.topics.discard(_make_aborted_error("The transaction was aborted."))
+        self.topics.fail_unstored_records(_make_aborted_error("The transaction was aborted."))
         await state.wait_for_joins()
-        if state.number is None and self._can_begin and not fenced:
+        if state.number is None and self._has_valid_epoch and not ended_elsewhere:
             # It may have timed out before the reply to its first request. Then the next one needs a new epoch.
-            self._can_begin = state.failure is None or state.failure.code not in TRANSACTION_OVER_ERRORS
+            self._has_valid_epoch = state.failure is None or state.failure.code not in TRANSACTION_OVER_ERRORS
             return
-        self._can_begin = False
+        self._has_valid_epoch = False
         try:
-            if fenced:
+            if ended_elsewhere:
                 await self._initialize()
             else:
                 state.producer = await self._transactions.end(self.name, state.producer, commit=False)
-                self._can_begin = True
+                self._has_valid_epoch = True
         except KafkaError as error:
             if error.code in TRANSACTION_OVER_ERRORS:
                 return

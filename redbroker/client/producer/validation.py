@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-RECORD_BYTES = 33
+RECORD_OVERHEAD_BYTES = 33
 """The most that a record takes besides its key, value and headers: see `wire.record_set`."""
 
 HEADER_OVERHEAD_BYTES = 10
@@ -45,7 +45,12 @@ def encode_record(
         pairs = headers.items() if isinstance(headers, Mapping) else headers or ()
         # `name + ""` raises TypeError unless the name is a str.
         encoded_headers = tuple((name + "", _encode(header, encoder=None)) for name, header in pairs)
-        nbytes = RECORD_BYTES + len(encoded_value or b"") + len(encoded_key or b"") + measure_headers(encoded_headers)
+        nbytes = (
+            RECORD_OVERHEAD_BYTES
+            + len(encoded_value or b"")
+            + len(encoded_key or b"")
+            + measure_headers(encoded_headers)
+        )
     except Exception as error:
         record = ProducerRecord(topic, value, key, headers)
         has_wrong_header_type = part == "headers" and not isinstance(error, UnicodeError)

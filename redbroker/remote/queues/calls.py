@@ -106,7 +106,7 @@ class QueueCalls:
                 in_flight = _take_calls_for_request(queued)
                 try:
                     calls = [call for call, _ in in_flight]
-                    response = await self.send_request("call_queues", lane=connection_name, calls=calls)
+                    response = await self.send_request("call_queues", connection_name=connection_name, calls=calls)
                     results = response.results
                 except Exception as error:
                     results = [error] * len(in_flight)

@@ -262,7 +262,7 @@ class PlainReader:
             response = await self._brokers.ask(
                 api,
                 to=leader,
-                lane=self._member_id,
+                connection_name=self._member_id,
                 group_id=self._queue,
                 member_id=self._member_id,
                 share_session_epoch=epoch,

@@ -170,7 +170,7 @@ class WorkerReader:
             )
         return await self._calls.send_request(
             "lock_jobs",
-            lane=self._member_id,
+            connection_name=self._member_id,
             queue=self._queue,
             member_id=self._member_id,
             lock_ms=limits.lock_ms,

@@ -46,7 +46,9 @@ class Scene:
         self.assignment.listener = Listener()
 
     async def commit(self, partitions: Collection[TopicPartition]) -> None:
-        self.calls.append(("committed", sorted(partitions), [self.partitions[each].done for each in partitions]))
+        self.calls.append(
+            ("committed", sorted(partitions), [self.partitions[each].finished_offset for each in partitions])
+        )
 
     def poll_record_4(self, partition: TopicPartition) -> PartitionState:
         state = self.partitions[partition]

@@ -12,7 +12,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.consumer.decoding import decode_batch
-from redbroker.client.consumer.fetch_buffer import DECODED_RECORDS, FetchBuffer
+from redbroker.client.consumer.fetch_buffer import DECODED_RECORDS_MAX, FetchBuffer
 from redbroker.client.consumer.partition_state import PartitionState
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.log.log import StoredBatch
@@ -49,7 +49,7 @@ def iterate(buffer: FetchBuffer) -> int:
 
 @pytest.mark.parametrize("record", [Record(0, 0, None, bytes(60_000)), Record(0, 0, None, b"", [("", None)] * 500)])
 def test_few_batches_are_decoded_together_if_they_are_large(record: Record, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("redbroker.client.consumer.fetch_buffer.DECODED_BYTES", 100_000)
+    monkeypatch.setattr("redbroker.client.consumer.fetch_buffer.DECODED_BYTES_MAX", 100_000)
     state = partition()
     batch = build_batch([record], "zstd")
     state.append([StoredBatch(batch, at, at + 1, 1) for at in range(9)], 9 * len(batch))
@@ -66,20 +66,20 @@ def test_an_iterated_record_is_in_progress_until_the_next_poll() -> None:
     state = partition(3)
     buffer = buffer_of(state)
     assert fill(buffer)
-    assert (state.position, state.done, state.in_progress) == (0, 0, False)
+    assert (state.position, state.finished_offset, state.in_progress) == (0, 0, False)
     assert iterate(buffer) == 0
     buffer.sync_position()
-    assert (state.position, state.done, state.in_progress) == (1, 0, True)
+    assert (state.position, state.finished_offset, state.in_progress) == (1, 0, True)
     assert iterate(buffer) == 1
     buffer.sync_position()
-    assert (state.position, state.done) == (2, 1)
+    assert (state.position, state.finished_offset) == (2, 1)
     assert not buffer.finished.is_set()
     buffer.finish_polled()
-    assert (state.position, state.done, state.in_progress) == (2, 2, False)
+    assert (state.position, state.finished_offset, state.in_progress) == (2, 2, False)
     assert buffer.finished.is_set()
     assert iterate(buffer) == 2
     buffer.finish_polled()
-    assert (state.position, state.done, len(buffer.records)) == (3, 3, 0)
+    assert (state.position, state.finished_offset, len(buffer.records)) == (3, 3, 0)
 
 
 def test_records_taken_together_are_finished_together() -> None:
@@ -87,14 +87,14 @@ def test_records_taken_together_are_finished_together() -> None:
     buffer = buffer_of(state)
     assert fill(buffer)
     assert [each.offset for each in buffer.take(3)] == [0, 1, 2]
-    assert (state.position, state.done, state.record_epoch) == (3, 0, 2)
+    assert (state.position, state.finished_offset, state.record_epoch) == (3, 0, 2)
     buffer.finish_polled()
-    assert state.done == 3
+    assert state.finished_offset == 3
     assert iterate(buffer) == 3  # `async for` continues after `getmany`
     buffer.sync_position()
-    assert (state.position, state.done) == (4, 3)
+    assert (state.position, state.finished_offset) == (4, 3)
     assert [each.offset for each in buffer.take(10)] == [4]
-    assert (state.position, state.done) == (5, 3)
+    assert (state.position, state.finished_offset) == (5, 3)
 
 
 def test_discard_keeps_polled_records_in_progress() -> None:
@@ -106,9 +106,9 @@ def test_discard_keeps_polled_records_in_progress() -> None:
     buffer.discard(other)
     assert len(buffer.records) == 3
     buffer.discard(state)
-    assert (state.position, state.done, state.in_progress, len(buffer.records)) == (1, 0, True, 0)
+    assert (state.position, state.finished_offset, state.in_progress, len(buffer.records)) == (1, 0, True, 0)
     buffer.finish_polled()
-    assert (state.position, state.done) == (1, 1)
+    assert (state.position, state.finished_offset) == (1, 1)
 
 
 def test_polled_records_of_a_forgotten_partition_are_never_finished() -> None:
@@ -118,14 +118,14 @@ def test_polled_records_of_a_forgotten_partition_are_never_finished() -> None:
     buffer.take(2)
     buffer.forget(state)
     buffer.finish_polled()
-    assert (state.position, state.done) == (2, 0)
+    assert (state.position, state.finished_offset) == (2, 0)
 
 
 # --- filling -------------------------------------------------------------------------------------------------------
 
 
 def test_partitions_are_decoded_in_turn_and_batches_as_a_whole() -> None:
-    buffer = buffer_of(partition(DECODED_RECORDS - 1, 7, 7), partition(1, number=1))
+    buffer = buffer_of(partition(DECODED_RECORDS_MAX - 1, 7, 7), partition(1, number=1))
     calls: list[tuple[int, bool]] = []
 
     def on_taken(state: PartitionState, before: int) -> None:
@@ -134,7 +134,7 @@ def test_partitions_are_decoded_in_turn_and_batches_as_a_whole() -> None:
     sizes = []
     while buffer.fill(on_taken):
         sizes.append((buffer.records[0].partition, len(buffer.take(10_000))))
-    assert sizes == [(0, DECODED_RECORDS + 6), (1, 1), (0, 7)]
+    assert sizes == [(0, DECODED_RECORDS_MAX + 6), (1, 1), (0, 7)]
     assert calls == [(0, True), (1, True), (0, True)]
 
 
@@ -167,7 +167,7 @@ def test_batches_without_records_advance_the_position() -> None:
     marker = build_batch([Record(0, 1_000, b"\0\0\0\1", b"\0\0\0\0\0\0")], control=True, transactional=True)
     state.append([StoredBatch(marker, 0, 1, 1)], len(marker))
     assert not fill(buffer_of(state))
-    assert (state.position, state.done) == (1, 1)
+    assert (state.position, state.finished_offset) == (1, 1)
 
 
 # --- decoding ------------------------------------------------------------------------------------------------------

@@ -53,7 +53,7 @@ def test_a_seek_discards_buffer_error_and_earlier_resets() -> None:
     assert (state.has_position, state.in_progress, state.reset_to) == (False, False, EARLIEST)
     assert (state.buffered_bytes, state.error) == (0, None)
     state.seek(7)
-    assert (state.position, state.fetch_offset, state.done) == (7, 7, 7)
+    assert (state.position, state.fetch_offset, state.finished_offset) == (7, 7, 7)
     assert (state.record_epoch, state.leader_epoch) == (-1, -1)
     assert (state.reset_to, state.retry_s) == (None, 0.0)
     assert state.version > before
@@ -69,7 +69,7 @@ def test_a_cleared_buffer_is_fetched_again_from_the_position() -> None:
     state.position = 3
     before = state.version
     state.clear_buffer()
-    assert (state.fetch_offset, state.buffered_bytes, state.done) == (3, 0, 0)
+    assert (state.fetch_offset, state.buffered_bytes, state.finished_offset) == (3, 0, 0)
     assert state.version > before
 
 
