@@ -235,7 +235,7 @@ class RedBroker(StreamSources):
         The app creates the topics at the start. Raises ValueError if the name is already declared as a topic or a
         queue, `KafkaError` if it or `dlq` is no valid topic name, and ValueError or TypeError for other arguments.
         """
-        lock_ms = to_ms("lock", lock, least_ms=LOCK_MS_MIN)
+        lock_ms = to_ms("lock", lock, min_ms=LOCK_MS_MIN)
         keep_ms = to_ms("keep", keep)
         topic_names = list_priority_topics(name) if priorities else [name]
         topics: dict[str, TypedTopic[bytes, Any]] = {}  # one for each priority

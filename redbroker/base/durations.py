@@ -32,22 +32,22 @@ class DurationError(TypeError, ValueError):
     """A wrong duration. Programs catch it as either of the two."""
 
 
-def to_ms(name: str, duration: Duration, *, least_ms: int = 0, most_ms: int = JOB_WAIT_MS_MAX) -> int:
+def to_ms(name: str, duration: Duration, *, min_ms: int = 0, max_ms: int = JOB_WAIT_MS_MAX) -> int:
     """Convert the argument `name` to whole milliseconds. A number is in seconds.
 
     Raises `DurationError` if it is no duration, or outside of the limits. Less than 1 ms can become 0, because programs
     compute durations, as in `delay=due - now`.
     """
-    return round(_argument_to_ms(name, duration, number_unit="seconds", min_ms=least_ms, max_ms=most_ms))
+    return round(_argument_to_ms(name, duration, number_unit="seconds", min_ms=min_ms, max_ms=max_ms))
 
 
-def span_to_ms(name: str, span: Span, *, least_ms: int = 0) -> int:
+def span_to_ms(name: str, span: Span, *, min_ms: int = 0) -> int:
     """Convert the argument `name`, which must state its unit, to milliseconds.
 
     This is for arguments in which a number could mean seconds or milliseconds. Raises `DurationError` for a number, and
     for a fraction of a millisecond: nothing is rounded.
     """
-    ms = _argument_to_ms(name, span, number_unit=None, min_ms=least_ms, max_ms=TIMEDELTA_MS_MAX)
+    ms = _argument_to_ms(name, span, number_unit=None, min_ms=min_ms, max_ms=TIMEDELTA_MS_MAX)
     if ms % 1:
         raise _make_error(name, span, "expected a whole number of milliseconds")
     return int(ms)

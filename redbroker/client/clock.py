@@ -77,7 +77,7 @@ class ManualClock(Clock):
 
     def advance(self, seconds: Duration) -> None:
         """Move the clock forward, end the sleeps that are due, and let the timeouts that are due expire."""
-        self._now_ms += to_ms("seconds", seconds, most_ms=TIMEDELTA_MS_MAX)
+        self._now_ms += to_ms("seconds", seconds, max_ms=TIMEDELTA_MS_MAX)
         for sleep, due_ms in (self._sleeps | self._lenient_sleeps).items():
             if due_ms <= self._now_ms and not sleep.done():
                 sleep.set_result(None)

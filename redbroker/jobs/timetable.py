@@ -36,7 +36,7 @@ def find_next_time_ms(every: str, tz: str, after_ms: int) -> int:
     `every` is an interval, or a cron line if it has spaces. Raises ValueError if it is wrong or has no such time.
     """
     if " " not in every:
-        interval_ms = to_ms("every", every, least_ms=INTERVAL_MS_MIN)
+        interval_ms = to_ms("every", every, min_ms=INTERVAL_MS_MIN)
         return (after_ms // interval_ms + 1) * interval_ms
     from cronsim import CronSimError
 

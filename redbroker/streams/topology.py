@@ -410,7 +410,7 @@ def parse_duration_ms(name: str, span: Span, *, min_ms: int = 0) -> int:
     Raises STREAMS_INVALID_TOPOLOGY if it is wrong, or below `min_ms`.
     """
     try:
-        return span_to_ms(name, span, least_ms=min_ms)
+        return span_to_ms(name, span, min_ms=min_ms)
     except DurationError as error:
         raise KafkaError(ErrorCode.STREAMS_INVALID_TOPOLOGY, str(error)) from None
 

@@ -119,4 +119,4 @@ def parse_result_keep_ms(result: bool | Duration) -> int:
 
     True selects the default. So does 1, as in earlier versions.
     """
-    return TTL_MS if result == 1 else to_ms("result", result, least_ms=1_000)
+    return TTL_MS if result == 1 else to_ms("result", result, min_ms=1_000)

@@ -40,7 +40,7 @@ class Inbox:
     def __init__(self, declared: Declarations, database: Any, keep: Duration) -> None:
         declared.check_not_running("an inbox", "declare it")
         self._database = Database(database)
-        self._keep_ms = to_ms("keep", keep, least_ms=1_000, most_ms=TIMEDELTA_MS_MAX)
+        self._keep_ms = to_ms("keep", keep, min_ms=1_000, max_ms=TIMEDELTA_MS_MAX)
         self._declared = declared
         declared.inbox_cleaners.append(self._delete_expired_rows)
 

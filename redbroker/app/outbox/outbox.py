@@ -38,8 +38,8 @@ class Outbox:
         acks = declared.config.acks
         if acks in (0, 1):
             raise SettingsError(f"With acks={acks}, the outbox would delete events that can be lost. Fix: remove acks.")
-        poll_ms = to_ms("poll", poll, least_ms=1)
-        lock_ms = to_ms("lock", lock, least_ms=1_000)
+        poll_ms = to_ms("poll", poll, min_ms=1)
+        lock_ms = to_ms("lock", lock, min_ms=1_000)
         self._declared = declared
         self._database = Database(database)
         self._usage = OutboxUsage()

@@ -194,7 +194,7 @@ class AppTest:
         What can run now finishes first. A handler that still runs after 1 s of real time does not hold the clock back.
         Raises the error that has stopped the app, or TimeoutError if handlers still run 10 s after the last step.
         """
-        duration_ms = to_ms("seconds", seconds, most_ms=TIMEDELTA_MS_MAX)
+        duration_ms = to_ms("seconds", seconds, max_ms=TIMEDELTA_MS_MAX)
         await self._wait_until(self._all_submitted)
         step_s = await self._finish_step(STEP_S)
         end_ms = self.clock.now_ms() + duration_ms
