@@ -152,14 +152,14 @@ async def test_a_second_producer_with_the_same_id_fences_the_first(connection: C
 
 
 async def test_a_random_transactional_id_ends_with_its_producer(connection: Connection) -> None:
-    names = connection.engine.transactions.names
-    before = set(await names())
+    list_ids = connection.engine.transactions.list_ids
+    before = set(await list_ids())
     for settings in ({}, {"transactional_id": "shop"}):
         async with Producer(connection, **settings) as producer:
             async with producer.transaction() as t:
                 t.send("orders", b"tea")
-            assert len(await names()) == len(before) + 1
-    assert set(await names()) - before == {"shop"}
+            assert len(await list_ids()) == len(before) + 1
+    assert set(await list_ids()) - before == {"shop"}
 
 
 async def test_a_record_that_cannot_be_stored_aborts_the_transaction(connection: Connection) -> None:
