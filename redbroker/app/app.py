@@ -243,7 +243,7 @@ class RedBroker(StreamSources):
             topic = TypedTopic(
                 self._declared, topic_name, key=bytes, value=value, partitions=partitions, configs=WORK_TOPIC_CONFIGS
             )
-            topic.new_partitions = partitions or 1
+            topic.new_partitions = partitions or 1  # if the app creates the topic
             topics[topic_name] = topic
         if dlq is True:
             dlq = f"{name}.dlq"

@@ -24,7 +24,8 @@ def load_app(target: str) -> RedBroker:
     try:
         app = getattr(module, app_name)
     except AttributeError as error:
-        if type(error) is not AttributeError or error.name != app_name:  # from the `__getattr__` of the module
+        is_app_missing = type(error) is AttributeError and error.name == app_name
+        if not is_app_missing:  # the module's own `__getattr__` has failed for another reason
             raise
         app = None
     if isinstance(app, RedBroker):
@@ -50,7 +51,8 @@ def _import_from_current_folder(module_name: str) -> ModuleType:
     try:
         return import_module(module_name)
     except ModuleNotFoundError as error:
-        if not f"{module_name}.".startswith(f"{error.name}."):  # the module exists, but one of its imports fails
+        is_module_or_its_package = f"{module_name}.".startswith(f"{error.name}.")
+        if not is_module_or_its_package:  # the module exists, but one of its imports fails
             raise
         raise UsageError(
             f"there is no module {module_name} in {os.getcwd()}; fix: change to your project's folder"

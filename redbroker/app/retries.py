@@ -126,7 +126,11 @@ NEVER = Retry(attempts=1)
 
 
 class History(NamedTuple):
-    """Where and when a record was first stored, before any retry, and how often its handler has failed since."""
+    """Where and when a record was first stored, before any retry, and how often its handler has failed since.
+
+    `due_ms` is the time of the next attempt, or 0 if the record is not a retry. `group` is the group whose handler has
+    failed, or "" if that is unknown.
+    """
 
     attempts: int
     due_ms: int
@@ -213,5 +217,5 @@ def build_failure_headers(
 
 
 def _parse_number(word: bytes | None) -> int:
-    """Return the number that `word` contains; 0 if it contains none."""
+    """Parse a header's value as a whole number. Return 0 if it is missing, is not all digits, or has 20 or more."""
     return int(word) if word is not None and word.isdigit() and len(word) < 20 else 0

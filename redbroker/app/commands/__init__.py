@@ -50,7 +50,8 @@ def call(name: str, values: dict[str, Any]) -> NoReturn:
     from redbroker.base.logs import report_error
     from redbroker.settings.config import SettingsError
 
-    gc.enable()  # `redbroker.__main__` has changed both
+    # `redbroker.__main__` has turned off garbage collection and Python's handling of Ctrl-C. A service needs both.
+    gc.enable()
     signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         module = import_module(f"{__name__}.{name}")

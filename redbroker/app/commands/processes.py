@@ -35,7 +35,11 @@ STOP_EXIT_CODES = (0, -signal.SIGTERM, -signal.SIGINT, 128 + signal.SIGINT)
 
 
 class Parent:
-    """In a child: stops this process when the pipe closes. `number` begins with 1, and is 0 without a parent."""
+    """The link from a child of `--processes` or `--reload` to its parent: stops the child when their pipe closes.
+
+    `number` is the number of this child, counted from 1. It is 0 if this process has no such parent. `drain_s` is the
+    longest time that the app's handlers and jobs get to finish at a stop.
+    """
 
     def __init__(self) -> None:
         self.number, self._pipe = map(int, os.environ.pop(PARENT_VARIABLE, "0 0").split())
@@ -45,11 +49,13 @@ class Parent:
 
     def _watch(self) -> None:
         """Wait until the pipe closes, then send this process SIGTERM. If it does not stop in time, end it by force."""
-        signal.pthread_sigmask(signal.SIG_BLOCK, DEFAULT_STOP_HANDLERS)  # they must wake the main thread
-        os.read(self._pipe, 1)
-        if not stop_signalled.wait(CHECK_MS / 1000):  # Ctrl-C also reaches the children
+        # Block the stop signals in this thread, so that they go to the main thread and wake it.
+        signal.pthread_sigmask(signal.SIG_BLOCK, DEFAULT_STOP_HANDLERS)
+        os.read(self._pipe, 1)  # the parent never writes, so this returns when the pipe closes
+        # Ctrl-C reaches the children directly. Then send no SIGTERM: a second signal would end the process at once.
+        if not stop_signalled.wait(CHECK_MS / 1000):
             os.kill(os.getpid(), signal.SIGTERM)
-        limit_s = 2 * self.drain_s + STOP_MARGIN_S  # for handlers, and for what they have sent
+        limit_s = 2 * self.drain_s + STOP_MARGIN_S  # `drain_s` for handlers, and again for their unsent records
         time.sleep(limit_s)
         log.error("Has not stopped within %.0f s, and ends now. Fix: look for code that blocks.", limit_s)
         os._exit(1)
@@ -62,7 +68,7 @@ class Child:
         self.number = number
         self.deaths = RestartBackoff()
         self.process: subprocess.Popen[bytes] | None = None
-        self.pipe: int | None = None  # while it shall run
+        self.pipe: int | None = None  # the parent's end of the pipe; None unless the child should keep running
         self.start_s = 0.0  # when it has started; without a process, the earliest time for its next start
 
     def start(self, command_line: list[str]) -> None:
@@ -98,17 +104,19 @@ class Processes:
         for signal_number in DEFAULT_STOP_HANDLERS:
             signal.signal(signal_number, self._on_signal)
         ticks = _watch_files() if self._reload else _tick()
+        # Each tick is the name of a changed file, or "" if none has changed.
         for changed_file in ticks:
             if changed_file and not self._is_stopping:
                 log.info("%s has changed. The app starts again.", changed_file)
             for child in self._children:
                 if changed_file or self._is_stopping:
                     child.stop()
-                    child.start_s = 0.0
+                    child.start_s = 0.0  # its next start needs no delay
                 exit_code = child.process.poll() if child.process else None
                 if exit_code is not None:
                     self._on_child_ended(child, exit_code)
-                if not (child.process or self._is_stopping) and time.monotonic() >= child.start_s:
+                needs_start = child.process is None and not self._is_stopping
+                if needs_start and time.monotonic() >= child.start_s:
                     child.start(self._command_line)
             if self._is_stopping and not any(child.process for child in self._children):
                 break
@@ -132,7 +140,7 @@ class Processes:
 
     def _on_child_ended(self, child: Child, exit_code: int) -> None:
         """Decide what follows the end of a child: its restart, a wait for a changed file, or the stop of all."""
-        was_stopped = child.pipe is None
+        was_stopped = child.pipe is None  # this process has asked it to stop, by closing its pipe
         child.process = None
         child.stop()
         message = f"Process {child.number} has ended ({describe_exit(exit_code)})."
@@ -144,7 +152,7 @@ class Processes:
             child.start_s = time.monotonic() + delay_s
             log.error("%s It starts again in %.0f s.", message, delay_s)
         elif self._reload:
-            child.start_s = float("inf")
+            child.start_s = float("inf")  # `run` resets this when a file changes
             log.error("%s It starts again when a file changes.", message)
         else:
             self._exit_code = exit_code
@@ -152,7 +160,7 @@ class Processes:
 
 
 def _tick() -> Iterator[str]:
-    """Yield an empty string every `CHECK_MS`: like `_watch_files`, if no file ever changes."""
+    """Yield an empty string every `CHECK_MS`. Without `--reload`, `Processes.run` takes it as "no file has changed"."""
     while True:
         yield ""
         time.sleep(CHECK_MS / 1000)
@@ -168,8 +176,10 @@ def _watch_files() -> Iterator[str]:
     except ImportError:
         raise UsageError(f"--reload needs watchfiles; fix: {format_install_advice('reload')}") from None
     logging.getLogger("watchfiles").setLevel(logging.WARNING)
-    is_code = PythonFilter()  # as `watch_filter`, it would yield nothing while a log file keeps changing
-    last_hashes: dict[str, int] = {}  # an app can write the same code at each start, as with protoc
+    # Filter here, not with `watch_filter`: with that, `watch` yields nothing while a log file keeps changing.
+    is_code = PythonFilter()
+    # Compare contents, because an app may write the same code at each start, as with protoc, and would restart forever.
+    last_hashes: dict[str, int] = {}
     for changes in watch(
         ".",
         watch_filter=None,

@@ -64,7 +64,9 @@ def _run_in_this_process(target: str, queues: str | None, http: str | None) -> i
     try:
         app.run(http=http, queues=queue_names)
     except Exception as error:
-        if not (isinstance(error, KafkaError) or error is app._host.instance.failure):  # that one is in the log
+        # A `KafkaError` needs no traceback, and that of a failed runner is in the log already.
+        needs_traceback = not isinstance(error, KafkaError) and error is not app._host.instance.failure
+        if needs_traceback:
             raise
         report_error(f"{target} has stopped: {error}")
         return 1

@@ -26,7 +26,10 @@ AVRO = "application/vnd.apache.avro+json;version=1.9.0"
 
 
 class Document:
-    """A channel for each topic and queue, a message for each type, and an operation for each function."""
+    """Builds the AsyncAPI document of an app from its declarations.
+
+    The document has a channel for each topic and queue, a message for each type, and an operation for each function.
+    """
 
     def __init__(self, declared: Declarations) -> None:
         self._channels: Json = {}
@@ -38,6 +41,7 @@ class Document:
         self._add_handlers(declared)
         self._add_queues(declared)
         self._add_streams(declared)
+        # If the app declares a topic and does not read it, assume that it sends to it.
         for name in sorted(self._unread_topics):
             self._add_sends(name)
 
@@ -56,9 +60,10 @@ class Document:
         for name, topic in declared.topics.items():
             self._channels[name] = _without_empty(address=name, bindings=_kafka_bindings(partitions=topic.partitions))
             key_encoding, value_encoding = topic._encodings
+            key_type, _ = topic.types
             key_payload = None
             if not key_encoding.schema:
-                key_payload = self._describe_encoding(f"{name}.key", topic.types[0], key_encoding).get("payload")
+                key_payload = self._describe_encoding(f"{name}.key", key_type, key_encoding).get("payload")
             members = members_of(topic.value_type, with_aliases=True)
             message_types = [member for member in members if member is not NoneType]
             if value_encoding.schema or not all(map(fields_of, message_types)):
@@ -91,6 +96,7 @@ class Document:
                         schema["properties"]["function"]["const"] = name
                         payload = self._add_schema(f"{topic}.{name}", schema)
                         self._add_message(topic, name, name, contentType=JSON, payload=payload)
+                    # A worker that takes all jobs of the queue has no name. `Any` selects all messages.
                     self._add_receive(topic, queue.name, name or Any, target.function)
             if targets:
                 self._add_sends(queue.options.dlq)

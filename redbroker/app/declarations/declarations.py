@@ -58,7 +58,11 @@ class Declarations:
         self.subscriptions.append(subscription)
 
     def check_not_running(self, addition: str, fix: str) -> None:
-        """Raise RuntimeError if the app runs. Its message names the `addition`, as "a hook", and the `fix`."""
+        """Raise RuntimeError if the app runs, because then it is too late to declare something.
+
+        The message says what cannot be added, such as `addition="a hook"`, and what to do before the start, such as
+        `fix="register it"`.
+        """
         if self.sender.is_running:
             raise RuntimeError(f"The app is running, so it cannot add {addition}. Fix: {fix} before it starts.")
 
@@ -100,7 +104,10 @@ class Declarations:
         return self.config.application_id
 
     def serdes(self, topic: str) -> tuple[Serde, Serde]:
-        """Return the serdes (pairs of encoder and decoder) with which `Stream.to` writes keys and values to a topic."""
+        """Return the serdes (pairs of encoder and decoder) with which `Stream.to` writes keys and values to a topic.
+
+        If the topic declares no type for its values, they are written as plain JSON that other apps can read.
+        """
         typed_topic = self.topics.get(topic)
         result_serde = self.topology.types.value.adapt_for_other_apps()
         if typed_topic is None:

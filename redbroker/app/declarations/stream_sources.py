@@ -153,6 +153,7 @@ class StreamSources(ABC):
             dlq=dlq,
             is_table=True,
         )
+        # With a custom key encoding, a key has other bytes in the state, so it belongs to another partition there.
         if self.topics[topic].has_own_keys:
             records = records.repartition(name=f"{store or topic}-keys")
         if history is None:
@@ -223,7 +224,8 @@ class StreamSources(ABC):
         is_global: bool = False,
     ) -> Stream[Any, Any]:
         """Return the records of a topic as a stream. Declare the topic and its source node, unless they exist."""
-        from redbroker.app.streams import runner, topics  # noqa: F401 - only apps with streams, and before their start
+        # Import these modules now, so that the start need not. Apps without streams never load them.
+        from redbroker.app.streams import runner, topics  # noqa: F401
 
         failure_policy = check_failures(topic, on_failure, dlq)
         if topic not in self.topics:
@@ -243,7 +245,8 @@ class StreamSources(ABC):
             source.dlq = dlq
             source.is_global = is_global
         key_serde, value_serde = self._choose_state_serdes(typed_topic)
-        # Keys that have other bytes in the state than in the topic belong to other partitions.
+        # With a custom key encoding, a key has other bytes in the state than in the topic, so it hashes to another
+        # partition. `rekeyed` makes the stream repartition before it uses state.
         return Stream(self._declared, source.node, key_serde, value_serde, rekeyed=typed_topic.has_own_keys)
 
     def _choose_state_serdes(self, topic: TypedTopic[Any, Any]) -> tuple[Serde, Serde]:

@@ -240,7 +240,7 @@ class TypedTopic(Generic[K, V]):
         subscribe: Callable[[Any], Any] = self.subscribe(group=name, **options)
 
         def before_handler(group: EventGroup) -> None:
-            """Subscribe with the first handler: a member of the group without handlers would pass over all events."""
+            """Subscribe when the first handler is added. A member without handlers would commit events unhandled."""
             self._owner.check_not_running("a handler", "subscribe")
             if not group._handlers:
                 subscribe(group)

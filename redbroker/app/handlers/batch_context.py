@@ -35,7 +35,7 @@ class BatchRecord:
         self.record = record
         self._topic = topic
         self._group = group
-        self._stored = record  # the processor replaces it by the record with its bytes
+        self._stored = record  # `BatchProcessor` sets this to the undecoded record, which the inbox needs
         self.error: Exception | None = None
         """Why the record has failed, if it has."""
         self.has_ended = False
@@ -84,7 +84,9 @@ class BatchRecord:
     def __exit__(self, error_type: object, error: BaseException | None, trace: object) -> bool:
         """Fail this record with the exception of the block, and suppress it, unless the handler has ended."""
         block = CURRENT_BLOCK.get()
-        if block is not None and block.record is self:  # otherwise Python deletes the coroutine of a closed event loop
+        # The current block is not ours if the garbage collector closes the handler's coroutine after its event loop has
+        # closed. This method then runs in another context, whose variables must stay as they are.
+        if block is not None and block.record is self:
             CURRENT_BLOCK.set(block.outer)
             block.log_fields.__exit__(error_type, error, trace)
         if self.has_ended or not isinstance(error, Exception):

@@ -50,7 +50,8 @@ class BatchExecutor(Generic[R]):
         self._last_unbatched_offset = last_unbatched_offset
         self._on_room = on_room
         self._clock = clock
-        # With `in_flight_max=1`, the end of each batch makes room, so `on_room` reports each end.
+        # To this executor, a batch is one record. With `in_flight_max=1`, one batch makes its partition full, so the
+        # executor calls `on_room` after every batch.
         self._batches = KeyedExecutor(
             handle, parallel=1, in_flight_max=1, concurrency=concurrency, on_room=self._on_batch_ended
         )
@@ -91,7 +92,8 @@ class BatchExecutor(Generic[R]):
         """
         if self._batches.failure is not None:
             raise self._batches.failure
-        if partition in self._removing:  # its commit would also cover the records that were dropped
+        # `remove` has dropped the waiting records. If a later one were handled, its commit would skip them.
+        if partition in self._removing:
             return
         waiting = self._waiting.get(partition)
         if waiting is None:
@@ -104,7 +106,7 @@ class BatchExecutor(Generic[R]):
             return
         if len(waiting) >= self._size:
             self._begin_batch(partition)
-        elif len(waiting) == 1:  # also without a wait: the other records of this poll come first
+        elif len(waiting) == 1:  # a timer even with `wait_ms=0`, so that the rest of this poll joins the batch
             self._timers[partition] = asyncio.create_task(self._begin_when_due(partition))
 
     def all_done(self, partition: TopicPartition) -> bool:
@@ -134,7 +136,11 @@ class BatchExecutor(Generic[R]):
     # --- inside --------------------------------------------------------------------------------------------------
 
     def _ms_until_due(self, partition: TopicPartition) -> int:
-        """Return how long the waiting records still wait for more. 0 or less means that their batch is due."""
+        """Return how long the partition's next batch may still wait for more records. 0 or less: it must begin now.
+
+        It does not wait if it is full, or if its first record must run alone because an earlier member did not finish
+        it.
+        """
         waiting = self._waiting[partition]
         first_offset, arrived_s, _ = waiting[0]
         if len(waiting) >= self._size or first_offset <= self._last_unbatched_offset(partition):
@@ -166,7 +172,7 @@ class BatchExecutor(Generic[R]):
         self._batches.submit(partition, last_offset, key=partition, record=records)
 
     def _on_batch_ended(self, partition: TopicPartition) -> None:
-        """Report it if the partition is no longer full, and begin its next batch or set the timer for it."""
+        """Call `on_room` if the partition is no longer full, and begin its next batch or set the timer for that."""
         self._running_sizes.pop(partition, None)
         waiting = self._waiting.get(partition, ())
         if partition in self.full_partitions and len(waiting) < self._in_flight_max:

@@ -59,7 +59,11 @@ class BatchProcessor(RecordProcessor):
     # --- inside --------------------------------------------------------------------------------------------------
 
     async def _deliver_marked(self, records: list[ConsumerRecord], span: Any) -> None:
-        """Deliver a batch. After a member has died, first mark it in a commit, in case it kills this process, too."""
+        """Call the handler with a batch. If the partition's previous member died, first commit where this batch ends.
+
+        The batch may kill this process, too. The next member then finds its last offset in the metadata of the commit,
+        and handles the records up to there one at a time, to find the faulty one.
+        """
         partition = TopicPartition(records[0].topic, records[0].partition)
         async with self._commits.mark_batch(partition, records[0].offset, records[-1].offset):
             await self._deliver_all(records, span)
@@ -85,9 +89,10 @@ class BatchProcessor(RecordProcessor):
             if handler_and_record is not None:
                 _, decoded = handler_and_record
                 batch.append((record, decoded))
-        while batch:  # this ends, because a call is repeated only without a record that it has failed
+        # With `exactly_once`, the call may have to be repeated without its failed records. Each time the batch shrinks.
+        while batch:
             batch = await self._call_handler(batch, span)
-        if fatal is not None:  # a user who skips this record must not skip those before it
+        if fatal is not None:  # the stop commits this offset, so a restart begins exactly at the undecodable record
             fatal_record, fatal_error = fatal
             self.stopped_at[TopicPartition(fatal_record.topic, fatal_record.partition)] = fatal_record.offset
             raise fatal_error
@@ -128,6 +133,8 @@ class BatchProcessor(RecordProcessor):
         if batch_error is not None:
             return []
         if results is not None:
+            # `results.records` were sent outside of `with record:`, so they may stem from a failed record. Discard all
+            # results, and repeat the call with the other records.
             if failures and results.records:
                 return [entry for entry, record in zip(batch, records, strict=True) if record.error is None]
             results.move_to_buffer()
@@ -170,7 +177,8 @@ class BatchProcessor(RecordProcessor):
 
         await self._confirm_session()
         if self._subscription.dlq is None:
-            # A last attempt stops the app. Do that first, or each restart would store the other copies again.
+            # Without a dead-letter topic, `retry` raises for a record that has no attempt left, which stops the app.
+            # Let it raise before any retry is stored. Otherwise each restart would store those retries again.
             for record, attempt, error in failures:
                 if not self._subscription.options["retry"].again(attempt, error):
                     await retry(record, attempt, error)
@@ -190,9 +198,10 @@ def _collect_failures(records: Iterable[BatchRecord], batch_error: Exception | N
 
 
 def _copy_error(error: Exception) -> Exception:
-    """Return a copy of an exception with its traceback, or the exception itself if its class has no true copy.
+    """Return a copy of an exception with its traceback, or the exception itself if copying fails or changes it.
 
-    Error trackers count an exception object once, but it can fail many records.
+    One exception can fail all records of a batch. Error trackers report each exception object only once, so each record
+    needs an object of its own.
     """
     with contextlib.suppress(Exception):
         duplicate = copy.copy(error)

@@ -24,7 +24,10 @@ NO_RECORD = (
 
 
 class BatchResults(Results):
-    """The results of a batch. `records` has only those that belong to no record."""
+    """Collects what one call of a batch handler sends with `exactly_once`, until the transaction stores it.
+
+    What is sent within `with record:` is kept separately for that record. The attribute `records` has the other sends.
+    """
 
     def __init__(self, encoder: Encoder, buffer: ResultBuffer, batch: Sequence[BatchRecord]) -> None:
         super().__init__(encoder, f"{buffer.identify(batch[0].record)}/batch")
@@ -33,7 +36,11 @@ class BatchResults(Results):
         self._results_by_record: dict[BatchRecord, Results | None] = dict.fromkeys(batch)
 
     def results_of(self, record: BatchRecord) -> Results:
-        """Return the results of one record. Its jobs have the ids that a handler of single records would give them."""
+        """Return the collected sends of one record of the batch. They are created on first use.
+
+        The ids of jobs are derived from the position of the original record, so a retry in another batch gets the same
+        ids.
+        """
         results = self._results_by_record[record]
         if results is None:
             original = record.origin if record.attempt > 1 else record.record
@@ -58,13 +65,17 @@ class BatchResults(Results):
         return job_id
 
     def add_delayed_job(self, job: DelayedJob) -> None:
-        """Add a delayed job to the results of the current `with record:` block. Raises RuntimeError outside of one."""
+        """Add a delayed job to the results of the current `with record:` block. Raises RuntimeError outside of one.
+
+        An entry with `nbytes` 0 is also accepted outside. It is not a delayed job: it only stores the status of an
+        ordinary job that was sent with `result=True`.
+        """
         block_results = self._results_of_current_block()
         if block_results is not None:
             block_results.add_delayed_job(job)
         elif job.nbytes:
             raise RuntimeError(NO_RECORD)
-        else:  # only the status of a job that is part of the transaction
+        else:
             super().add_delayed_job(job)
 
     def move_to_buffer(self) -> None:

@@ -119,13 +119,17 @@ class SubscriptionCommits:
             self.starting = None
 
     async def _take_over(self, partition: TopicPartition, offset: int) -> None:
-        """Add the partition to `partitions`, with the deliveries of earlier members, and commit that it is open."""
+        """Begin to track a newly assigned partition at `offset`, with the delivery counts of earlier members.
+
+        If deliveries are counted, also commit the metadata "open". A regular revocation removes it. So if the next
+        member still finds it, that member knows that this one has died.
+        """
         previous_member_died = False
         deliveries: dict[int, int] = {}
         if self._counts_deliveries:
             with contextlib.suppress(KafkaError):  # revoked, or Redis is unreachable: count nothing
                 previous_member_died, deliveries = await self._load_deliveries(partition)
-        if self.starting != partition:  # it was lost meanwhile, and may begin at another offset now
+        if self.starting != partition:  # the partition was lost meanwhile, and may begin at another offset now
             return
         if previous_member_died:
             count_below_offset = offset + self._counted_offsets
@@ -141,7 +145,11 @@ class SubscriptionCommits:
             await self._commit_deliveries(partition)
 
     async def _load_deliveries(self, partition: TopicPartition) -> tuple[bool, dict[int, int]]:
-        """Return whether the previous member died, and how often it delivered the records that are still in the log."""
+        """Return whether the previous member died, and how often it delivered the records that are still in the log.
+
+        The counts are by offset, and come from the metadata of the last commit. If a failover has truncated the log
+        since, the counts from there on are dropped, because other records have these offsets now.
+        """
         committed = (await self._consumer.committed(partition))[partition]
         if committed is None:
             return False, {}
@@ -155,8 +163,8 @@ class SubscriptionCommits:
     def start_offsets(self, unread_offsets: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
         """Return the offset to commit for each partition if no further record is done.
 
-        `unread_offsets` has the first unread offset of each partition, or -1 if that is unknown. With it, partitions
-        that have not had their `start` are added to `partitions`.
+        `unread_offsets` has the first unread offset of each partition, or -1 if that is unknown. A partition that is
+        not in `self.partitions` yet, because none of its records was submitted, is added with that offset.
         """
         for partition, offset in unread_offsets.items():
             if offset >= 0:
@@ -184,6 +192,8 @@ class SubscriptionCommits:
         owned = self.partitions[partition]
         earlier_count = owned.deliveries.get(offset, 0)
         may_deliver = earlier_count < limit
+        # A record that was delivered before may kill the process. Such records run one at a time, so that only the
+        # faulty one reaches the limit.
         lock = self._redelivery_lock if earlier_count else contextlib.nullcontext()
         async with lock:
             if may_deliver:
@@ -195,14 +205,17 @@ class SubscriptionCommits:
                 owned.deliveries[offset] = earlier_count
                 raise
             del owned.deliveries[offset]
-            if earlier_count:  # otherwise it would count again if the next record kills this process
+            # Commit at once that a redelivered record is done. If the next record killed this process before that,
+            # this one would be blamed again.
+            if earlier_count:
                 await self._commit_deliveries(partition)
 
     @contextlib.asynccontextmanager
     async def mark_batch(self, partition: TopicPartition, first_offset: int, last_offset: int) -> AsyncIterator[None]:
-        """If deliveries are counted, mark a batch in a commit while the block handles it.
+        """If deliveries are counted, commit the batch's last offset as metadata before the block handles the batch.
 
-        If this process dies meanwhile, the next member handles the records up to `last_offset` one at a time.
+        If this process dies meanwhile, the next member finds that offset, and handles the records up to it one at a
+        time.
         """
         if not self.counts_delivery(partition, first_offset):
             yield
@@ -212,7 +225,7 @@ class SubscriptionCommits:
         try:
             await self._commit_deliveries(partition)
             yield
-        finally:  # they are done, or this is a regular revocation or stop
+        finally:  # the process has survived: the batch is done, or was cancelled by a revocation or stop
             owned.marked_batch_end = NO_OFFSET
 
     async def commit(
@@ -222,10 +235,13 @@ class SubscriptionCommits:
         *,
         closing: Collection[TopicPartition] = (),
     ) -> None:
-        """Commit the offsets that have changed. `closing` partitions are given back, so they lose the mark "open".
+        """Commit those offsets that have changed, except for partitions that this member no longer owns.
 
-        Partitions that this member no longer owns are left out, because the group would reject their commit.
-        Where a new group begins is committed, too: with `latest`, the next member would skip the records since then.
+        `closing` are the partitions that it is giving up. Their metadata loses the word "open", which shows the next
+        member that this one has not died.
+
+        If the group has no committed offset for a partition, the offset where reading began is committed, too. With
+        `auto_offset_reset="latest"`, the next member would otherwise skip the records that arrived since.
         """
         owned_before = dict(self.partitions)
         async with self._commit_lock:
@@ -243,6 +259,8 @@ class SubscriptionCommits:
     ) -> dict[TopicPartition, tuple[int, str]]:
         """Advance the owned partitions to `offsets`. Return offset and metadata of each one that needs a commit."""
         assigned = self._consumer.assignment()
+        # Where reading began, for partitions without a committed offset. These are committed even if no record has
+        # arrived, then with empty metadata.
         positions = self._consumer.commits.get_first_positions()
         first_positions = {partition: positions[partition] for partition in positions.keys() & assigned}
         without_records = first_positions.keys() - self.partitions.keys()
@@ -270,7 +288,7 @@ class SubscriptionCommits:
         # A partition that is lost and assigned again during the commit has a new entry, which must stay as it is.
         owned_before = {partition: self.partitions[partition] for partition in changes.keys() & self.partitions.keys()}
         for owned in owned_before.values():
-            owned.committed = UNCERTAIN
+            owned.committed = UNCERTAIN  # stays if the commit raises, so that the next one is not skipped as unchanged
         committer = self._buffer or self._consumer
         await committer.commit(commits, timeout_ms=timeout_ms)
         self._restart_positions.update(commits)
@@ -304,7 +322,8 @@ def format_metadata(
 ) -> str:
     """Return the metadata of a commit at `offset`, such as "open 3:1 7:2", with up to `DELIVERIES_MAX` deliveries.
 
-    "3:1" means that the record 3 after `offset` was delivered once. The count 0 marks the end of a batch.
+    "open" says that a member owns the partition, and is left out if it is `closing`. "3:1" says that the record at
+    `offset + 3` was delivered once. "499:0" says that a running batch ends at `offset + 499`: `marked_batch_end`.
     """
     words = [] if closing else [OPEN]
     delivery_words = [
@@ -319,7 +338,11 @@ def format_metadata(
 
 
 def parse_metadata(committed: OffsetAndMetadata) -> tuple[bool, dict[int, int]]:
-    """Return whether the previous member died, and the deliveries by offset. Ignores metadata of other clients."""
+    """Return whether the previous member died, and the deliveries by offset. Ignores metadata of other clients.
+
+    The metadata looks like "open 3:1 7:2". A member removes "open" when it gives up the partition, so the word remains
+    only if it died. "3:1" says that the record 3 after the committed offset was delivered once.
+    """
     words = committed.metadata.split(" ")
     died = words[0] == OPEN
     deliveries: dict[int, int] = {}

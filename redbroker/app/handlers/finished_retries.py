@@ -62,7 +62,10 @@ class FinishedRetries:
         await self._delete_before(await self._load_finished_offsets())
 
     async def _delete_before(self, offsets: Mapping[TopicPartition, int]) -> None:
-        """Delete the records before these offsets. Unchanged ones are left out: workers audit each request."""
+        """Delete the records before these offsets, except in partitions whose offset is the same as last time.
+
+        That avoids needless requests, each of which a worker would write to its audit log.
+        """
         changed_offsets = {
             partition: offset
             for partition, offset in offsets.items()
@@ -91,7 +94,11 @@ class FinishedRetries:
         return offsets
 
     async def _limit_to_truncation(self, partition: TopicPartition, commit: OffsetAndMetadata) -> int:
-        """Return the committed offset, or the truncation of the log if that is earlier: the retries there are new."""
+        """Return the committed offset, or the offset at which a failover has truncated the log, if that is lower.
+
+        The records from the truncation on were written after the commit. They are not handled, so they must not be
+        deleted.
+        """
         if commit.offset == self._deleted_before.get(partition, 0):
             return commit.offset  # saves a request, because nothing would be deleted
         end_offset = await self._consumer.commits.find_truncation_offset(partition, commit.leader_epoch)
@@ -113,10 +120,10 @@ class FinishedRetries:
         return groups
 
     async def _has_offsets(self, group: str) -> bool:
-        """Return whether a group has committed offsets. For a name that ends with a digest, False without a request.
+        """Return whether a group has committed offsets. `group` is a possible name, taken from that of a retry topic.
 
-        A retry topic with a digest is not shared, and a login may have no permission on the group that it seems to
-        name.
+        If it ends with 16 hex digits, return False without a request. Those are the hash that makes the name of a retry
+        topic unique, so no other group shares the topic. And this login may have no permission to ask for such a group.
         """
         if re.search(r"(^|\.)[0-9a-f]{16}$", group):
             return False

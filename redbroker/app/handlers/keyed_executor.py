@@ -271,16 +271,23 @@ class KeyedExecutor(Generic[R]):
         return bool(queue.startable_keys) and self.failure is None
 
     def _schedule(self, queue: KeyedQueue[R]) -> None:
-        """Put a partition in line to start its next handler, unless it has none, is in line, or runs enough."""
+        """Add a partition's queue to `_scheduled_queues`, where it waits to start its next handler.
+
+        Do nothing if it has no record that can start, is there already, or runs as many handlers as it may.
+        """
         if not queue.startable_keys or queue.is_scheduled:
             return
-        limit = 1 if queue.offsets.oldest <= queue.last_sequential_offset else self._parallel
+        must_run_sequentially = queue.offsets.oldest <= queue.last_sequential_offset
+        limit = 1 if must_run_sequentially else self._parallel
         if queue.running_count - queue.released_count < limit:
             queue.is_scheduled = True
             self._scheduled_queues.append(queue)
 
     def _start_handlers(self) -> None:
-        """Start one handler for each partition in line, in turn, until `concurrency` run or no partition is left."""
+        """Start handlers round-robin for the scheduled partitions, until `concurrency` run or none is scheduled.
+
+        Handlers that have called `release` do not count for `concurrency`.
+        """
         while self._scheduled_queues and self.failure is None:
             if len(self._running) - len(self._released) >= self._concurrency:
                 return

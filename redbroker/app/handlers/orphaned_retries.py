@@ -31,8 +31,8 @@ async def warn_of_orphaned_retries(engine: ClientEngine, subscriptions: Collecti
     retry topics of these topics are checked. A stem is the name of a retry topic without `.retry-N`.
     """
     for source, group in subscriptions:
-        for sentence in await engine.hidden_retries(source, group):
-            log.error("Group %r: %s", group, sentence)
+        for problem in await engine.hidden_retries(source, group):
+            log.error("Group %r: %s", group, problem)
     topics_by_stem = _group_retry_topics(engine)
     subscribed_stems: set[str] = set()
     for source, group in subscriptions:

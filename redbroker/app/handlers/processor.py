@@ -72,16 +72,17 @@ class RecordProcessor:
             event_type: chain.create_handler(function, subscription.timeout_s, subscription.context_class)
             for event_type, function in subscription.functions.items()
         }
-        self._handler = next(iter(self._handlers.values()))  # all have the same threads
+        self._handler = next(iter(self._handlers.values()))  # for `check_threads`, any will do: they share one pool
         self._logged_types: set[str] = set()
         self.stopped_at: dict[TopicPartition, int] = {}
         """The offset at which a batch has stopped the subscription. The records before it are done."""
         self.on_result: Callable[[], object] | None = None
-        """Called when a record only waits until its result is stored. So the results of many share a round trip."""
+        """Called when the producer has accepted a result. The next handler may start, so results share round trips."""
 
     async def process(self, record: ConsumerRecord) -> None:
         """Handle one record, and return when it is done. Raises if the subscription must stop."""
-        if self._subscription.topic.has_schemas:  # before the delivery counts: the registry may be away for long
+        # Load schemas before the delivery is counted: an outage of the registry must not count against the record.
+        if self._subscription.topic.has_schemas:
             await self._subscription.topic.load_schemas([record])
         await self._confirm_session()
         is_counted = self._commits.counts_delivery(TopicPartition(record.topic, record.partition), record.offset)
@@ -90,10 +91,13 @@ class RecordProcessor:
             await self._chain.run_attempt(deliver, record, record)
         finally:
             if self._buffer is not None:
-                self._buffer.finished.set()
+                self._buffer.finished.set()  # wakes the task that commits
 
     def is_of_another_group(self, history: History) -> bool:
-        """Return whether a retry belongs to another group. In earlier versions, groups could share a retry topic."""
+        """Return whether a retry's headers name another group. In earlier versions, groups could share a retry topic.
+
+        A record whose headers name no group counts as one of this group.
+        """
         return history.group not in ("", self._subscription.group)
 
     # --- inside --------------------------------------------------------------------------------------------------
@@ -140,7 +144,7 @@ class RecordProcessor:
                 results.close()
         except Exception as error:
             if self._buffer is not None:
-                self._buffer.begin(record)  # nothing that the failed attempt has sent may be stored
+                self._buffer.begin(record)  # discards what the failed attempt has sent
             await self._confirm_session()
             await self._retry(record, context.attempt, error)
             record_error(span, error)
@@ -172,7 +176,11 @@ class RecordProcessor:
         return None
 
     def _log_unhandled(self, event_type: Any, record: ConsumerRecord) -> None:
-        """Log once for each type that it has no handler. A string is the name of a type that the topic lacks."""
+        """Log that the group has no handler for a type of event, once per type.
+
+        `event_type` is a string if the record names a type that the topic does not declare. That is logged as a
+        warning.
+        """
         is_undeclared = isinstance(event_type, str)
         type_name = repr(event_type[:100]) if is_undeclared else format_type(event_type)
         if type_name in self._logged_types or len(self._logged_types) >= LOGGED_TYPES_MAX:
@@ -267,7 +275,7 @@ def _decode_with_type(subscription: Subscription, record: ConsumerRecord) -> tup
         if isinstance(subscription.handler, EventGroup):
             return subscription.handler._types.read(record)
         return Any, subscription.topic.decode(record)
-    except (Exception, KeyboardInterrupt):
+    except (Exception, KeyboardInterrupt):  # only keeps these out of the next clause
         raise
     except BaseException as error:
         name = format_record_position(record.topic, record.partition, record.offset)

@@ -89,7 +89,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         self._early_polls: dict[TopicPartition, tuple[int, float]] = {}
         """The end offset and the time of the last poll that had a retry with a timestamp in the future."""
         self._discarded_partitions: set[TopicPartition] = set()
-        """Their records of the current poll are skipped, because they are read again."""
+        """Partitions that were postponed or revoked since the last poll. Their polled records are skipped."""
         self.consumer = self._make_consumer(settings)
         super().__init__(self.consumer)
         self.buffer: ResultBuffer | None = None
@@ -131,7 +131,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         self._finished_retries = FinishedRetries(self._connection.engine, self.consumer, subscription)
         self._run_task: asyncio.Task[Any] | None = None
         self._schema_waits = SchemaWaits()
-        self._polling = False  # if True, all polled records are submitted
+        self._polling = False  # during a poll, all records of earlier polls have reached the executor
 
     def _make_consumer(self, app_settings: Mapping[str, Any]) -> Consumer:
         """Return a consumer for the subscription's group that commits nothing by itself."""
@@ -313,6 +313,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         If all polled records of a partition are done, the offset also covers the transaction markers after them.
         """
         offsets = self.executor.committable()
+        # Only during a poll is it certain that no polled record is still on its way to the executor.
         if self._polling:
             for partition, offset in offsets.items():
                 if self.executor.all_done(partition):
@@ -358,7 +359,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
     ) -> None:
         """Submit a record to the executor, and pause its partition if that becomes full.
 
-        `last_offset` is the record's offset, or the last one of a broken batch that the record stands for.
+        `last_offset` is usually the record's offset. If `record` is the placeholder for a whole batch that cannot be
+        decoded, it is the last offset of that batch.
         """
         if partition not in self.commits.partitions:
             await self.commits.start(partition, record.offset)
@@ -367,13 +369,14 @@ class SubscriptionRunner(Runner, RebalanceListener):
         was_full = partition in self.executor.full_partitions
         self.executor.submit(partition, last_offset, key, record)
         if partition in self.executor.full_partitions and not was_full:
-            self.consumer.pause(partition, keep=True)
+            self.consumer.pause(partition, keep=True)  # keeps the records that are fetched already
 
     def _compute_due_ms(self, partition: TopicPartition, record: ConsumerRecord, history: History) -> int:
         """Return when a retry is due: usually at the time in its header.
 
-        If its timestamp is in the future, the clock of its writer was ahead. Then its delay begins when it was first
-        polled, which `_early_polls` remembers. Otherwise it would hold up all later retries of the partition.
+        If its timestamp is in the future, the clock of its writer was ahead, and the time in its header is too late.
+        Waiting for that would hold up all later retries of the partition. So its delay is counted from the poll that
+        first returned it. `_early_polls` has the end offset and the time of that poll.
         """
         now_ms = self._clock.now_ms()
         retry = self.subscription.options["retry"]
@@ -387,7 +390,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
         attempt = min(history.attempts, retry.attempts)
         configured_delay_ms = round(retry.pause_s(attempt) * 1000)
         writer_delay_ms = history.due_ms - record.timestamp_ms
-        polled_ms = now_ms - round((self._clock.now_s() - polled_s) * 1000)  # also if the clock was set since then
+        # Derive the time of the poll from the monotonic clock, because the wall clock may have been set since.
+        polled_ms = now_ms - round((self._clock.now_s() - polled_s) * 1000)
         return min(history.due_ms, polled_ms + max(writer_delay_ms, configured_delay_ms))
 
     async def _postpone(self, partition: TopicPartition, offset: int, due_ms: int) -> None:
@@ -398,7 +402,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
         await self._seek(partition, offset)
 
         async def resume_when_due() -> None:
-            with contextlib.suppress(TimeoutError):  # the clock was set back, so `_compute_due_ms` decides again
+            # The timeout ends the sleep if the wall clock is set back. The record is then polled and checked again.
+            with contextlib.suppress(TimeoutError):
                 async with self._clock.timeout(left_s + 1):
                     await self._clock.sleep_until(due_ms)
             self.postponed.pop(partition, None)
@@ -427,16 +432,18 @@ class SubscriptionRunner(Runner, RebalanceListener):
             try:
                 await self.commits.commit(self._committable_offsets())
             except KafkaError as error:
-                if self.buffer is not None and not error.retriable and error.code not in PARTITION_LOST_ERRORS:
-                    raise  # a result can never be stored
+                is_permanent = not error.retriable and error.code not in PARTITION_LOST_ERRORS
+                if self.buffer is not None and is_permanent:
+                    raise  # with `exactly_once`, the transaction has a result that can never be stored
                 log.info(
                     "Group %r: a commit failed and is repeated in %s s: %s", self.subscription.group, COMMIT_S, error
                 )
 
     async def _wait_for_next_commit(self) -> None:
-        """Wait for `COMMIT_S`. With `exactly_once`, return earlier, because consumers see results only after a commit.
+        """Wait until the next commit is due: usually for `COMMIT_S`.
 
-        Then wait until a handler has finished, and up to `GATHER_S` more while others keep finishing.
+        With `exactly_once`, consumers see results only after a commit. So the wait ends as soon as a handler has
+        finished, plus up to `GATHER_S` while more handlers keep finishing, so that they share one transaction.
         """
         if self.buffer is None:
             await asyncio.sleep(COMMIT_S)

@@ -209,5 +209,5 @@ class Subscription:
         return [self.topic.name, *self.retry_topics]
 
     def has_work_in(self, name: str) -> bool:
-        """Return whether `name` is one of its retry topics, also one from a time when it had more attempts."""
+        """Return whether `name` is a retry topic of this subscription, even one for more attempts than it has now."""
         return re.fullmatch(build_retry_pattern(self.topic.name, self.group), name) is not None

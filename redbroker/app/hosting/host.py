@@ -29,6 +29,7 @@ class Host:
         self.config = config
         self._connection = connection
         self._shared_connection = connection if is_shared else None
+        # How long a blocking call retries to start the app. None selects the shorter default of `AppLoop`.
         patience_s = config.max_block_ms / 1000 if "max_block_ms" in config.model_fields_set else None
         self.calls = AppLoop(self, patience_s)
         self.declared = Declarations(app, config, self.calls)
@@ -55,9 +56,11 @@ class Host:
         )
 
     async def start(self, instance: Instance, *, only_sends: bool = False, for_thread: bool = False) -> None:
-        """Start an instance in this event loop. One that only sends for other threads is stopped first.
+        """Start an instance in this event loop, and make it the current one.
 
-        Raises RuntimeError if any other instance runs.
+        If blocking calls have started the app in a background thread, that instance is stopped first. Raises
+        RuntimeError if any other instance runs. With `only_sends`, no handlers, jobs or streams run. `for_thread` means
+        that the caller is that background thread.
         """
         await self.calls.claim(for_thread=for_thread)
         self.instance = instance
@@ -67,14 +70,15 @@ class Host:
     async def only_sending(self, *, for_thread: bool = False) -> AsyncIterator[None]:
         """Run an instance without handlers, jobs and streams during the block.
 
-        `for_thread`: it runs in the thread that serves blocking calls. Those try again if Redis is unreachable.
+        `for_thread` means that it runs in the background thread that serves blocking calls. It then tries only once to
+        reach Redis, because those calls repeat the start themselves.
         """
         if for_thread and self.under_test:
             raise RuntimeError(
                 "A child process cannot send within `app.test()`, which stores all in the memory of its process. Fix:"
                 " test it with a real server, as the pytest fixture `redbroker_storage` starts one."
             )
-        if for_thread and self._shared_connection is not None:  # it belongs to the event loop of the caller
+        if for_thread and self._shared_connection is not None:  # the user's connection works only in its own loop
             own_connection = Connection(self._shared_connection.settings, client_id=self._shared_connection.client_id)
             instance = Instance(self.declared, own_connection)
         else:

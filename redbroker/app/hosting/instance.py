@@ -125,17 +125,21 @@ class Instance:
         return cast("StreamRunner", self.runners[-1])  # without an import: only apps with streams load its module
 
     def forked(self) -> contextlib.AbstractAsyncContextManager[None]:
-        """Return a context within which the template process exists, which forks the child processes for jobs.
+        """Return a context manager within which the template process exists, if a job function has `own_process=True`.
 
-        `start` enters it, too.
+        The template is a copy of this process, from which the child processes for jobs are forked later. `start` enters
+        this context itself. A caller enters it earlier if the fork must happen before it starts a thread.
         """
         return self._processes.fork_template(self._workers)
 
     async def start(self, *, only_sends: bool, for_thread: bool) -> None:
         """Connect, create the topics, and start the runners, in this event loop, which the caller has claimed.
 
-        `only_sends`: start no runners. `for_thread`: try only once to reach Redis. If a step fails, the earlier ones
-        are undone.
+        The caller claims the loop with `AppLoop.claim`. If a step fails, the earlier ones are undone.
+
+        only_sends  start no runners
+        for_thread  a blocking call starts the app in a background thread. Try only once to reach Redis, because that
+                    call repeats the start itself
         """
         declared = self._declared
         sender = self._sender
@@ -204,7 +208,10 @@ class Instance:
         return workers
 
     async def _start_work(self, stack: contextlib.AsyncExitStack, settings: Settings) -> None:
-        """Begin the queues, run the hooks of the process, and start the runners. `stack` gets what stops them."""
+        """Store the schedules and configs of the queues, run the `around_process` hooks, and start the runners.
+
+        The callbacks that stop all this again are pushed on `stack`.
+        """
         declared = self._declared
         for queue in declared.queues.values():
             await wait_for_storage(settings, queue.begin)
@@ -224,8 +231,8 @@ class Instance:
     async def _create_topics(self) -> None:
         """Create the topics of the app and its streams that are missing, and the share groups of its queues.
 
-        So commands and metrics show a queue whose workers have never run, and workers with a Kafka client also begin
-        with its first job.
+        The share groups are created this early for two reasons. Commands and metrics then show a queue whose workers
+        have never run. And a worker that uses a Kafka client begins with the queue's first job, not at its end.
         """
         declared = self._declared
         engine = self.connection.engine

@@ -95,8 +95,8 @@ class AppMetrics(Collector):
     def _take_snapshot(self) -> Snapshot:
         """Return the app's health and counts. Call it only in the app's event loop.
 
-        Declared topics without records count 0, so that their metrics exist from the start. Deleted topics have none,
-        unless records have failed: that is also how a wrong name shows.
+        Declared topics are always included, so that their metrics exist from the start. Other topics are included if
+        they exist, or if records for them have failed, so that a misspelt name shows in the metrics.
         """
         instance = self._host.instance
         sent, failed = instance.counts()
@@ -158,7 +158,10 @@ def build_subscription_metrics(subscriptions: Iterable[Mapping[str, Any]]) -> li
 
 
 def build_outbox_metrics(health: Mapping[str, Any] | None) -> Iterable[Metric]:
-    """Yield the metrics of the outbox, without values if `health` is None. All processes report the same table."""
+    """Yield the metrics of the outbox, without values if `health` is None.
+
+    All processes of an app count the rows of the same table, so their values must not be added up.
+    """
     values = None if health is None else {**health, "up": health["state"] != "unreachable"}
     for key, name, description in (
         ("up", "up", "1 if the relay can use its database. Otherwise the other values are old."),
@@ -171,7 +174,10 @@ def build_outbox_metrics(health: Mapping[str, Any] | None) -> Iterable[Metric]:
 
 
 def build_function_metrics(queues: Iterable[Mapping[str, Any]]) -> list[Metric]:
-    """Return failures and durations of attempts at jobs. For a queue with one worker, the label `function` is empty."""
+    """Return the metrics for failures and durations of attempts at jobs, by queue and job function.
+
+    The label `function` is empty if the queue has a single worker instead of named functions.
+    """
     labels = ("queue", "function")
     failed = CounterMetricFamily("redbroker_client_job_failures", "Attempts at jobs that failed.", labels=labels)
     seconds = HistogramMetricFamily("redbroker_client_job_seconds", "Duration of attempts at jobs.", labels=labels)

@@ -45,6 +45,7 @@ class RestartableRunner:
             try:
                 return await self.runner.run()
             except Exception as error:
+                # Keep the thread pools of failed runners that still have calls running past their time limit.
                 hanging_pools = [
                     pool for pool in (*hanging_pools, self.runner.threads) if pool and pool.late_call_count
                 ]
@@ -74,5 +75,6 @@ class RestartableRunner:
                 worked_s = 0.0
             else:
                 worked_s += HEALTH_POLL_S
+            # It must have worked for longer than its oldest handler runs: that handler may yet fail again.
             if worked_s > WORKED_S + health.get("oldest_s", 0.0):
                 self.failure = None

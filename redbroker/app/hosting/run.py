@@ -24,11 +24,14 @@ def run(host: Host, http: str | None, queues: Collection[str] | None) -> None:
 
     async def run_until_ended() -> None:
         with contextlib.ExitStack() as stack:
+            # Handle signals only from when the runners start. Until then, a signal interrupts the start.
             instance.on_work = lambda: stack.enter_context(handle_stop_signals(instance.supervisor.ended.set))
             await host.start(instance)
             if threading.current_thread() is threading.main_thread():
                 gc.collect()
-                gc.freeze()  # what the program has imported lives until the end: each scan of it would take 50 ms
+                # Exempt all existing objects from garbage collection. They are mostly imported code, which lives until
+                # the end, and each scan of them would take 50 ms.
+                gc.freeze()
             try:
                 await instance.supervisor.ended.wait()
             finally:
@@ -36,13 +39,14 @@ def run(host: Host, http: str | None, queues: Collection[str] | None) -> None:
         instance.supervisor.raise_if_failed()
 
     async def main() -> None:
-        async with instance.forked():  # before the port has its thread
+        async with instance.forked():  # fork before the HTTP server starts its thread
             await with_probes(host, http, run_until_ended)
 
     main_coroutine = main()
     try:
         asyncio.run(main_coroutine)
     except RuntimeError:
+        # If `main` has begun, the error is the app's own. Otherwise `asyncio.run` has refused to run it.
         if inspect.getcoroutinestate(main_coroutine) != inspect.CORO_CREATED:
             raise
         main_coroutine.close()

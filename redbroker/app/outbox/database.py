@@ -60,7 +60,7 @@ class Database:
         """Run a statement in the transaction `db`. Return `make_result(rows)`, or a coroutine if `db` is async."""
         if hasattr(db, "session_factory"):  # a scoped session
             db = db()
-        if hasattr(db, "run_sync"):  # it calls this method again, with the synchronous session or connection
+        if hasattr(db, "run_sync"):  # async: `run_sync` calls this method again, with the synchronous counterpart
             return _require_await_before_commit(db, self.run_in_transaction, make_result, sql, *arguments)
         connection = self._check_django_transaction(db) if self.is_django else self._check_sqlalchemy_transaction(db)
         rows = _execute(connection, sql, arguments)
@@ -79,8 +79,10 @@ class Database:
 
         Raises if it belongs to another database, or commits each statement by itself.
         """
-        if hasattr(db, "get_bind"):
-            db.flush()  # changed rows are locked before the event gets its id, so their events are in order
+        if hasattr(db, "get_bind"):  # a session
+            # The flush locks the changed rows before the event gets its id. So if two transactions change the same row,
+            # the ids of their events are in the order of their commits.
+            db.flush()
             db = db.connection()
         if not hasattr(db, "exec_driver_sql"):
             raise TypeError("The first argument is wrong. Fix: pass your session or connection of SQLAlchemy.")
@@ -120,7 +122,7 @@ class Statements:
         """Run a statement, commit it, and return its rows. Raises the errors of the driver, or TimeoutError."""
         rows: Rows
         async with self._lock, timeout(STATEMENT_S):
-            if hasattr(self._engine, "sync_engine"):
+            if hasattr(self._engine, "sync_engine"):  # an async engine of SQLAlchemy
                 async with self._engine.begin() as db:
                     rows = await db.run_sync(_execute, sql, arguments)
             elif self._threads.late_call_count >= HANGING_MAX:
@@ -139,7 +141,7 @@ class Statements:
 
     def _run_in_thread(self, sql: str, arguments: Sequence[Any]) -> Rows:
         """Run a statement with a synchronous driver. After an error, close Django's connection to get a new one."""
-        if self._engine is not None:
+        if self._engine is not None:  # SQLAlchemy; None means Django
             with self._engine.begin() as db:
                 return _execute(db, sql, arguments)
         db = import_module("django.db").connections[self._alias]
@@ -172,7 +174,8 @@ def _describe_database(url: Any) -> str:
 def _require_await_before_commit(db: Any, *function_and_arguments: Any) -> Any:
     """Return a coroutine that calls a synchronous function through `db.run_sync`.
 
-    If it is not awaited, the commit of `db` raises RuntimeError: it would store the user's rows without their events.
+    If the user forgets to await the coroutine, the commit of `db` raises RuntimeError. Otherwise that commit would
+    store the user's rows without their events. A listener for the commit checks this, until the coroutine begins.
     """
     events = import_module("sqlalchemy.event")
     is_session = hasattr(db, "sync_session")

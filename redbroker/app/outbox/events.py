@@ -35,7 +35,8 @@ class Event(NamedTuple):
     """The columns that `Outbox.add` fills.
 
     key_hash   of topic and key: events with the same one are sent in order
-    details    JSON with `headers` in Latin-1; `schemas`, their sources if a key or value lacks its schema id; `job`
+    details    a JSON object. `headers` has the record's headers, with values decoded as Latin-1. `schemas` has the
+               source of the schema of key or value, which are stored without a schema id. `job` has a job's options
     """
 
     event_id: str
@@ -129,6 +130,7 @@ async def send_event(declared: Declarations, event: Event) -> None:
     details = json.loads(event.details)
     topic = declared.topics.get(event.topic)
     schema_sources = details.get("schemas", {})
+    # The row may have been encoded with a schema for its key or value that this process does not declare.
     if topic is None or schema_sources.keys() - {schema.part for schema in topic.schemas}:
         raise LookupError(f"The process that sends does not declare {event.topic}, or its schema. Fix: import it there")
     headers = [(name, None if value is None else value.encode("latin-1")) for name, value in details["headers"]]
@@ -157,6 +159,7 @@ async def _send_job(
     sender = declared.sender
     queue = declared.queues[job["queue"]]
     job_id = event.event_id
+    # Only a job whose result is kept has an `Origin`: the data with which its status is stored.
     origin = Origin(job["function"], job["keep_ms"], job["due_ms"]) if job["keep_ms"] else None
     if (origin or job["due_ms"] or job["unique"]) and queue._waiting_jobs.store.has_only_kafka_apis:
         raise build_unsupported_error(queue.name, "delay=, at=, unique= or result=")

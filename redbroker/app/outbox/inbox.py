@@ -63,6 +63,7 @@ class Inbox:
         RuntimeError if it is not in a transaction.
         """
         row_id = hashlib.blake2b(_identify(of, self._declared), digest_size=16).hexdigest()
+        # `INSERT` returns a row only if it has inserted one, so `bool(rows)` says whether the event is new.
         result = self._database.run_in_transaction(db, bool, INSERT, row_id, self._keep_ms)
         return result if isinstance(result, bool) else PendingResult(result)
 
@@ -82,7 +83,10 @@ class Inbox:
 
 
 class PendingResult:
-    """The result of `is_new` before `await`. A coroutine would count as true, so each event would seem new."""
+    """What `is_new` returns for an async transaction: an awaitable that raises TypeError if it is used as a bool.
+
+    A bare coroutine is always true. If the user forgot `await`, every event would seem new.
+    """
 
     def __init__(self, coroutine: Coroutine[Any, Any, bool]) -> None:
         self._coroutine = coroutine
@@ -98,8 +102,9 @@ class PendingResult:
 def _identify(event: Context | BatchRecord | Job, declared: Declarations) -> bytes:
     """Return the bytes that identify an event for one group. Stored rows depend on their form, so it must not change.
 
-    They have the group, and the event's id from the outbox or else its first partition and offset. Those two are in
-    headers, which a handler may copy to other events. So topic, key and value count, too.
+    They contain the group, and the event's id from the outbox. If it has no such id, the position of the original
+    record is used. Both can come from headers, which a handler may copy to other events. So the topic and hashes of key
+    and value are included, too.
     """
     if isinstance(event, Job):
         group = ""
@@ -113,7 +118,7 @@ def _identify(event: Context | BatchRecord | Job, declared: Declarations) -> byt
         record = event._stored
     else:
         raise TypeError(f"A {type(event).__name__} is no event. Fix: pass the Context, the Job, or one of ctx.records.")
-    if origin.offset < 0:  # a direct call of a job function
+    if origin.offset < 0:  # a job function was called directly, without a record: each such call is new
         return secrets.token_bytes()
     event_id = dict(event.record.headers).get(HEADER) or b""
     if not event_id.startswith((f"{topic}/".encode(), f"{origin.topic}/".encode())):

@@ -87,15 +87,16 @@ class Relay(Runner):
         self._lock_ms = lock_ms
         self._owner = secrets.token_hex(8)
         self._under_test = declared.sender.instance is not None and declared.sender.instance.under_test
+        # When this relay's lock in the database expires. -inf: it does not hold it. inf: a test needs no lock.
         self._locked_until_s = math.inf if self._under_test else -math.inf
         self._retried_s = -math.inf
         self._logged_s = -math.inf
-        self._problems: dict[object, str] = {}  # of the database, by step
+        self._problems: dict[object, str] = {}  # the last error of each step that is failing, by its method
         self._backlog: dict[str, Any] = {"waiting": 0, "failed": 0, "oldest_s": 0.0, "error": None}
         self._sent_count = 0
         self._steps = TaskSet()
         self._stopped = asyncio.Event()
-        self._settling = asyncio.Lock()
+        self._settle_lock = asyncio.Lock()
 
     @property
     def failure_message(self) -> str:
@@ -111,7 +112,7 @@ class Relay(Runner):
 
     async def is_settled(self) -> bool:
         """Send the new rows for `app.test()`, and return whether there were none."""
-        async with self._settling:
+        async with self._settle_lock:
             if not self._usage.has_added:
                 return True
             had_rows = await self._send_rows(NEW)
@@ -138,7 +139,7 @@ class Relay(Runner):
         await self._steps.wait(DRAIN_S)
         await self._supervisor.stop()
         self._usage.has_added = False
-        if math.isfinite(self._locked_until_s):
+        if math.isfinite(self._locked_until_s):  # it is infinite without a lock, and in a test
             with contextlib.suppress(Exception):  # the lock expires anyway
                 async with timeout(CLOSE_S):
                     await self._sql.run(UNLOCK, self._owner)
@@ -149,7 +150,8 @@ class Relay(Runner):
         while not self.is_stopping:
             try:
                 delay_s = await step()
-                if self._problems.pop(step, None) and not self._problems:
+                earlier_problem = self._problems.pop(step, None)
+                if earlier_problem and not self._problems:
                     log.info("The outbox can use its database again.")
             except Exception as error:
                 delay_s = LOOK_S
@@ -160,9 +162,9 @@ class Relay(Runner):
                     await self._stopped.wait()
 
     async def _take_lock(self) -> float:
-        """Take or renew the lock, and return the seconds until the next renewal.
+        """Take or renew the lock in the database that lets one relay send. Return the seconds until the next attempt.
 
-        A process that cannot reach Redis leaves the lock to others.
+        If this process cannot reach Redis, it does neither, so that a process that can send gets the lock.
         """
         began_s = time.monotonic()
         lock_s = self._lock_ms / 1000

@@ -109,7 +109,10 @@ class SendingThread(blocking.Blocking):
     async_class = SendingApp
 
     def begin(self) -> Future[None]:
-        """Begin to start the app in the shared thread, and return the future of that attempt. It may be repeated."""
+        """Begin to start the app in the background thread of the blocking clients, and return the future of that start.
+
+        If the start fails, this method can be called again.
+        """
         if self._portal is None:
             self._portal = blocking.LOOP.acquire()
             blocking.OPEN_CLIENTS.add(self)
@@ -180,7 +183,10 @@ class AppLoop:
             self._changed.notify_all()
 
     async def finish_calls(self, timeout_s: float) -> float:
-        """Accept no more calls, and wait up to `timeout_s` for those that send. Return the seconds that are left."""
+        """Accept no more calls from other threads and event loops, and wait up to `timeout_s` for the accepted ones.
+
+        Calls that only read are not waited for. Return the seconds that are left of `timeout_s`.
+        """
         with self._changed:
             self.loop = None
         deadline_s = time.monotonic() + timeout_s
@@ -189,7 +195,10 @@ class AppLoop:
         return max(0.0, deadline_s - time.monotonic())
 
     async def cancel_calls(self) -> None:
-        """Cancel the calls that still run. First wait briefly, so that one whose record has failed can say so."""
+        """Cancel the calls from other threads and event loops that still run, and wait for their end.
+
+        First wait briefly. A call whose record has just failed then raises that error, rather than `StoppedError`.
+        """
         await self._running_calls.wait(STOP_POLL_S)
         self._running_calls.cancel()
         await self._running_calls.wait(CANCEL_S)
@@ -233,7 +242,7 @@ class AppLoop:
                     raise RuntimeError(NOT_RUNNING)
                 result, begun = self._submit(self.loop, work, only_reads=False)
             else:
-                result = None
+                result = None  # the app runs in this event loop, or not at all: call `work` directly
         if result is None:
             return await work()
 
@@ -273,7 +282,7 @@ class AppLoop:
                     raise StoppedError
                 return await work()
             except asyncio.CancelledError:
-                if self.loop is loop:  # the caller has cancelled it
+                if self.loop is loop:  # the app still accepts calls, so it is the caller that has cancelled this one
                     raise
                 raise StoppedError from None
             finally:
@@ -305,7 +314,8 @@ class AppLoop:
         """Block until the app runs, then schedule the call. If nothing is starting the app, start it in a thread.
 
         Return the future of the result, and an event that is set when the call begins. Raises the error of a failed
-        start, if it is permanent or the patience is used up. Raises RuntimeError in the thread of the app's own loop.
+        start if it is permanent, or if starts have failed for `patience_s`. Raises RuntimeError if it is called in the
+        app's own event loop, which it would block.
         """
         began_s = time.monotonic()
         error = None
@@ -331,7 +341,8 @@ class AppLoop:
                     raise KafkaError(
                         ErrorCode.REQUEST_TIMED_OUT, f"The app has not started within {waited_s:.0f} s. See its log."
                     )
-                if not (self._closing or self._claimed_by or self._opening):
+                is_start_underway = self._closing or self._claimed_by or self._opening
+                if not is_start_underway:
                     self._start_in_thread()
                 self._changed.wait(START_POLL_S)
             return self._submit(self.loop, work, only_reads=only_reads)
@@ -350,6 +361,7 @@ class AppLoop:
         with self._changed:
             self._opening = False
             error = None if attempt.cancelled() else attempt.exception()
+            # `RunningError` is no failure: the app was started elsewhere meanwhile, and the calls can use it.
             if error is not None and not isinstance(error, RunningError):
                 self._start_failure_count += 1
                 self._start_error = error

@@ -40,14 +40,14 @@ SENT_BY_CHILD = (
 class HandlerCall:
     """Tracks the sends of one call of a handler, so that its record is done only when all of them are stored.
 
-    `results`: where they wait for the handler's transaction, with `exactly_once`.
+    With `exactly_once`, `results` collects the sent records until the handler's transaction stores them.
     """
 
     __slots__ = ("_all_sends_ended", "_has_returned", "_running_count", "_unawaited_sends", "limit", "results")
 
     def __init__(self, results: Results | None = None) -> None:
         self.results = results
-        self.limit: asyncio.Timeout | None = None  # of `timeout_s`
+        self.limit: asyncio.Timeout | None = None  # enforces the handler's `timeout_s`
         self._unawaited_sends: dict[object, Coroutine[Any, Any, Any]] = {}  # sends that are not awaited yet
         self._running_count = 0  # sends that have begun and not ended
         self._has_returned = False  # later sends belong to tasks that the handler has started, and may never end
@@ -65,6 +65,7 @@ class HandlerCall:
     async def _run_send(self, key: object, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a send in the event loop of the app. Until the handler has returned, count it for `finish`."""
         self._unawaited_sends.pop(key, None)
+        # In another event loop, such as that of `asyncio.run` in a thread: call this method again in the app's.
         if calls.claimed_loop not in (None, asyncio.get_running_loop()):
             return await calls.run_async(functools.partial(self._run_send, key, calls, send))
         if self._has_returned:
@@ -83,6 +84,7 @@ class HandlerCall:
         Call it when the handler has returned. Raises the errors of sends without `await`.
         """
         if self._unawaited_sends:
+            # The handler may have passed a send to a new task. Let such tasks begin, so that no send is awaited twice.
             for _ in range(STEPS_TO_BEGIN):
                 await asyncio.sleep(0)
         self._has_returned = True
@@ -107,7 +109,7 @@ CURRENT_CALL: ContextVar[HandlerCall | None] = ContextVar("redbroker_handler_cal
 
 
 class Sends(Protocol):
-    """An object with methods that have the decorator `sends`: the app, a topic, a queue or a context."""
+    """An object with methods that have `@runs_in_app_loop`: the app, a topic, a queue or a context."""
 
     @property
     def _calls(self) -> AppLoop | None: ...
@@ -129,10 +131,10 @@ def runs_in_app_loop(
     @functools.wraps(method)
     def send(self: S, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, T]:
         calls = self._calls
-        if calls is None:
+        if calls is None:  # the object belongs to no app
             return method(self, *args, **kwargs)
         call = CURRENT_CALL.get()
-        if call is not None:
+        if call is not None:  # within a handler
             return call.add(calls, functools.partial(method, self, *args, **kwargs))
         if calls.loop is get_running_loop_or_none():
             return method(self, *args, **kwargs)

@@ -53,17 +53,20 @@ class Encoder(Protocol):
 
 
 class DelayedJob(NamedTuple):
-    """A job that waits in Redis for its time, outside of the log. `store` may be repeated."""
+    """A job that waits in Redis for its time, outside of the log.
+
+    `nbytes` is the size of its record. `store` writes the job to Redis, and is safe to call more than once.
+    """
 
     nbytes: int
     store: Callable[[], Awaitable[Any]]
 
 
 class Results:
-    """What the handler of one record sends.
+    """Collects what the handler of one record sends with `exactly_once`, until a transaction stores it.
 
-    Jobs that wait for their time cannot be part of a transaction. They are stored right before it, with an id that is
-    made from the record. So if the process dies in between, the next attempt stores the same job.
+    Delayed jobs cannot be part of a transaction. They are stored right before it, with an id that is derived from the
+    record. So if the process dies in between, the next attempt stores the same job, not a second one.
     """
 
     def __init__(self, encoder: Encoder, record_identity: str) -> None:
@@ -85,11 +88,15 @@ class Results:
         self._check_open()
         self.records.append(record)
         if len(self.records) % RECORDS_AT_ONCE == 0:
-            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # otherwise a handler that sends in a loop would block the event loop
         return Sent(record.topic, UNKNOWN, UNKNOWN, record.timestamp_ms or UNKNOWN)
 
     def new_job_id(self) -> str:
-        """Return the id for the handler's next job, and add it to `ids`. A repeated attempt gets the same ids."""
+        """Return the id for the handler's next job, and add it to `job_ids`.
+
+        The id is a hash of the handled record's identity and the number of jobs so far. So a repeated attempt gets the
+        same ids, and does not duplicate its jobs.
+        """
         self._check_open()
         seed = f"{self._record_identity}/{len(self.job_ids)}".encode()
         job_id = hashlib.blake2b(seed, digest_size=ID_CHARACTERS // 2).hexdigest()
@@ -144,7 +151,7 @@ class ResultBuffer:
         self._buffer_bytes = buffer_bytes
         self._results: dict[TopicPartition, dict[int, Results]] = {}
         self._committing: asyncio.Task[None] | None = None
-        self._forgotten_count = 0
+        self._forgotten_count = 0  # calls of `forget`: shows `commit` whether a partition was lost during its wait
         self._space_freed = asyncio.Event()
         self.finished = asyncio.Event()
 
@@ -198,17 +205,22 @@ class ResultBuffer:
         """
         if self._committing is not None:
             forgotten_before = self._forgotten_count
-            with contextlib.suppress(KafkaError):  # this commit repeats the failed one
+            with contextlib.suppress(KafkaError):  # if the earlier commit fails, this one includes its results
                 await self._wait_for_commit(self._committing, timeout_ms)
             if self._committing is not None:
                 raise _still_committing_error()
-            if self._forgotten_count != forgotten_before:  # the offsets would be stored without their results
+            # The results of a lost partition are discarded, so its offset would be committed without them.
+            if self._forgotten_count != forgotten_before:
                 raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, "A partition was lost while a commit was waiting.")
         self._committing = asyncio.create_task(self._store(dict(offsets)))
         await self._wait_for_commit(self._committing, timeout_ms)
 
     async def _store(self, offsets: Mapping[TopicPartition, OffsetAndMetadata]) -> None:
-        """Store the results before these offsets, and remove them: first delayed jobs, then records with offsets."""
+        """Store the results of all records before these offsets, commit the offsets, and drop those results.
+
+        Delayed jobs are stored first, because they cannot be part of a transaction. Then records and offsets are
+        committed together. Raises `KafkaError` if a partition was lost in between.
+        """
         finished: list[tuple[TopicPartition, int, Results]] = []
         for partition, commit in offsets.items():
             for offset, results in sorted(self._results.get(partition, {}).items()):

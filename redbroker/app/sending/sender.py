@@ -87,7 +87,10 @@ class Sender:
 
     @property
     def results(self) -> Results | None:
-        """The results of the `exactly_once` handler that runs, if the app can store records in its transaction."""
+        """The collector for the sends of the `exactly_once` handler that is running, or None to send directly.
+
+        It is None outside of such a handler, and if the handler's transaction cannot include records of this app.
+        """
         call = CURRENT_CALL.get()
         if call is None or call.results is None or self.instance is None:
             return None
@@ -131,9 +134,11 @@ class Sender:
     ) -> Sent:
         """Send a record of bytes and wait until it is stored, or add it to the transaction of the handler that runs.
 
-        `on_accepted` is called before the wait, if the record is valid and at once gets its position in the order of
-        its partition. If a topic of the app was deleted, it is created again. Raises `DeliveryError` if the record
-        cannot be stored, and RuntimeError if the app does not run.
+        `on_accepted` is called as soon as the record is in the producer's buffer, where later records cannot overtake
+        it. It is not called if the record first has to wait for space or for its topic, or joins a transaction.
+
+        If a topic of the app was deleted, it is created again. Raises `DeliveryError` if the record cannot be stored,
+        and RuntimeError if the app does not run.
         """
         results = self.results
         if results is not None:
@@ -147,13 +152,15 @@ class Sender:
                 with contextlib.suppress(BufferFullError):
                     delivery = producer.send_nowait(topic, value, **fields)
                     on_accepted()
-                    producer._state.gather(topic)  # a batch costs more CPU time than a handler
+                    # Keep the batch open for the next handlers: sending one costs more CPU time than a handler.
+                    producer._state.gather(topic)
                     return await delivery
             return await producer.send(topic, value, **fields)
         except DeliveryError as error:
             if error.code is not ErrorCode.UNKNOWN_TOPIC_OR_PARTITION or self.engine.topics.get(topic) is not None:
                 raise
-        producer = await self._prepare_producer(topic)  # the topic was deleted, which the app has learned only now
+        # The send has failed because the topic was deleted. Create it again, and send once more.
+        producer = await self._prepare_producer(topic)
         return await producer.send(topic, value, **fields)
 
     async def encode(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> EncodedRecord:

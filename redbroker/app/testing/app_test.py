@@ -78,7 +78,10 @@ class MemoryConnection(Connection):
         return self
 
     def _on_key_added(self, key: bytes) -> None:
-        """Set the event in `first_jobs` if this key of Redis has jobs or schedules of a queue."""
+        """Wake the runner of a queue if this Redis key, which has got an entry, holds its jobs or schedules.
+
+        In a test, the runner of a queue begins only when its event in `first_jobs` is set.
+        """
         if match := JOBS_KEY.search(key):
             topic = match[1]
             without_priority, _, _ = topic.rpartition(b".")  # the topic can be `<queue>.high` or `<queue>.low`
@@ -176,6 +179,7 @@ class AppTest:
         declarations = self._declarations_for(topic)
         await declarations.sender.schemas.register(topic)
         typed_topic = declarations.topics.get(topic)
+        # For a topic without a declared type, store a string as plain UTF-8 rather than as JSON, if it is read back so.
         if typed_topic is not None and typed_topic.is_untyped and type(value) is str and is_read_as_string(value):
             key, _ = typed_topic.encode(key, value=None)
             value = value.encode()
@@ -269,6 +273,7 @@ class AppTest:
         instance = Instance(host.declared, connection, is_shared=True, only_queues=self._queues, failures=self.failures)
         if host is self._host:
             instance.on_prepared = self._restore_snapshot()
+        # At the end of the test, restore the attributes that the next lines replace.
         for owner, attribute in ((host, "under_test"), (sender, "clock"), (sender.schemas, "registry_owner")):
             stack.callback(setattr, owner, attribute, getattr(owner, attribute))
         host.under_test = True
@@ -294,9 +299,10 @@ class AppTest:
         return self._host.declared
 
     def _restore_snapshot(self) -> Callable[[], None]:
-        """Load the topics and groups that the start of the last test has created, if the app is unchanged since.
+        """Restore the Redis keys that the start of the previous test has created, if the app is unchanged since.
 
-        That saves the time to create them. Return a function that takes this snapshot for the next test, if needed.
+        That is faster than creating the topics and groups again. Return a function to call once they exist: it saves
+        the keys for the next test, unless they are saved already.
         """
         host = self._host
         declared = host.declared
@@ -318,9 +324,11 @@ class AppTest:
         return take_snapshot
 
     async def _finish_step(self, step_s: float) -> float:
-        """Wait until all that is due is done, but at most for `step_s`. Returns how long the next step may take.
+        """Wait up to `step_s` of real time until all due work is done. Return the time limit for the next step.
 
-        There are at least `CHECKS_MIN` checks: on a busy machine, little happens within a short time.
+        The next limit is `STEP_S` if the work has finished. Otherwise a handler seems to hang, and it is the much
+        shorter `HANGING_STEP_S`. It gives up only after `CHECKS_MIN` checks, because little happens within `step_s` on
+        a busy machine.
         """
         end_s = time.monotonic() + step_s
         checks = 0
@@ -337,6 +345,8 @@ class AppTest:
     async def _next_due_ms(self) -> int | None:
         """Return the next future time at which a time limit, retry or delayed job is due; None if there is none."""
         due_times = [self.clock.next_due_ms]
+        # Arguments for ZRANGEBYSCORE. Scores from `APPENDED` on are not due times: they mark jobs that are in the log
+        # already.
         first_future_job = (self.clock.now_ms() + 1, APPENDED - 1, "WITHSCORES", "LIMIT", 0, 1)
         for topic in self.engine.topics.all().values():
             for partition in range(topic.partitions):
@@ -371,7 +381,7 @@ class AppTest:
     async def _all_done(self) -> bool:
         """Return whether subscriptions, queues and streams have handled all records that are due.
 
-        One of them may send records to another that was checked before. Then the check does not count.
+        Return False if a record was appended during the check: it may be meant for a runner that was checked before.
         """
         appended_before = self._server.appended_count
         return (
@@ -384,7 +394,10 @@ class AppTest:
         return await self._check_all_runners(lambda runner: runner.has_started_all())
 
     async def _check_all_runners(self, check: Callable[[Runner], Awaitable[bool]]) -> bool:
-        """Return whether all runners pass. Checks await, so they count only if no record began or ended meanwhile."""
+        """Return whether `check` is true for all runners, and no record has begun or ended during the checks.
+
+        The runners keep working while a check awaits. If they made progress, the earlier results may be out of date.
+        """
         activity_before = self._collect_activity()
         all_pass = True
         for runner in self._runners():

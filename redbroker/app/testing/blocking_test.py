@@ -124,7 +124,10 @@ class BlockingAppTest:
         return self._run_in_app_loop(lambda: self._test.jobs(function))
 
     def _run_with_jobs(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run a call of the async test, and return its result. The runners are unpaused only meanwhile."""
+        """Run a call of the async test, and return its result. Jobs can run only during such a call.
+
+        The runners are resumed before the call, and paused again after it.
+        """
 
         async def with_jobs() -> T:
             for runner in self._runners():
@@ -147,6 +150,7 @@ class BlockingAppTest:
             return await work()
 
         result = self._context.copy().run(self._portal.start_task_soon, call)
+        # None wakes the loop below when the call has ended.
         result.add_done_callback(lambda _: self._functions.put(None))
         while runs_functions and not result.done():
             function = self._functions.get()

@@ -89,8 +89,8 @@ class AppSchemas(dict[str, Sequence[Registered]]):
     async def register(self, topic: str, *, without_time_limit: bool = False) -> None:
         """Register the schemas of a topic, so that its records can be encoded.
 
-        Raises `SerializationError` if the registry rejects one, and `DeliveryError` after `max_block_s`. Results of
-        handlers wait `without_time_limit`.
+        Raises `SerializationError` if the registry rejects one, and `DeliveryError` if it does not respond within
+        `max_block_s`. Sends of handlers pass `without_time_limit`, so that an outage does not fail their records.
         """
         limit_s = None if without_time_limit else self._max_block_s
         for schema in self.get(topic, ()):

@@ -63,13 +63,14 @@ class AppTopics:
         self._fallback_names: dict[str, str] = {}  # of retry topics, if there is no permission for the usual name
         for subscription in subscriptions:
             self._fallback_names.update(subscription.fallback_retry_topics)
-        self._creating = asyncio.Lock()
+        self._creation_lock = asyncio.Lock()
 
     async def create(self) -> None:
         """Create the missing topics.
 
-        If this login may not create one, another team may have to. Then create the declared topics that it may, and
-        raise UNKNOWN_TOPIC_OR_PARTITION, which is retriable.
+        If this login lacks the permission to create one, that topic may belong to another team, which has yet to create
+        it. Then create all declared topics that this login may, and raise UNKNOWN_TOPIC_OR_PARTITION. That error is
+        retriable, so the start of the app waits for the topic.
         """
         try:
             await self._create_all()
@@ -81,8 +82,8 @@ class AppTopics:
                 declared = self._declared[name]
                 with contextlib.suppress(KafkaError):
                     await self._engine.topics.ensure(name, declared.new_partitions, declared.configs)
-            # This process has built the message (`Permission.format_missing`), so the version of the worker does not
-            # matter.
+            # Only a missing permission to create is worth waiting for. Matching the message is safe, because this
+            # process has built it (`Permission.format_missing`), not a worker of another version.
             if "permission Create" not in error.message:
                 raise
             message = f"A topic does not exist. If it is that of another team, they must create it. {error.message}"
@@ -118,7 +119,7 @@ class AppTopics:
         )
         if not belongs_to_app or topics.forbids_creation:
             return
-        async with self._creating:
+        async with self._creation_lock:
             if topics.get(name) is None:
                 with contextlib.suppress(KafkaError):  # the producer tries it again and reports the error
                     await self.create()
@@ -147,8 +148,10 @@ class AppTopics:
             await self._create_failure_topic(name, needs)
 
     async def _create_failure_topic(self, name: str, needs: FailureTopic) -> None:
-        """Create a retry or dead-letter topic, or add the configs that it lacks. The app's declaration of it wins.
+        """Create a retry or dead-letter topic, or add the configs that it lacks.
 
+        If the app also declares this topic, the declared partitions and configs override `needs`. A retry topic gets
+        its fallback name if that topic exists already, or if this login may not write to the usual one.
         It accepts every record that a consumer can read, because a record that arrived compressed may be far larger
         than the max.message.bytes of its topic. Log a warning if the topic has a limit that is too low.
         """
@@ -200,7 +203,8 @@ def _warn_if_configs_differ(declared: DeclaredTopic, existing: Topic) -> None:
     with contextlib.suppress(KafkaError):  # show an invalid one as it was declared
         configs = parse_topic_configs(configs)
     differences = [f"{key}={value}" for key, value in configs.items() if existing.configs.get(key) != value]
-    if differences and existing.defaults is not HIDDEN_CONFIGS:
+    may_see_configs = existing.defaults is not HIDDEN_CONFIGS
+    if differences and may_see_configs:
         log.warning(
             "Topic %s exists without the declared %s. An existing topic is not changed."
             " Fix: redbroker topic config %s --set %s",

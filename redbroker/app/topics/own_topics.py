@@ -53,9 +53,11 @@ async def add_missing_configs(topics: ClientTopics, topic: Topic, configs: Mappi
     If the cluster refuses, log a warning. Only retriable errors are raised.
     """
     missing = {name: value for name, value in configs.items() if name not in topic.configs}
-    if not missing or topic.defaults is HIDDEN_CONFIGS:
+    may_see_configs = topic.defaults is not HIDDEN_CONFIGS
+    if not missing or not may_see_configs:
         return topic
     inherited = topic.defaults or resolve_topic_defaults({}, {})
+    # For the log: only those configs whose value differs from the default that applied so far.
     changes = _format_configs({name: value for name, value in missing.items() if inherited[name] != str(value)})
     try:
         topic = await topics.configure(topic.name, missing)
@@ -82,7 +84,9 @@ async def add_missing_work_configs(topics: ClientTopics, topic: Topic) -> None:
     """
     topic = await add_missing_configs(topics, topic, WORK_TOPIC_CONFIGS)
     unsafe_configs = {
-        name: value for name, value in topic.configs.items() if str(WORK_TOPIC_CONFIGS.get(name, value)) != value
+        name: value
+        for name, value in topic.configs.items()
+        if name in WORK_TOPIC_CONFIGS and value != str(WORK_TOPIC_CONFIGS[name])
     }
     if unsafe_configs:
         log.warning(

@@ -42,9 +42,13 @@ class ClassNames:
         return value if corrected is plain else _validate(adapter, corrected)
 
     def _correct_class(self, instance: Any, plain: Any) -> Any:
-        """Return `plain` if pydantic has chosen its class correctly, or else an instance of the class with its name.
+        """Check the class that pydantic has chosen for a decoded record against the record's name in the schema.
 
-        Raises ValueError if no class has that name, and the choice would be wrong or a guess.
+        `instance` is what pydantic has made of the decoded data `plain`. If another class of the same union has the
+        record's name, return an instance of that class. Otherwise return `plain` unchanged, which accepts the choice.
+
+        Raises ValueError if no class has that name, and the chosen class is named after another record, or another
+        class fits equally well.
         """
         chosen = type(instance)
         if not isinstance(plain, Named) or chosen.__name__ == plain.name:
@@ -65,7 +69,10 @@ class ClassNames:
 
 
 def with_names(value: Any, plain: Any) -> Any:
-    """Return `plain`, the plain form of `value`, with the name of its class attached to each part."""
+    """Return `plain`, which is `value` as dicts, lists and scalars, with each instance's class name attached.
+
+    With these names, Avro chooses the right record in a union.
+    """
     return _map_instances(value, plain, _with_name)
 
 
@@ -159,7 +166,10 @@ def _field_names_by_key(cls: Any) -> dict[str, str]:
 
 
 def _fits(rival: type, plain: Any, chosen: type) -> bool:
-    """Return whether the class `rival` accepts a plain value, and has as many of its fields as the chosen class."""
+    """Return whether the class `rival` fits decoded data at least as well as the class that pydantic has `chosen`.
+
+    It does if it accepts `plain`, and declares at least as many of its keys as fields.
+    """
     try:
         _validate(_adapter_of(rival), plain)
     except ValueError:

@@ -101,7 +101,8 @@ def result_as_bytes(value: Any) -> bytes | None:
 def undeclared_serdes(result_serde: Serde) -> tuple[Serde, Serde]:
     """Return how streams encode keys and values for a topic that is not declared.
 
-    `result_serde` encodes dicts and lists that contain values of the app's own types.
+    The result is the serde for keys, and that for values. A dict or list that plain JSON cannot encode, because it
+    contains instances of the app's own types, is encoded with `result_serde`.
     """
 
     def encode(value: Any) -> bytes | None:

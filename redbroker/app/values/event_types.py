@@ -96,7 +96,8 @@ class EventTypes:
             return str(name), record
         try:
             decoded = self._decode(record)
-        except DeserializationError as error:  # it says why the record is not the first member
+        except DeserializationError as error:
+            # The error describes the first member of the union. Report the problem with the named member instead.
             if problem := _describe_member_error(error.__cause__, member):
                 raise _undecodable_error(record, problem) from error.__cause__
             raise
@@ -106,7 +107,10 @@ class EventTypes:
         return member, decoded
 
     def _read_type_name(self, record: ConsumerRecord) -> Any:
-        """Return the tag in a record's JSON, or the name of its Avro or Protobuf record. Raises if it has no tag."""
+        """Return what names the type of a record: the tag in its JSON, or the name of its Avro or Protobuf record.
+
+        The tag is the value of a field such as `type`. Raises ValueError if the JSON has no valid one.
+        """
         content = record.value
         if self._schema is not None:
             data = prepend_header_id(content, record.headers, "value") or b""
@@ -117,7 +121,8 @@ class EventTypes:
         tag = None
         if isinstance(fields, dict):
             tag = next((fields[key] for key in self._tag_keys if key in fields), None)
-        # An unknown tag is valid if it has the type of a known one.
+        # A tag that no member has is still valid: it names an undeclared event. But it must have the same Python type
+        # as the known tags, such as `str`.
         if type(tag) not in map(type, self._members_by_name):
             raise ValueError(f"it does not name its type in the field {self._tag_keys[0]!r}")
         return tag
@@ -138,6 +143,7 @@ def _find_tag_field(members: list[Any]) -> tuple[FieldKeys, dict[Any, Any]]:
     """
     literal_fields = [_find_literal_fields(member) for member in members]
     candidates: dict[FieldKeys, dict[Any, Any]] = {}
+    # Only a field that all members have can be the tag.
     for keys in set(literal_fields[0]).intersection(*literal_fields):
         tagged_members = []
         for member, fields in zip(members, literal_fields, strict=True):

@@ -29,7 +29,10 @@ class _Generator(GenerateJsonSchema):
         return {}
 
     def model_fields_schema(self, schema: Any) -> dict[str, Any]:
-        """Return the schema of a model in which computed fields are optional: they are sent only if it reads them."""
+        """Return the schema of a model, without its computed fields in `required`.
+
+        The app sends a computed field only if the model accepts it when it is decoded, so records may lack it.
+        """
         json_schema = super().model_fields_schema(schema)
         required = [
             name for name in json_schema.pop("required", ()) if not json_schema["properties"][name].get("readOnly")
@@ -54,7 +57,8 @@ def json_schema_of(data_type: Any, mode: JsonSchemaMode = "serialization", by_al
 def written_schema(data_type: Any) -> dict[str, Any]:
     """Return the JSON Schema of the values that the app sends for a type.
 
-    Fields have their aliases, unless the type would not read one of these. Tags are required, even with a default.
+    Fields are named by their aliases, unless the type could not decode one of its own aliases. A field with a constant
+    value, such as `type: Literal["paid"]`, is required even if it has a default: it shows the type of the record.
     """
     if has_structs(data_type):
         return json_schema_of(data_type)

@@ -39,15 +39,15 @@ def build_user_serdes(
     if serializer and deserializer and part == "value":
         return topic_serde, as_base64_json(topic_serde)
     try:
-        return topic_serde, make_serializer(data_type)  # so keys are equal to those of other topics, for joins
-    except TypeError:
+        return topic_serde, make_serializer(data_type)  # encoded by type, keys match those of other topics in joins
+    except TypeError:  # the type has no encoding of its own
         return topic_serde, as_base64_json(topic_serde)
 
 
 def as_base64_json(serde: Serde) -> Serde:
     """Return a serde that wraps the bytes of `serde` in Base64, as a JSON string.
 
-    The state of streams cannot store them as they are, because some first bytes have a meaning there.
+    The state of streams cannot store arbitrary bytes, because it uses the first byte of a value to mark its encoding.
     """
 
     def encode(value: Any) -> bytes | None:

@@ -62,10 +62,12 @@ def converter_for(data_type: Any) -> Converter:
     validate = adapter.validator.validate_python
     class_names = ClassNames(adapter)
     return Converter(
-        lambda value: _simplify(copy_branch_origin(value, dump(value, by_alias=True, warnings=False, round_trip=True))),
-        lambda plain: copy_branch_origin(plain, validate(plain, strict=False, **BY_ALIAS_OR_NAME)),
-        class_names.typed if class_names.has_classes else None,
-        class_names.declared,
+        plain=lambda value: _simplify(
+            copy_branch_origin(value, dump(value, by_alias=True, warnings=False, round_trip=True))
+        ),
+        typed=lambda plain: copy_branch_origin(plain, validate(plain, strict=False, **BY_ALIAS_OR_NAME)),
+        by_name=class_names.typed if class_names.has_classes else None,
+        declared=class_names.declared,
     )
 
 
@@ -85,9 +87,13 @@ def _simplify(value: Any) -> Any:
 def in_state_as_json(data_type: Any, converter: Converter) -> Serde:
     """Return how streams store the values of a topic with a schema: as JSON, so their state needs no registry.
 
-    Usually a value is stored like that of a topic without a schema. If JSON would change it, it is stored as `~` and
-    its plain form, with marked bytes, dates and the like. If only names show its classes, these names follow the JSON
-    as bits: spaces and tabs. Versions that do not know them ignore them as whitespace.
+    Usually a value is stored as ordinary JSON, like that of a topic without a schema.
+
+    If JSON would change the value, it is stored as `~` followed by JSON in which bytes, dates and the like are objects
+    that name their type.
+
+    If the classes in such a value can only be restored by their names, the list of these names is appended, encoded as
+    spaces and tabs. Earlier versions ignore that as trailing whitespace.
     """
     json_serde = make_serializer(data_type)
     if data_type in (str, bytes):
@@ -143,7 +149,10 @@ def _encode_marked(value: Any) -> dict[str, Any]:
 
 
 def _iter_names(plain: Any) -> Iterator[str]:
-    """Yield the name of each dict and string in a plain value, depth first. It is empty for one without a name."""
+    """Yield the record name attached to each dict and string in `plain`, depth first, or "" for one that has none.
+
+    Strings are included because the values of enums have names, too.
+    """
     if isinstance(plain, dict | str):
         yield plain.name if isinstance(plain, Named) else ""
     if isinstance(plain, dict):
@@ -155,7 +164,10 @@ def _iter_names(plain: Any) -> Iterator[str]:
 
 
 def _attach_names(plain: Any, names: Iterator[str]) -> Any:
-    """Return a plain value in which each dict and string has the next of `names`, in the order of `_iter_names`."""
+    """Return a copy of `plain` in which each dict and string, depth first, has the next of `names` attached.
+
+    This restores the record names that `_iter_names` has listed. For "", no name is attached.
+    """
     name = next(names) if isinstance(plain, dict | str) else ""
     if isinstance(plain, dict):
         plain = {key: _attach_names(item, names) for key, item in plain.items()}

@@ -89,7 +89,11 @@ def _build_for_plain_values(data_type: Any, schema: Schema) -> Conversions:
         return with_names(value, plain) if schema._has_choices else plain
 
     def to_type(decoded: Any) -> Any:
-        """Convert to the type. Names choose its classes if the schema has unions, or if any schema may be read."""
+        """Convert decoded data to the declared type.
+
+        Classes are chosen by the names of records if the schema has unions, or if the topic declares no schema text
+        (`_text` is None) and so reads records of any schema.
+        """
         if isinstance(schema, Protobuf):
             plain = message_to_plain(decoded, schema._plain_structs)
             if uses_names and schema._text is None:

@@ -51,7 +51,7 @@ FORMATS = ("AVRO", "PROTOBUF", "JSON")
 class TopicSchema:
     """Encodes and decodes the keys or the values of one topic with a schema, and asks the registry for what it needs.
 
-    `part` is `key` or `value`. Encoded data begins with the id of its schema in the registry: the id prefix, or head.
+    `part` is `key` or `value`. Encoded data begins with the id of its schema in the registry: the id prefix.
 
     serde        how it is encoded in the topic
     state_serde  how it is encoded in the state of streams
@@ -77,7 +77,7 @@ class TopicSchema:
         self._to_type = conversions.to_type
         self._uses_names = conversions.uses_names
         self.state_serde = conversions.state_serde
-        self._problems: dict[object, str] = {}  # of the requests that are repeated
+        self._problems: dict[object, str] = {}  # the last error of each request that is being retried
         self.serde = SchemaSerde(self._encode, self._decode)
         self.serde.schema = self
         self._id_prefix: bytes | None = None
@@ -89,8 +89,8 @@ class TopicSchema:
         self._id_prefix = None
         lag_s = LAG_S if registry.mock is None else 0
         self._readers = ReaderCache(registry, self._make_reader, subject=self._subject, lag_s=lag_s)
-        self._loading = asyncio.Lock()  # one request at a time
-        self._registering = asyncio.Lock()  # one request at a time
+        self._load_lock = asyncio.Lock()  # one request at a time
+        self._register_lock = asyncio.Lock()  # one request at a time
         self._versions: dict[str, TopicSchema] = {}  # the schemas of other versions of the app, by their source
         self._registration: asyncio.Task[None] | None = None
         self._load_failures: dict[bytes, tuple[str, float]] = {}  # why a schema could not be loaded, and when
@@ -117,13 +117,15 @@ class TopicSchema:
     async def register(self, within_s: float | None = None) -> None:
         """Register the schema, unless it has its id already. Raises `SerializationError` if the registry rejects it.
 
-        Raises `DeliveryError` after `within_s`. A handler waits without a limit, or its record would fail.
+        Raises `DeliveryError` if the registry does not respond within `within_s`. Within a handler, it waits without a
+        limit instead, so that an outage does not fail the handler's record.
         """
+        # There is nothing to do if it is registered, if the app has not started, or if this process only reads.
         if self._id_prefix is not None or self._readers is None or self._schema._text is None:
             return
         with _without_time_limit() as in_handler, waiting_for_registry():
             try:
-                async with timeout(None if in_handler else within_s), self._registering:
+                async with timeout(None if in_handler else within_s), self._register_lock:
                     if self._id_prefix is None and time.monotonic() - self._rejected_s > REJECTED_S:
                         await self._retry_while_unavailable(self._register)
             except TimeoutError:
@@ -134,7 +136,10 @@ class TopicSchema:
             raise SerializationError(ErrorCode.INVALID_RECORD, self._rejection, ProducerRecord(self._topic))
 
     def peek(self, data: bytes) -> Any:
-        """Return what shows the type of a value: the name of its record or message, or its JSON. Call `load` first."""
+        """Return what shows the type of an encoded value, without converting it to the topic's type. Call `load` first.
+
+        For Avro and Protobuf, that is the name of its record or message. For JSON Schema, it is the JSON itself.
+        """
         assert self._readers is not None
         return self._readers.read(data, peek=True)
 
@@ -159,6 +164,7 @@ class TopicSchema:
         version = self._version_for(source)
         is_registering = version._registration is not None and not version._registration.done()
         if version._id_prefix is None and not is_registering:
+            # Register in a task of its own, which continues if the wait below times out.
             version._registration = asyncio.create_task(version.register(LOG_S))
             version._registration.add_done_callback(_ignore_exception)
             await asyncio.sleep(0)  # lets that task take the lock first
@@ -182,7 +188,11 @@ class TopicSchema:
         return self._versions[source]
 
     def _iter_data_without_schema(self, records: Iterable[Any]) -> Iterator[Any]:
-        """Yield the keys or values of those records whose schema is not loaded. It is lazy, so it sees each load."""
+        """Yield the encoded key or value of each record whose schema is not loaded yet.
+
+        Each record is checked only when it is reached. So if the caller loads a schema, later records with it are
+        skipped.
+        """
         assert self._readers is not None
         all_data = (prepend_header_id(getattr(record, self.part), record.headers, self.part) for record in records)
         return filter(self._readers.needs_loading, all_data)
@@ -194,17 +204,17 @@ class TopicSchema:
         record, and does not delay other schemas.
         """
         assert self._readers is not None
-        head = read_id_prefix(data)
-        async with self._loading:
-            error, failed_s = self._load_failures.pop(head, (None, -math.inf))
+        id_prefix = read_id_prefix(data)
+        async with self._load_lock:
+            error, failed_s = self._load_failures.pop(id_prefix, (None, -math.inf))
             if error is not None and time.monotonic() - failed_s < BACKOFF_S_MAX / 5:
-                self._load_failures[head] = error, failed_s
+                self._load_failures[id_prefix] = error, failed_s
                 raise UnavailableError(error)
             try:
                 if self._readers.needs_loading(data):
                     await self._readers.load(data)
             except UnavailableError as failure:
-                self._load_failures[head] = str(failure), time.monotonic()
+                self._load_failures[id_prefix] = str(failure), time.monotonic()
                 raise
 
     async def _register(self) -> None:
@@ -305,9 +315,10 @@ def _ignore_exception(task: asyncio.Task[None]) -> None:
 
 @contextlib.contextmanager
 def _without_time_limit() -> Iterator[bool]:
-    """Pause the `timeout_s` of the handler that runs while the block runs. Yields whether a handler runs.
+    """During the block, stop the clock of the current handler's `timeout_s`. Yields whether a handler runs.
 
-    Several sends of one handler can be in such a block at once. Its time continues when the last one leaves.
+    Several sends of one handler can be in such a block at once. `PAUSED_LIMITS` counts them, and keeps the time that
+    the handler has left. Its clock continues when the last of them leaves its block.
     """
     call = CURRENT_CALL.get()
     loop = asyncio.get_running_loop()
@@ -325,7 +336,8 @@ def _without_time_limit() -> Iterator[bool]:
         left_s = deadline_s - loop.time()
         waiting_sends = 0
     PAUSED_LIMITS[limit] = left_s, waiting_sends + 1
-    with contextlib.suppress(RuntimeError):  # the handler has ended, and a task that it has started sends
+    # `reschedule` raises if the handler has ended already, and this send comes from a task that it has started.
+    with contextlib.suppress(RuntimeError):
         limit.reschedule(None)
     try:
         yield True

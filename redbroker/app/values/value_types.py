@@ -40,6 +40,7 @@ def check_value_type(
     passed: Any = GenericAlias(list, declared) if batch else declared
     are_dataclasses = all(isinstance(cls, type) and dataclasses.is_dataclass(cls) for cls in (annotation, passed))
     is_wrong_job_class = source == "queue" and are_dataclasses and not issubclass(passed, annotation)
+    # A decorator may convert the value, so the annotation of a decorated function proves nothing.
     if not is_wrong_job_class and (is_decorated(function) or not differs(passed, annotation)):
         return None
     fix = f"annotate it with {format_type(passed)}, or change value= of the {source}"
@@ -63,7 +64,10 @@ def find_undefined_name(data_type: Any) -> str | None:
 
 
 def differs(passed: Any, annotation: Any) -> bool:
-    """Return whether it is certain that the annotation excludes some values of the type `passed`. None is ignored."""
+    """Return whether it is certain that `annotation` excludes some values of the type `passed`.
+
+    If `passed` is a union with None, the annotation need not accept None.
+    """
     accepted_members = members_of(annotation)
     for member in members_of(passed):
         if member is not NoneType and all(_member_differs(member, accepted) for accepted in accepted_members):
@@ -140,7 +144,11 @@ def fields_of(data_type: Any) -> Collection[str] | None:
 
 
 def lacks_a_field(passed: Any, annotation: Any) -> bool:
-    """Return whether both are record classes, and values of `passed` lack a field of the unrelated `annotation`."""
+    """Return whether values of the class `passed` lack a field that the class `annotation` has.
+
+    It is False unless both are dataclasses, pydantic models or msgspec structs. It is also False if `annotation` is a
+    subclass of `passed`, or if `passed` allows extra fields.
+    """
     passed_fields = fields_of(passed)
     annotated_fields = fields_of(annotation)
     if passed_fields is None or annotated_fields is None or issubclass(annotation, passed):

@@ -50,6 +50,7 @@ class Routes(Collector):
                 parts["outbox"] = {name: value for name, value in outbox.items() if name != "error"}
             return Response(readiness_status, json.dumps({"state": state.name, **parts}).encode(), "application/json")
         if path == "/metrics":
+            # Scrapes share one task, so that many of them cost the app no more than one.
             self._scrape = self._scrape or asyncio.create_task(self._render_metrics())
             return Response(200, await await_shielded(self._scrape), PROMETHEUS_TEXT)
         return Response(404, b"This port has /livez, /readyz, /healthz and /metrics.\n")

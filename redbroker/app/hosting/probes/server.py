@@ -88,7 +88,8 @@ class HttpThread:
                 await asyncio.sleep(FAILED_PAUSE_S)
                 continue
             if len(self._connections) >= CONNECTIONS_MAX:
-                await cancel_and_wait(next(iter(self._connections)))
+                oldest_task = next(iter(self._connections))
+                await cancel_and_wait(oldest_task)
             task = asyncio.create_task(self._handle(client))
             self._connections[task] = client
             task.add_done_callback(lambda ended: self._connections.pop(ended).close())
@@ -101,13 +102,18 @@ class HttpThread:
             async with timeout(CONNECTION_S_MAX):
                 while (request := http.next_event()) is h11.NEED_DATA:
                     http.receive_data(await self._loop.sock_recv(client, REQUEST_BYTES_MAX))
+                    # Leave the interpreter to the app, so that clients that send byte by byte cannot slow it down.
                     await asyncio.sleep(PAUSE_S * len(self._connections))
                 if isinstance(request, h11.Request):
                     response = await self._make_response(request)
                     await self._loop.sock_sendall(client, encode_response(http, request, response))
 
     async def _make_response(self, request: h11.Request) -> Response:
-        """Return the response to a request. On a loopback port, only probes accept any name in the header `Host`."""
+        """Return the response to a request.
+
+        On a loopback port, a request with a foreign name in its `Host` header gets 403, as a guard against DNS
+        rebinding. The paths of probes are exempt.
+        """
         if request.method not in (b"GET", b"HEAD"):
             return Response(405, b"This port accepts only GET and HEAD.\n")
         path = request.target.partition(b"?")[0].decode("latin-1")
@@ -150,7 +156,7 @@ LISTENING_SOCKETS: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
 
 def _after_fork() -> None:
-    """Close the ports in a child process: it may outlive the app, whose successor needs them."""
+    """Close the listening sockets in a forked child. If it outlived the app, the next app could not open the ports."""
     for listener in list(LISTENING_SOCKETS):
         listener.close()
 

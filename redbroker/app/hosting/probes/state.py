@@ -52,7 +52,8 @@ class Watch:
         """The state of the app, from the last sample and its age. Any thread can read it."""
         blocked_s = time.monotonic() - self._sampled_s
         instance = self._app.instance
-        # The end can come before a sample has seen the start. The instance of an earlier run has ended, too.
+        # A short run can end before a sample has set `_has_started`, so ask its supervisor, too. But ignore the
+        # instance that the host had before this run: it may have ended long ago.
         has_ended = instance is not self._earlier_instance and instance.supervisor.ended.is_set()
         if (self._has_started or has_ended) and not instance.is_running:
             return State("stopping")
@@ -70,9 +71,11 @@ class Watch:
         """Note that the event loop runs, read the app's health, ping Redis, and schedule the next sample."""
         loop = asyncio.get_running_loop()
         now_s = time.monotonic()
-        is_running = self._app.instance.is_running and self._app.calls.loop is loop  # not in a thread for `blocking`
+        # An instance in another event loop does not count: it only sends, for blocking calls.
+        is_running = self._app.instance.is_running and self._app.calls.loop is loop
         self._timer = loop.call_later(SAMPLE_S if is_running else STARTING_SAMPLE_S, self._sample)
-        if not self._has_started or now_s - self._sampled_s > LATE_S:  # Redis was not asked
+        # No ping is sent before the start, or while the event loop is blocked. Do not blame Redis for that time.
+        if not self._has_started or now_s - self._sampled_s > LATE_S:
             self._redis_replied_s = now_s
         if is_running:
             self.health = self._app.instance.health()
