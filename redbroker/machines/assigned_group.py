@@ -26,7 +26,11 @@ from redbroker.machines.subscriptions import KnownTopic, resolve_subscriptions
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatResponse:
-    """The response to a heartbeat. `assigned` is None if it is unchanged; `reconciled`: the member has all of it."""
+    """The response to a heartbeat.
+
+    `assigned` are the partitions of the member, or None if they have not changed. `reconciled` is True if the member
+    has all partitions of its target assignment, and need not revoke any.
+    """
 
     member_id: str
     member_epoch: int
@@ -38,11 +42,12 @@ class HeartbeatResponse:
 class AssignedGroup:
     """What consumer groups and share groups have in common.
 
-    `topics` are the existing topics that members read. `matches` are the names that each pattern matches, by
-    `Member.search_key`.
+    `topics` are the existing topics that members subscribe to. `matches` has the topic names that each pattern matches,
+    by `Member.search_key`.
 
-    `target` is the assignment that was computed at `target_ms` for `target_epoch`. If the group has a newer epoch, the
-    next one is computed `assignment_interval_ms` later.
+    `target` is the target assignment: the partitions that each member should get. It was computed at `target_ms` for
+    the group epoch `target_epoch`. If the group has a newer epoch, the next target is computed `assignment_interval_ms`
+    after the last one.
     """
 
     epoch: int = 0
@@ -58,12 +63,12 @@ class AssignedGroup:
 
     @property
     def needs_assignment(self) -> bool:
-        """Whether the target of the group's epoch is not computed yet."""
+        """Whether the group epoch has increased since the target assignment was computed."""
         return self.epoch > self.target_epoch
 
     @property
     def owners_known(self) -> bool:
-        """Always True: each member has an assignment at any time."""
+        """Whether the assignments are complete. Unlike in a classic group, they always are, even in a rebalance."""
         return True
 
     def build_sessions(self) -> dict[str, Session]:
@@ -71,7 +76,11 @@ class AssignedGroup:
         return {member.id: self.build_session(member) for member in self.members.values()}
 
     def build_session(self, member: Member) -> Session:
-        """Return a member's session. Until it has its whole target, each heartbeat must reach the state machine."""
+        """Return a member's session: what its heartbeats and commits need to know without loading the group.
+
+        Until the member has its whole target assignment, the session is not `reconciled`. Each heartbeat then goes
+        through the state machine, which moves the member towards its target.
+        """
         return Session(
             member.session_timeout_ms or self.session_timeout_ms,
             member.epoch,
@@ -103,7 +112,10 @@ class AssignedGroup:
         return min(deadlines_ms, default=None)
 
     def postpone_deadlines(self: G, due_ms: int) -> G:
-        """Return the group with the members' earlier deadlines postponed to `due_ms`; the same object if none is."""
+        """Return the group with each deadline of a member that is before `due_ms` moved to `due_ms`.
+
+        If there is no such deadline, return the same object.
+        """
         if not has_deadline_before(self.members, due_ms):
             return self
         members = {member_id: member.postpone_deadlines(due_ms) for member_id, member in self.members.items()}
@@ -141,6 +153,7 @@ def read_common_fields(value: Mapping[str, Any], field_names: Set[str]) -> dict[
         "assignment_interval_ms": value.get("assignment_interval_ms", 0),
         "target_epoch": value.get("target_epoch", value["epoch"]),
         "target_ms": value.get("target_ms", 0),
+        # A topic is stored as [id, partitions]. A later version may append more items.
         "topics": {name: KnownTopic(*stored[:2]) for name, stored in value["topics"].items()},
         "matches": {search_key: tuple(names) for search_key, names in value["matches"].items()},
         "members": {member_id: member_from_json(member_id, stored) for member_id, stored in value["members"].items()},
@@ -188,7 +201,8 @@ def update_intervals(group: G, session_timeout_ms: int, assignment_interval_ms: 
 def update_topics(group: G, context: GroupContext, *, bump_epoch: bool = False) -> G:
     """Return the group with the topics that its members subscribe to now.
 
-    Its epoch increases if they have changed, or with `bump_epoch`. Otherwise it is the same object.
+    The group epoch increases if these topics, or the matches of a pattern, have changed, and always with `bump_epoch`.
+    Otherwise, the same object is returned.
     """
     names: set[str] = set()
     for member in group.members.values():
@@ -201,9 +215,13 @@ def update_topics(group: G, context: GroupContext, *, bump_epoch: bool = False) 
 
 
 def is_assignment_due(group: AssignedGroup, now_ms: int) -> bool:
-    """Return whether the target is outdated and may be computed now: it is the first, or the interval has passed."""
+    """Return whether the group needs a new target assignment, and may compute it now.
+
+    The first target may be computed at once. Each later one waits until the assignment interval has passed.
+    """
     due_ms = group.target_ms + group.assignment_interval_ms
-    return group.needs_assignment and (not group.target_epoch or now_ms >= due_ms)
+    is_first_target = not group.target_epoch
+    return group.needs_assignment and (is_first_target or now_ms >= due_ms)
 
 
 def compute_target(group: G, assignor: Assignor, now_ms: int) -> G:
@@ -217,5 +235,5 @@ def compute_target(group: G, assignor: Assignor, now_ms: int) -> G:
         group,
         target={member_id: partitions for member_id, partitions in target.items() if partitions},
         target_epoch=group.epoch,
-        target_ms=now_ms if group.assignment_interval_ms else 0,
+        target_ms=now_ms if group.assignment_interval_ms else 0,  # without an interval, the time is not needed
     )

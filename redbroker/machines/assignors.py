@@ -37,7 +37,10 @@ class Subscriber(NamedTuple):
     epochs: Mapping[Partition, int] = {}
 
     def seniority_key(self, partition: Partition) -> tuple[float, int, str]:
-        """Return a key that sorts the partitions that the member has had longest first, and those it lacks last."""
+        """Return a key that sorts partitions by how long the member has had them, the longest first.
+
+        Partitions that the member does not have come last.
+        """
         topic_id, index = partition
         return self.epochs.get(partition, inf), index, topic_id
 
@@ -59,8 +62,9 @@ def uniform(
     owned: dict[str, set[Partition]] = {}
     for member in sorted(subscribers):
         topics = subscribers[member].topics
-        still_free = free.intersection(current.get(member, NO_PARTITIONS))
-        owned[member] = {(topic, index) for topic, index in still_free if topic in topics}
+        # The member keeps the partitions of its last target that still exist, if it still subscribes to their topic.
+        previous_partitions = free.intersection(current.get(member, NO_PARTITIONS))
+        owned[member] = {(topic, index) for topic, index in previous_partitions if topic in topics}
         free -= owned[member]
     if have_equal_subscriptions(subscribers):
         assign_equally(owned, free, subscribers)
@@ -116,16 +120,22 @@ def assign_to_least_loaded(
 def assign_equally(
     owned: dict[str, set[Partition]], free: set[Partition], subscribers: Mapping[str, Subscriber]
 ) -> None:
-    """Change `owned` so that members with equal subscriptions have all partitions, and differ by one at most.
+    """Distribute all partitions evenly among members that have the same subscription.
 
-    A member with too many gives up those that it got last: they are added to `free`, which is then dealt out. If some
-    members must have one more than the others, those that already have more keep it.
+    `owned` has the partitions of each member, and `free` those without an owner. Both are changed in place. Afterwards,
+    the numbers of partitions of two members differ by one at most.
+
+    A member with too many partitions gives up those that it got last. If the partitions do not divide evenly, some
+    members get an extra one. Members that already have an extra one are preferred, so that it need not move.
     """
     total = len(free) + sum(map(len, owned.values()))
     share = total // len(owned)
 
     def rank_for_extra_partition(member: str) -> tuple[float, int, str]:
-        """Rank a member by the epoch of the partition that it would lose if it got only `share`: oldest first."""
+        """Return a key that sorts members by their claim to one partition more than `share`, the strongest first.
+
+        The longer a member has had the partition that it would otherwise lose, the stronger is its claim.
+        """
         epochs = sorted(subscribers[member].epochs.get(partition, inf) for partition in owned[member])
         epoch_at_stake = epochs[share] if len(epochs) > share else inf
         return epoch_at_stake, -len(epochs), member
@@ -152,26 +162,28 @@ def balance(
 
     A partition can move along a chain of members with common topics: each gives one to the next, so only the two ends
     change their numbers. While a chain connects two members whose numbers differ by two or more, one partition moves
-    along it. If a search finds no such chain, all members that it reached are done.
+    along it. If a search finds no such chain, none of the members that it reached can receive another partition.
     """
     owned_by_topic: dict[str, dict[str, set[Partition]]] = {member: {} for member in owned}
     for member, partitions in owned.items():
         for partition in partitions:
-            owned_by_topic[member].setdefault(partition[0], set()).add(partition)
-    done: set[str] = set()
+            topic, _ = partition
+            owned_by_topic[member].setdefault(topic, set()).add(partition)
+    settled_members: set[str] = set()
     fewest_first = [(len(partitions), member) for member, partitions in owned.items()]
     heapq.heapify(fewest_first)
     while fewest_first:
         size, receiver = heapq.heappop(fewest_first)
         is_outdated = size != len(owned[receiver])  # the heap has a newer entry for this member
-        if receiver in done or is_outdated:
+        if receiver in settled_members or is_outdated:
             continue
         chain, donor = find_donor(receiver, owned, owned_by_topic, subscribers, members_by_topic)
         if donor is None:
-            done |= chain.keys()
+            settled_members |= chain.keys()
             continue
         heapq.heappush(fewest_first, (size + 1, receiver))
         heapq.heappush(fewest_first, (len(owned[donor]) - 1, donor))
+        # Walk along the chain: each member gives its newest partition of the common topic to the next member.
         while donor != receiver:
             taker, topic = chain[donor]
             partition = max(owned_by_topic[donor][topic], key=subscribers[donor].seniority_key)
@@ -191,11 +203,12 @@ def find_donor(
 ) -> tuple[dict[str, tuple[str, str]], str | None]:
     """Search, breadth first, for the nearest member that has at least two partitions more than `receiver`.
 
-    Returns the chain, and this donor or None. For each member that was reached, the chain has the next member on the
-    way to `receiver`, and the topic of which it can give this member a partition.
+    Returns `(chain, donor)`. The donor is None if there is no such member. `chain` maps each member that the search has
+    reached to `(taker, topic)`: the member can give a partition of `topic` to `taker`, which is one step closer to
+    `receiver`.
     """
     donor_size_min = len(owned[receiver]) + 2
-    chain: dict[str, tuple[str, str]] = {receiver: (receiver, "")}
+    chain: dict[str, tuple[str, str]] = {receiver: (receiver, "")}  # only marks the receiver as reached
     topics_seen: set[str] = set()
     queue = deque([receiver])
     while queue:

@@ -65,13 +65,13 @@ __all__ = [
 GENERATION_ZERO_MS = 1_767_225_600_000
 """2026-01-01: the lowest generation is the seconds since then. It stays below 2^31 until 2094."""
 OVERDUE_MS = 5_000
-"""If a deadline is overdue by more than this, no worker checked it."""
+"""If a deadline is overdue by more than this, Redis or all workers were down. Then the timeout begins again."""
 INITIAL_DELAY_MS = 200
 """By default, an empty group waits this long for a member that it expects."""
 QUIET_GAPS = 10
 """By default, a new group is complete if no member has joined for this many times the average gap between them."""
 JOINING_MS = 4
-"""This calculation assumes that the members needed at least this long to join."""
+"""For the average gap between joins, the members count as having needed at least this long to join."""
 
 Event = JoinGroup | SyncGroup | Heartbeat | LeaveGroup | Tick | Expire
 
@@ -92,10 +92,11 @@ def step(group: ClassicGroup | None, event: Event, now_ms: int, settings: Settin
 class _Transition:
     """A group while one event changes it. It has the fields of `ClassicGroup`, but mutable.
 
-    `changed`: the group must be stored. `wake`: delayed requests may have a response now. `touched`: the ids of the
-    members whose sessions are renewed.
+    `changed` says that the group must be stored. `wake` says that requests which wait for their response should be
+    applied again. `touched` are the ids of the members whose sessions are renewed.
 
-    `members` and `pending` are those of `original` until `copy_on_write` copies them: a group can have many members.
+    A group can have many members, so `members` and `pending` are shared with the `original` group until `copy_on_write`
+    copies them.
     """
 
     def __init__(self, group: ClassicGroup | None, now_ms: int, settings: Settings) -> None:
@@ -197,9 +198,10 @@ class _Transition:
     def initial_delay_ms(self) -> int:
         """How much longer a group that was empty waits for more members, from now on.
 
-        group_initial_rebalance_delay_ms decides if it is set. Otherwise:
+        The setting group_initial_rebalance_delay_ms decides if it is set. Otherwise:
 
-        * The group waits while it expects members: clients that have requested an id, or as many as it had before.
+        * The group waits `INITIAL_DELAY_MS` while it expects more members: a client has received a member id and has
+          not joined with it yet (`pending`), or the group has fewer members than before it became empty (`expected`).
         * It does not wait if it has as many members as before, or if it is new and has only one.
         * A new group with several members waits `QUIET_GAPS` times the average gap between their joins. That is not
           long if many join at the same time.
@@ -221,7 +223,10 @@ class _Transition:
 
     @property
     def all_joined(self) -> bool:
-        """Whether each member has sent JoinGroup in this rebalance, and no client with a new id is still expected."""
+        """Whether each member has sent JoinGroup in this rebalance, and no new client has yet to join.
+
+        `pending` has the new clients: they have received an id with MEMBER_ID_REQUIRED, and must join again with it.
+        """
         return not self.pending and all(member.joined for member in self.members.values())
 
     def find_common_protocols(self) -> frozenset[str]:
@@ -239,7 +244,10 @@ class _Transition:
         return event.protocol_type == self.protocol_type and not names.isdisjoint(self.find_common_protocols())
 
     def choose_protocol(self) -> str:
-        """Return the protocol for the next generation: each member votes for its first one that all members support."""
+        """Return the protocol for the next generation, by a vote of the members.
+
+        Each member votes for the protocol that it prefers among those that all members support.
+        """
         common_protocols = self.find_common_protocols()
         votes: Counter[str] = Counter()
         for member in self.members.values():
@@ -251,10 +259,10 @@ class _Transition:
     # --- time ----------------------------------------------------------------------------------------------------
 
     def apply_deadlines(self) -> None:
-        """Remove pending ids that have expired, and act on the group's deadline if it has passed.
+        """Remove the expired ids of clients that never joined, and act on the group's deadline if it has passed.
 
-        If the deadline is long overdue, Redis or all workers were down, and the members could not meet it. Then it
-        begins again, and also if the clock was set back.
+        If the deadline is long overdue, Redis or all workers were down, and the members could not meet it. Then the
+        members get the whole timeout again. They also do if the clock was set back.
         """
         if self.pending and min(self.pending.values()) <= self.now_ms:
             expired_ids = [member_id for member_id, until_ms in self.pending.items() if until_ms <= self.now_ms]
@@ -304,7 +312,7 @@ class _Transition:
 
         A group that was empty waits for the initial delay instead, so that more members can join.
         """
-        if self.state == COMPLETING:
+        if self.state == COMPLETING:  # the generation is abandoned, so no member waits for its assignment any more
             for member in list(self.members.values()):
                 self.put_member(replace(member, assignment=b"", syncing=False))
         for member in list(self.members.values()):
@@ -316,7 +324,7 @@ class _Transition:
         self.deadline_ms = None
         self.remaining_ms = None
         if was_empty:
-            self.remaining_ms = self.rebalance_timeout_ms
+            self.remaining_ms = self.rebalance_timeout_ms  # the initial delay can be extended by this much in all
             self.deadline_ms = self.now_ms
             self.extend_initial_delay()
         elif self.all_joined:
@@ -325,7 +333,11 @@ class _Transition:
             self.deadline_ms = self.now_ms + self.rebalance_timeout_ms
 
     def extend_initial_delay(self) -> None:
-        """Begin the initial delay again, within the rebalance timeout. Complete the rebalance if no time is left."""
+        """Restart the initial delay, in which a group that was empty waits for more members.
+
+        All extensions together cannot exceed the rebalance timeout: `remaining_ms` is how much of it is left after the
+        deadline. If the new deadline is not in the future, complete the rebalance at once.
+        """
         assert self.deadline_ms is not None
         assert self.remaining_ms is not None
         latest_deadline_ms = self.deadline_ms + self.remaining_ms
@@ -366,7 +378,7 @@ class _Transition:
             self.leader = None
             self.enter_state(EMPTY)
             return
-        self.expected = 0
+        self.expected = 0  # the group has members again, so its earlier size no longer matters
         if self.leader not in joined_ids:
             self.leader = joined_ids[0]
         self.protocol = self.choose_protocol()
@@ -379,11 +391,15 @@ class _Transition:
     # --- members -------------------------------------------------------------------------------------------------
 
     def add_member(self, event: JoinGroup, member_id: str) -> None:
-        """Add a member whose JoinGroup waits. Then rebalance, or extend the initial delay if it is running."""
+        """Add a new member that has sent JoinGroup, and begin or continue a rebalance.
+
+        If the group was empty and still waits for more members, extend this initial delay instead.
+        """
         if not self.members:
             self.protocol_type = event.protocol_type
         self.edit_pending().pop(member_id, None)
         names = collect_protocol_names(event.protocols)
+        # Update the cache of the protocols that all members support.
         if self.members:
             self.common = self.find_common_protocols() & names
         else:
@@ -421,25 +437,29 @@ class _Transition:
         if after != before:
             self.nbytes += count_bytes(after.protocols) - count_bytes(before.protocols)
             if after.protocols != before.protocols:
-                self.common = None
+                self.common = None  # clears the cache of the protocols that all members support
             self.put_member(after)
 
     def remove_member(self, member_id: str) -> None:
-        """Remove a member, and wake its delayed requests. If it was the leader, the first other member leads.
+        """Remove a member, and wake the requests that wait. If it was the leader, the first other member becomes that.
 
-        The group remembers its size in `expected`: if it becomes empty, the next initial delay waits for so many.
+        The group remembers its size before the removal in `expected`. If the group becomes empty, its next rebalance
+        waits briefly until this many members have joined.
         """
         if not self.in_initial_delay:
             self.expected = max(self.expected, len(self.members))
         member = self.edit_members().pop(member_id)
         self.nbytes -= count_bytes(member.protocols)
-        self.common = None
+        self.common = None  # clears the cache of the protocols that all members support
         self.wake = True
         if self.leader == member_id:
             self.leader = next(iter(self.members), None)
 
     def expire_pending(self, member_id: str) -> None:
-        """Remove an expired id that MEMBER_ID_REQUIRED returned. Complete a rebalance that waited only for it."""
+        """Forget a member id that a client has received with MEMBER_ID_REQUIRED, and has not joined with in time.
+
+        If a rebalance waited only for this client, complete it.
+        """
         del self.edit_pending()[member_id]
         if self.state == PREPARING and self.all_joined:
             self.complete_rebalance()
@@ -448,7 +468,7 @@ class _Transition:
 
     def join(self, event: JoinGroup) -> JoinGroupResponse | Delayed:
         """Handle JoinGroup: check the request and the limits of the group, then let the member join."""
-        if event.delayed:
+        if event.delayed:  # the request was checked before it began to wait
             return self.resume_delayed_join(event)
         settings = self.settings
         shortest_ms = settings.group_min_session_timeout_ms
@@ -457,38 +477,38 @@ class _Transition:
             return reject_join(event, ErrorCode.INVALID_SESSION_TIMEOUT)
         if count_bytes(event.protocols) > settings.group_member_bytes_max:
             return reject_join(event, ErrorCode.INVALID_REQUEST)
-        if self.original is None and event.member_id:
+        if self.original is None and event.member_id:  # the group does not exist, so it cannot know the id
             return reject_join(event, ErrorCode.UNKNOWN_MEMBER_ID)
         if not self.has_room(event):
             if event.member_id in self.members:
                 self.remove_member(event.member_id)
             self.forget_pending(event.member_id)
-            return JoinGroupResponse(ErrorCode.GROUP_MAX_SIZE_REACHED, "")
+            return JoinGroupResponse(ErrorCode.GROUP_MAX_SIZE_REACHED, member_id="")
         if not self.is_compatible(event):
             return reject_join(event, ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
         return self.join_with_id(event) if event.member_id else self.join_without_id(event)
 
     def forget_pending(self, member_id: str) -> None:
-        """Remove an id that MEMBER_ID_REQUIRED returned, if the group has it."""
+        """Forget a member id if a client has received it with MEMBER_ID_REQUIRED, and has not joined with it yet."""
         if member_id in self.pending:
             del self.edit_pending()[member_id]
 
     def has_room(self, event: JoinGroup) -> bool:
         """Return whether the group stays within its limits of members and bytes if it accepts this JoinGroup."""
         size_max = self.settings.group_max_size
-        if not event.member_id and len(self.pending) >= size_max:
+        if not event.member_id and len(self.pending) >= size_max:  # too many ids are handed out and not yet used
             return False
-        existing = self.members.get(event.member_id)
+        existing_member = self.members.get(event.member_id)
         is_full = len(self.members) >= size_max
         if is_full and self.state == PREPARING:
             # Only members that have joined count, because the others may never come back.
             joined_count = sum(member.joined for member in self.members.values())
-            has_joined = existing is not None and existing.joined
+            has_joined = existing_member is not None and existing_member.joined
             if joined_count >= size_max and not has_joined:
                 return False
-        elif is_full and self.state != EMPTY and existing is None:
+        elif is_full and self.state != EMPTY and existing_member is None:
             return False
-        replaced_bytes = count_bytes(existing.protocols) if existing else 0
+        replaced_bytes = count_bytes(existing_member.protocols) if existing_member else 0
         return self.nbytes - replaced_bytes + count_bytes(event.protocols) <= self.settings.group_bytes_max
 
     def join_without_id(self, event: JoinGroup) -> JoinGroupResponse | Delayed:
@@ -512,7 +532,10 @@ class _Transition:
         return self.respond_or_delay(event, member_id)
 
     def resume_delayed_join(self, event: JoinGroup) -> JoinGroupResponse | Delayed:
-        """Apply a delayed request again. If another rebalance has begun, the member joins that one."""
+        """Handle a JoinGroup again that has waited for the other members: respond, or let it wait longer.
+
+        If another rebalance has begun meanwhile, the member joins that one.
+        """
         if error := self.check_member(event.member_id, event.instance_id):
             return reject_join(event, error)
         if self.state == PREPARING and not self.members[event.member_id].joined:
@@ -527,7 +550,7 @@ class _Transition:
         a Stable group always begins a rebalance: that is how it asks for a new assignment.
         """
         member_id = event.member_id
-        if member_id in self.pending:
+        if member_id in self.pending:  # a new member, which has received this id with MEMBER_ID_REQUIRED
             if event.instance_id is not None and self.find_static_id(event.instance_id) is not None:
                 return reject_join(event, ErrorCode.FENCED_INSTANCE_ID)
             self.add_member(event, member_id)
@@ -558,7 +581,7 @@ class _Transition:
             new=False,
             syncing=False,
         )
-        # It keeps its position: the order of the members decides which one becomes the leader.
+        # The member keeps its position: the order of the members decides which one becomes the leader.
         members = [restarted if member.id == old_id else member for member in self.members.values()]
         self.members = {member.id: member for member in members}
         if was_leader:
@@ -568,10 +591,11 @@ class _Transition:
         self.update_member(event, member_id)
         if self.state == STABLE and self.choose_protocol() == self.protocol:
             self.put_member(replace(self.members[member_id], joined=False))
-            if event.skip_supported:
+            if event.skip_supported:  # from v9 on, the response can say that the leader must not assign
                 response = self.build_join_response(member_id, with_members=was_leader)
                 return replace(response, skip_assignment=was_leader)
-            # Before v9, a leader would assign again if it knew that it is the leader: it gets its old id.
+            # Before v9, a member assigns if the response names it as the leader. So the response names the leader's
+            # id from before the restart, which is never the member's new id.
             response = self.build_join_response(member_id, with_members=False)
             return replace(response, leader=old_leader or "")
         self.rebalance()
@@ -616,11 +640,12 @@ class _Transition:
         member = self.members[event.member_id]
         if self.state == COMPLETING and self.leader == member.id:
             self.store_assignments(dict(event.assignments))
-        elif self.state == COMPLETING:
+        elif self.state == COMPLETING:  # a follower must wait for the leader's SyncGroup
             if member.unsynced or not member.syncing:
                 self.put_member(replace(member, unsynced=False, syncing=True))
             assert self.deadline_ms is not None
             return Delayed(self.deadline_ms, event)
+        # The group is Stable now. Look the member up again, because `store_assignments` replaces it.
         if self.members[member.id].unsynced:
             self.put_member(replace(self.members[member.id], unsynced=False))
             self.clear_deadline_if_synced()
@@ -628,7 +653,10 @@ class _Transition:
         return SyncGroupResponse(self.protocol_type, self.protocol, self.members[member.id].assignment)
 
     def store_assignments(self, assignments: dict[str, bytes]) -> None:
-        """Store the leader's assignments, enter Stable, and wake waiting members. Those not named get an empty one."""
+        """Store the assignments that the leader has sent, enter Stable, and wake the members that wait for them.
+
+        A member that is missing in `assignments` gets an empty assignment.
+        """
         for member in list(self.members.values()):
             if member.syncing:
                 self.touched.add(member.id)
@@ -659,7 +687,11 @@ class _Transition:
         return LeaveGroupResponse(errors)
 
     def leave_one(self, leaver: Leave) -> ErrorCode:
-        """Remove one member or pending id, and return NONE or the error. An instance id alone names a static member."""
+        """Remove one member of a LeaveGroup request, and return NONE or the error for it.
+
+        A static member may be named by its instance id alone. A client that has received a member id, but has not
+        joined with it yet (`pending`), can leave, too.
+        """
         member_id: str | None = leaver.member_id
         if not member_id and leaver.instance_id is not None:
             member_id = self.find_static_id(leaver.instance_id)
@@ -674,7 +706,11 @@ class _Transition:
         return ErrorCode.NONE
 
     def expire(self, event: Expire) -> None:
-        """Remove members whose sessions have expired, except those with a delayed request, and rebalance."""
+        """Remove members whose sessions have expired, and rebalance.
+
+        A member stays if it waits for the response to a request, because it sends no heartbeats meanwhile. The
+        exception is a member that waits in its first JoinGroup.
+        """
         existing_ids = [member_id for member_id in event.member_ids if member_id in self.members]
         expired_ids = [member_id for member_id in existing_ids if self.members[member_id].expires]
         if not expired_ids:

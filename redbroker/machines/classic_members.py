@@ -46,9 +46,9 @@ def step(group: ConsumerGroup, event: Any, now_ms: int, settings: Settings, cont
 
 
 def join(group: ConsumerGroup, event: JoinGroup, now_ms: int, settings: Settings, context: GroupContext) -> Step:
-    """Handle JoinGroup: add or update the member, and move it towards its target.
+    """Handle JoinGroup in a consumer group: add or update the member, and move it towards its target assignment.
 
-    The response comes at once. Its generation is the member epoch, and it names no leader.
+    The response comes at once. Its generation is the member epoch. It names no leader, because the server assigns.
     """
     subscription = check_join(group, event, settings, context)
     static_member = group.find_static_member(event.instance_id)
@@ -57,7 +57,7 @@ def join(group: ConsumerGroup, event: JoinGroup, now_ms: int, settings: Settings
     member_id = event.member_id or event.new_member_id
     if event.member_id and event.instance_id is not None:
         find_member(group.members, event.member_id, event.instance_id)  # raises unless both ids are of one member
-    if static_member is not None and static_member.id != member_id:
+    if static_member is not None and static_member.id != member_id:  # it has restarted, and gets a new id
         group, member = consumer_group.replace_static(group, static_member, member_id)
     else:
         member = group.members.get(member_id) or Member(member_id)
@@ -126,6 +126,8 @@ def sync(group: ConsumerGroup, event: SyncGroup, now_ms: int, settings: Settings
     protocol, metadata = classic.protocols[0]
     if event.protocol_type not in (None, CONSUMER_PROTOCOL) or event.protocol not in (None, protocol):
         raise KafkaError(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
+    # After a new target assignment, the member must join again. But a member that must revoke partitions keeps its old
+    # epoch until it has done so, and needs this response to learn which partitions it may keep.
     if group.target_epoch > member.epoch and member.state != UNREVOKED:
         raise KafkaError(ErrorCode.REBALANCE_IN_PROGRESS)
     names_by_id = {topic.id: name for name, topic in group.topics.items()}
@@ -167,7 +169,10 @@ def leave(group: ConsumerGroup, event: LeaveGroup, now_ms: int, settings: Settin
 
 
 def find_classic_member(group: ConsumerGroup, member_id: str, instance_id: str | None) -> tuple[Member, ClassicClient]:
-    """Return a member and its classic part. Raises `KafkaError` if it is unknown or uses the consumer protocol."""
+    """Return a member, and its state for the classic protocol.
+
+    Raises `KafkaError` if the member is unknown or uses the consumer protocol.
+    """
     member = find_member(group.members, member_id, instance_id)
     if member.classic is None:
         raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, f"{member_id!r} does not use the classic protocol.")

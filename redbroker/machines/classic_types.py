@@ -30,10 +30,14 @@ Protocols = tuple[tuple[str, bytes], ...]
 
 @dataclass(frozen=True, slots=True)
 class JoinGroup:
-    """A member joins, or joins again. Returns `JoinGroupResponse` or `Delayed`.
+    """A member joins, or joins again. The response is `JoinGroupResponse` or `Delayed`.
 
-    `new_member_id` is a random id, for a member without one. `known_id_required` is True from v4 on, `skip_supported`
-    from v9 on. A rebalance timeout of -1 (v0) means the session timeout. `delayed`: the request has waited already.
+    `new_member_id` is a random id, which the member gets if it has none.
+    `rebalance_timeout_ms` is -1 in v0. Then the session timeout applies.
+    `known_id_required` (from v4 on): a new member first receives its id with MEMBER_ID_REQUIRED, and joins again with
+    it.
+    `skip_supported` (from v9 on): the client understands `skip_assignment` in the response.
+    `delayed`: the request has waited for other members, and is now applied again.
     """
 
     member_id: str
@@ -124,10 +128,12 @@ class LeaveGroupResponse:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One member.
+    """A member of a classic group.
 
-    `joined`: its JoinGroup is delayed. `new`: it is the member's first one. `unsynced`: it has not sent SyncGroup in
-    this generation. `syncing`: its SyncGroup is delayed until the leader's.
+    `joined`: it has sent JoinGroup in the current rebalance, and waits for the response.
+    `new`: this JoinGroup is its first one.
+    `unsynced`: it has not sent SyncGroup in this generation.
+    `syncing`: it has sent SyncGroup, and waits until the leader has sent the assignments.
     """
 
     id: str
@@ -146,7 +152,11 @@ class Member:
 
     @property
     def expires(self) -> bool:
-        """Whether its session can expire. It cannot while a request of it is delayed, except its first JoinGroup."""
+        """Whether the member's session can expire.
+
+        It cannot while the member waits for the response to JoinGroup or SyncGroup, because it sends no heartbeats
+        then. But a new member in its first JoinGroup can expire, after `NEW_MEMBER_JOIN_MS`.
+        """
         return self.new or not (self.joined or self.syncing)
 
     @property
@@ -179,6 +189,7 @@ class Member:
     @classmethod
     def from_json(cls, member_id: str, value: Mapping[str, Any]) -> Member:
         """Build a member from the value that `to_json` has returned."""
+        # `*_` ignores items that a later version may append.
         protocols = tuple((name, b64decode(metadata)) for name, metadata, *_ in value["protocols"])
         flags = {flag: True for flag in FLAGS if value.get(flag)}
         return cls(
@@ -206,9 +217,9 @@ MEMBER_FIELDS = _BLANK_MEMBER.to_json().keys() | set(FLAGS)
 class ClassicGroup:
     """A classic group.
 
-    `pending`: ids that MEMBER_ID_REQUIRED returned -> when they expire.
+    `pending`: the ids that clients have got with MEMBER_ID_REQUIRED and not joined with yet, and when each expires.
     `deadline_ms`: the end of the time to join (in PreparingRebalance) or to send SyncGroup (later).
-    `remaining_ms`: how much longer the initial rebalance delay can get; None when it is over.
+    `remaining_ms`: by how much the initial rebalance delay can still be extended; None outside this delay.
     `expected`: how many members the group had before the current rebalance, or before it became empty. Its stored name
     is `grown`, as in older versions.
     `since_ms`: when the state began.
@@ -265,7 +276,7 @@ class ClassicGroup:
 
     @property
     def owners_known(self) -> bool:
-        """Whether the members' assignments are complete."""
+        """Whether the members' assignments are complete. They are not during a rebalance."""
         return self.state not in (PREPARING, COMPLETING)
 
     def build_sessions(self) -> Mapping[str, Session]:
@@ -299,7 +310,8 @@ class ClassicGroup:
         members = {member_id: Member.from_json(member_id, stored) for member_id, stored in value["members"].items()}
         fields = {name: value[name] for name in VERBATIM_FIELDS if name in value}
         extra = extract_unknown_fields(value, GROUP_FIELDS)
-        return cls(value["phase"], members=members, expected=int(value["grown"]), extra=extra, **fields)
+        # "phase" and "grown" are the stored names of `state` and `expected`.
+        return cls(state=value["phase"], members=members, expected=int(value["grown"]), extra=extra, **fields)
 
 
 STATES = (EMPTY, PREPARING, COMPLETING, STABLE)

@@ -58,10 +58,11 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ConsumerHeartbeat:
-    """A heartbeat of a member. None and -1 mean unchanged. Returns `HeartbeatResponse`.
+    """A heartbeat of a member of a consumer group. The response is `HeartbeatResponse`.
 
-    `pattern`: empty for none. `owned`: the partitions that the member reads now. `principal`: empty without ACLs.
-    `session_timeout_ms`: 0 for that of the group. Only members in the SDK can have their own.
+    A field that is None, or a rebalance timeout of -1, has not changed since the last heartbeat. An empty `pattern`
+    means that the member has none. `owned` are the partitions that the member reads now. `principal` is empty without
+    ACLs. If `session_timeout_ms` is 0, that of the group applies. Only members in the SDK can have their own.
     """
 
     member_id: str
@@ -127,7 +128,11 @@ class ConsumerGroup(AssignedGroup):
         return "Stable" if all(member.reconciled(self.epoch) for member in self.members.values()) else "Reconciling"
 
     def build_session(self, member: Member) -> Session:
-        """Return the session of a member. Heartbeats of a classic one need the state machine only if it must rejoin."""
+        """Return a member's session: what its heartbeats and commits need to know without loading the group.
+
+        A member of the classic protocol counts as `reconciled` unless it must join again. Only then do its heartbeats
+        go through the state machine.
+        """
         session = AssignedGroup.build_session(self, member)
         if member.classic is None:
             return session
@@ -138,7 +143,8 @@ class ConsumerGroup(AssignedGroup):
     def must_rejoin(self, member: Member) -> bool:
         """Return whether a classic member must join again, because only JoinGroup can change its assignment.
 
-        It must if there is a new target, if it has to revoke partitions, or if all that it waits for are free now.
+        It must if the group has a new target assignment, or if the member has to revoke partitions. It also must if it
+        waits for partitions of other members, and they have released all of them.
         """
         if member.epoch != self.target_epoch or member.state == UNREVOKED:
             return True
@@ -148,9 +154,10 @@ class ConsumerGroup(AssignedGroup):
         return awaited.isdisjoint(find_held_by_others(self, member.id))
 
     def describe_owners(self) -> dict[str, str]:
-        """Return the owner of each held partition, as `topic:partition` -> `member_id epoch client_id client_host`.
+        """Return the owner of each partition that a member has or is still revoking.
 
-        The epoch is that in which the member got the partition. Commits with an older member epoch are checked by it.
+        The keys are `topic:partition`, and the values `member_id epoch client_id client_host`. The epoch is that in
+        which the member got the partition. It decides whether a commit with an outdated member epoch is still accepted.
         """
         names_by_id = {topic.id: name for name, topic in self.topics.items()}
         owners = {}
@@ -223,7 +230,7 @@ def join(
     Otherwise this raises UNRELEASED_INSTANCE_ID. It raises GROUP_MAX_SIZE_REACHED if a new member finds the group full.
     """
     static_member = group.find_static_member(event.instance_id)
-    if static_member is None or static_member.id == event.member_id:
+    if static_member is None or static_member.id == event.member_id:  # no other member has this instance id
         member = static_member or group.members.get(event.member_id)
         if member is None:
             if len(group.members) >= settings.group_consumer_max_size:
@@ -231,10 +238,11 @@ def join(
                     ErrorCode.GROUP_MAX_SIZE_REACHED, f"The group has {settings.group_consumer_max_size} members."
                 )
             member = Member(event.member_id)
-        elif member.is_away:
+        elif member.is_away:  # a static member that has left temporarily is back, with the same id
             member = replace(member, epoch=0, previous_epoch=0)
         return apply_heartbeat(group, member, event, now_ms, context)
-    if not (static_member.is_away or static_member.classic):
+    may_be_replaced = static_member.is_away or static_member.classic is not None
+    if not may_be_replaced:
         raise KafkaError(
             ErrorCode.UNRELEASED_INSTANCE_ID, f"{event.instance_id!r} is still used by member {static_member.id}."
         )
@@ -258,7 +266,8 @@ def replace_static(group: ConsumerGroup, old_member: Member, new_id: str) -> tup
 def find_sender(group: ConsumerGroup, event: ConsumerHeartbeat) -> Member:
     """Return the member that has sent a heartbeat. Raises `KafkaError` if its ids or its epoch are wrong.
 
-    Its previous epoch is accepted if it owns only assigned partitions: it may have lost the last response.
+    The member's previous epoch is accepted, too, because the response with its current epoch may have been lost. But
+    then the heartbeat must report the member's partitions, and all of them must still be assigned to it.
     """
     member = find_member(group.members, event.member_id, event.instance_id)
     if event.member_epoch == member.epoch:
@@ -305,10 +314,11 @@ def reconcile(
     owned: Partitions | None,
     now_ms: int,
 ) -> tuple[ConsumerGroup, Member]:
-    """Replace `member` by `updated`, and move it one step towards its target. Returns the new group and member.
+    """Put an updated member into the group, and move it one step towards its target assignment.
 
-    A changed subscription increases the group epoch, and a due target is computed first. `owned` are the partitions
-    that the member reports to have, or None.
+    `member` is the member before its request, and `updated` has the fields of the request. If the subscription has
+    changed, the group epoch increases. If a new target assignment is due, it is computed first. `owned` are the
+    partitions that the member reports to have, or None if it sends no report. Returns the new group and member.
     """
     resubscribed = (updated.topics, updated.search_key) != (member.topics, member.search_key)
     is_new_group = not group.epoch
@@ -359,7 +369,10 @@ def update_member(member: Member, event: ConsumerHeartbeat) -> Member:
 
 
 def leave(group: ConsumerGroup, event: ConsumerHeartbeat) -> Step:
-    """Remove a member. A static one that leaves temporarily stays, with its partitions, until its session expires."""
+    """Handle the heartbeat with which a member leaves: remove the member.
+
+    A static member that leaves only temporarily stays in the group, with its partitions, until its session expires.
+    """
     member = find_member(group.members, event.member_id, event.instance_id)
     response = HeartbeatResponse(member.id, event.member_epoch)
     if event.member_epoch == LEAVE_STATIC and member.instance_id is not None:
@@ -372,7 +385,10 @@ def leave(group: ConsumerGroup, event: ConsumerHeartbeat) -> Step:
 
 
 def apply_deadlines(group: ConsumerGroup, now_ms: int) -> ConsumerGroup:
-    """Return the group without the members that missed a deadline. One that no worker checked begins again instead."""
+    """Return the group without the members that have missed a deadline.
+
+    If a deadline is long overdue, Redis or all workers were down. That member stays, and gets a new deadline.
+    """
     missed_ids, postponed_members = check_deadlines(group.members, now_ms)
     if postponed_members:
         group = replace(group, members={**group.members, **postponed_members})
@@ -380,7 +396,7 @@ def apply_deadlines(group: ConsumerGroup, now_ms: int) -> ConsumerGroup:
 
 
 def assign_if_due(result: Step, now_ms: int) -> Step:
-    """Return the step, whose group has a new target assignment if one is due."""
+    """Return `result`, with a new target assignment for its group if one is due."""
     if result.group is None or not result.group.needs_assignment:
         return result
     return replace(result, group=update_target(result.group, now_ms))
@@ -389,8 +405,9 @@ def assign_if_due(result: Step, now_ms: int) -> Step:
 def update_target(group: ConsumerGroup, now_ms: int, *, at_once: bool = False) -> ConsumerGroup:
     """Return the group with a new target assignment, computed by the assignor that most members prefer.
 
-    It is the same object if its target is current, or if the last one is younger than the assignment interval.
-    `at_once` ignores the interval. It is for a member that may have partitions that it no longer subscribes to.
+    The same object is returned if the target is current, or if the assignment interval has not passed since it was
+    computed. `at_once` ignores the interval. Callers set it if a member with partitions has changed its subscription,
+    because the member may no longer subscribe to these partitions.
     """
     is_urgent = at_once and group.needs_assignment
     if not (is_urgent or is_assignment_due(group, now_ms)):

@@ -24,11 +24,12 @@ READING_PROTOCOLS = (CONSUMER_PROTOCOL, STREAMS_PROTOCOL)
 class Session(NamedTuple):
     """What heartbeats and commits need to know about a member without loading its group.
 
-    `epoch` is the member epoch (KIP-848). Members of classic groups have -1: the generation of the group counts.
-    `expires`: the session can expire. It cannot while a request of the member is delayed.
+    `epoch` is the member epoch (KIP-848). It is -1 in a classic group, where the generation of the group is checked
+    instead.
+    `expires` is False while the session cannot expire, because a request of the member waits for its response.
     `reconciled`: the member has its whole assignment, so a heartbeat only needs to renew the session (KIP-848).
     `classic`: the member uses the classic protocol, so a wrong epoch is ILLEGAL_GENERATION.
-    `keeps_deadline`: a change of this session does not renew it, because the member has left temporarily.
+    `keeps_deadline`: the member is static and has left temporarily. Storing its changed session does not renew it.
     """
 
     timeout_ms: int
@@ -42,9 +43,10 @@ class Session(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Delayed:
-    """There is no response yet: apply `event` after the next wake-up, or at `until_ms`.
+    """The result for a request that must wait for its response, such as JoinGroup during a rebalance.
 
-    The engine sets `version` to that of the group: only later changes can wake the request.
+    The engine applies `event` again when a change of the group wakes the request, or at `until_ms`. It sets `version`
+    to the current version of the group, so that only later changes wake the request.
     """
 
     until_ms: int
@@ -73,9 +75,9 @@ class GroupContext:
 class Step:
     """The result of an event.
 
-    `group` is the same object if nothing changed, and None if there is no group. `wake`: delayed requests may have a
-    response now. `touched` are the ids of members whose session is renewed, in addition to those whose own change has
-    done that.
+    `group` is the same object if nothing changed, and None if there is no group. `wake` is True if requests that wait
+    for their response (`Delayed`) should be applied again. `touched` are the ids of members whose session must be
+    renewed. The engine also renews some sessions by itself, for example that of a new member, or one with a new epoch.
     """
 
     group: Any
@@ -123,7 +125,10 @@ class Group(Protocol):
         """The earliest time at which `Tick` would change something."""
 
     def postpone_deadlines(self, due_ms: int) -> Group:
-        """Return the group with earlier deadlines postponed to `due_ms`, because members could not have met them."""
+        """Return the group with each deadline before `due_ms` moved to `due_ms`.
+
+        This is for deadlines that the members had no chance to meet.
+        """
 
     def to_json(self) -> dict[str, Any]:
         """Return the value to store. Its first key is `type`."""
@@ -131,12 +136,12 @@ class Group(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """A deadline has passed. Every other event also applies what is due."""
+    """The event that a deadline has passed. It only applies the due deadlines, which every other event does first."""
 
 
 @dataclass(frozen=True, slots=True)
 class Refresh:
-    """Topics were created or deleted, or have more partitions. Returns None."""
+    """The event that topics were created or deleted, or have more partitions. Its response is None."""
 
 
 @dataclass(frozen=True, slots=True)

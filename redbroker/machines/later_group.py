@@ -16,7 +16,10 @@ from redbroker.machines.group import Expire, Refresh, Session, Step, Tick
 
 @dataclass(frozen=True, slots=True)
 class LaterGroup:
-    """A stand-in for a group that this version cannot read. `unknown` names the obstacle: "the type connect"."""
+    """A stand-in for a stored group that only a later version of RedBroker can read.
+
+    `unknown` says what this version does not know, for error messages: for example "the type connect".
+    """
 
     type: str
     unknown: str
@@ -53,9 +56,11 @@ def build_unknown_type_group(name: str) -> LaterGroup:
 
 
 def step(group: LaterGroup, event: Any) -> Step:
-    """Reject an event with the error that leads to the right reaction of the client.
+    """Reject an event for a group that only a later version of RedBroker can read.
 
-    If only a state is unknown, the client has reached the correct group, and tries again until this worker is updated.
+    If only a state of the group is unknown, the client has reached the correct group. It gets a retriable error, and
+    tries again until this worker is updated. If the type of the group is unknown, the request cannot be meant for it,
+    and gets the error for a group of the wrong type. `Refresh` is ignored.
     """
     if isinstance(event, Refresh):
         return Step(group)

@@ -69,10 +69,11 @@ def has_deadline_before(members: Mapping[str, M], time_ms: int) -> bool:
 
 
 def check_deadlines(members: Mapping[str, M], now_ms: int) -> tuple[set[str], dict[str, M]]:
-    """Return the ids of the members that have missed a deadline, and the members whose deadline begins again.
+    """Check the members' deadlines, and return `(missed_ids, postponed_members)`.
 
-    A deadline begins again if it is overdue by more than `OVERDUE_MS`: no worker was there to check it, so the member
-    could not meet it either. These members are returned by id, with a whole rebalance timeout from now on.
+    `missed_ids` are the ids of the members that have missed a deadline. But if a deadline is overdue by more than
+    `OVERDUE_MS`, Redis or all workers were down, so the member could not meet it. Such a member is in
+    `postponed_members` instead, by id, with a whole rebalance timeout from now on.
     """
     missed_ids: set[str] = set()
     postponed_members: dict[str, M] = {}

@@ -52,7 +52,10 @@ def step(group: Any, event: Any, now_ms: int, settings: Settings, context: Group
 
 
 def upgrade(group: ClassicGroup, event: Any, now_ms: int, settings: Settings, context: GroupContext) -> Step:
-    """Convert a classic group, and let a member of the consumer protocol join it. After an error it stays classic."""
+    """Convert a classic group to a consumer group, and apply the heartbeat with which a member joins it.
+
+    Any other heartbeat of the consumer protocol gets UNKNOWN_MEMBER_ID. After any error, the group stays classic.
+    """
     if event.member_epoch != JOIN:
         message = f"{event.member_id!r} is not a member of the group."
         return Step(group, KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, message))
@@ -129,14 +132,20 @@ def convert_classic_members(group: ClassicGroup, context: GroupContext) -> dict[
 
 
 def finish_step(result: Step, before: ConsumerGroup | None, now_ms: int, settings: Settings) -> Step:
-    """Complete a step: wake members that it concerns, and set the deadlines of classic members.
+    """Return the result of an event in a consumer group, with its consequences for the other members.
 
-    If only classic members are left, the group becomes a classic group.
+    `before` is the group before the event, or None if there was no consumer group. The result wakes the other members
+    if there is a new target assignment or a free partition. If only members of the classic protocol are left, the group
+    becomes a classic group, if the settings allow it. Otherwise, each classic member that must join again gets a
+    deadline for that.
     """
     group = result.group
     if concerns_others(before, group):
         result = replace(result, wake=True)
-    if group is None or group is before or not any(member.classic for member in group.members.values()):
+    if group is None or group is before:
+        return result
+    has_classic_members = any(member.classic for member in group.members.values())
+    if not has_classic_members:
         return result
     may_downgrade = settings.group_consumer_migration_policy in ("bidirectional", "downgrade")
     if may_downgrade and all(member.classic for member in group.members.values()):
@@ -163,7 +172,8 @@ def collect_held_partitions(group: ConsumerGroup) -> Partitions:
 def to_classic(group: ConsumerGroup, now_ms: int) -> ClassicGroup:
     """Convert a consumer group to a classic one with its classic members, which must join again.
 
-    They know its generation, so their heartbeats receive REBALANCE_IN_PROGRESS and not ILLEGAL_GENERATION.
+    The generation is the highest epoch of these members. A member sends its epoch as the generation, so the heartbeats
+    of those with this epoch receive REBALANCE_IN_PROGRESS, and not ILLEGAL_GENERATION.
     """
     members = {}
     for member in group.members.values():

@@ -50,9 +50,11 @@ class ClassicClient:
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One member. It may read `assigned`. It must revoke `revoking` and has not confirmed it yet.
+    """A member of a consumer group or share group.
 
-    `since` is the epoch in which it got its partitions, except those in `later`, which have their own epoch.
+    It may read the partitions in `assigned`. It must give up those in `revoking`, and has not confirmed that yet.
+    `since` is the epoch in which it got its partitions. Partitions that it got in a later epoch are in `later`, each
+    with that epoch. `classic` is set if the member uses the classic protocol.
     """
 
     id: str
@@ -97,7 +99,7 @@ class Member:
 
     @property
     def held(self) -> Partitions:
-        """The partitions that no other member can get yet."""
+        """The partitions that the member has or is still revoking. No other member can get them yet."""
         return self.assigned | self.revoking
 
     @property
@@ -130,7 +132,7 @@ class Member:
         return replace(self, classic=classic)
 
     def reconciled(self, epoch: int) -> bool:
-        """Return whether the member has its whole target of this epoch."""
+        """Return whether the member is at this epoch, and has exactly the partitions of its target assignment."""
         return self.state == STABLE and self.epoch == epoch
 
 
@@ -143,10 +145,11 @@ def advance(
     owned: Partitions | None,
     now_ms: int,
 ) -> Member:
-    """Move a member one step towards its target, and return it; the same object if nothing changes.
+    """Move a member one step towards `target`, the partitions that it should have, and return the member.
 
     The member first revokes what is not in its target, and does not reach `target_epoch` before it has confirmed that.
-    Then it gets the partitions that no other member holds, and waits for the rest.
+    Then it gets the partitions that no other member has or is still revoking (`held_by_others`), and waits for the
+    rest. If nothing changes, the same object is returned.
 
     `owned` are the partitions that the member reports to have, or None if its heartbeat has no report.
     """
@@ -179,11 +182,13 @@ def begin_revocation(member: Member, to_revoke: Partitions, now_ms: int) -> Memb
 def assign_free_partitions(member: Member, target: Partitions, target_epoch: int, held_by_others: Partitions) -> Member:
     """Return the member at `target_epoch`, with all partitions of its target that it has or that are free.
 
-    It is stable unless other members still hold some of its target. It is the same object if nothing changes.
+    If other members still have some partitions of its target, its state is UNRELEASED, and otherwise STABLE. If nothing
+    changes, the same object is returned.
     """
     kept = member.assigned & target
     unreleased = (target - kept) & held_by_others
     assigned = target - unreleased
+    # Record when the member got each partition: in the epoch `since`, unless the partition has an entry in `later`.
     if kept:
         since = member.since
         later = {partition: epoch for partition, epoch in member.later.items() if partition in kept}
@@ -207,9 +212,10 @@ def assign_free_partitions(member: Member, target: Partitions, target_epoch: int
 
 
 def revoke_unsubscribed(member: Member, subscribed_ids: frozenset[str], now_ms: int) -> Member:
-    """Return a member that is revoking partitions with those of unsubscribed topics added, and with a new deadline.
+    """Let a member that is already revoking partitions also revoke those of topics that it no longer subscribes to.
 
-    Any other member is returned unchanged.
+    Returns the member with a new deadline for the revocation. A member that is not revoking, or has no such partitions,
+    is returned unchanged.
     """
     unsubscribed = frozenset((topic_id, index) for topic_id, index in member.assigned if topic_id not in subscribed_ids)
     if member.state != UNREVOKED or not unsubscribed:
@@ -223,7 +229,11 @@ def revoke_unsubscribed(member: Member, subscribed_ids: frozenset[str], now_ms: 
 
 
 def may_still_own(revoked: Partitions, owned: Partitions | None) -> bool:
-    """Return whether a member that reports `owned` may still read any of `revoked`. Without a report, it may."""
+    """Return whether a member may still be reading any of the partitions in `revoked`.
+
+    `owned` are the partitions that the member reports to have. If it is None, the member has sent no report, and must
+    be assumed to read them all.
+    """
     return bool(revoked) if owned is None else bool(revoked & owned)
 
 
@@ -274,7 +284,7 @@ def epochs_to_json(epochs: Mapping[Partition, int]) -> list[list[Any]]:
 def epochs_from_json(stored: list[list[Any]]) -> dict[Partition, int]:
     """Return the epoch of each partition from the value that `epochs_to_json` has returned."""
     epochs: dict[Partition, int] = {}
-    for epoch, partitions, *_ in stored:
+    for epoch, partitions, *_ in stored:  # a later version may append items
         epochs.update(dict.fromkeys(partitions_from_json(partitions), epoch))
     return epochs
 
@@ -305,7 +315,7 @@ def member_from_json(member_id: str, value: dict[str, Any]) -> Member:
     """Build a member from the value that `member_to_json` has returned. Raises LaterValue for an unknown state."""
     if value.get("state", STABLE) not in STATES:
         raise LaterValue(f"the member state {value['state']}")
-    extra = extract_unknown_fields(value, DEFAULTS.keys())
+    extra = extract_unknown_fields(value, DEFAULTS.keys())  # those of a later version, kept to be stored again
     fields = {"since": value.get("epoch", 0), **value}  # older versions wrote no `since`
     for name in extra:
         del fields[name]

@@ -53,13 +53,13 @@ def spread(
     """Return the partitions of each member, for members that all subscribe to all these partitions.
 
     Each partition gets the same number of readers: the lowest with which each member gets a partition. Members keep
-    what they have in `current` if they can. Those that had the most may get one more than the others; in a tie, the
-    first in `members`.
+    what they have in `current` if they can. If the result cannot be even, the members that had the most partitions get
+    one more than the others. In a tie, the order of `members` decides.
     """
     readers_per_partition = math.ceil(len(members) / len(partitions))
     previous = {member: current.get(member, NO_PARTITIONS).intersection(partitions) for member in members}
     most_first = sorted(members, key=lambda member: -len(previous[member]))
-    # How many more partitions each member gets. A member that has all of them is removed.
+    # A member's open slots are the number of partitions that it has yet to get. Members without any are removed.
     open_slots = divide_evenly(readers_per_partition * len(partitions), most_first)
     readers: dict[Partition, set[str]] = {partition: set() for partition in partitions}
     assigned: dict[str, set[Partition]] = {member: set() for member in members}
@@ -69,10 +69,13 @@ def spread(
         readers[partition].add(member)
         slots_left = open_slots.pop(member) - 1
         if slots_left:
-            open_slots[member] = slots_left  # as the last one, so that each topic is spread
+            open_slots[member] = slots_left  # now at the end of the dict, so that members take turns
 
     def find_reader(partition: Partition) -> str:
-        """Return a member with an open slot that does not read the partition yet. Free a slot if there is none."""
+        """Return a member that has yet to get a partition, and does not read this one.
+
+        If there is none, take another partition away from a member that does not read this one, and return that member.
+        """
         for member in open_slots:
             if member not in readers[partition]:
                 return member
@@ -86,11 +89,13 @@ def spread(
         assign(receiver, moved_partition)
         return donor
 
-    for member in reversed(most_first):  # a member with few partitions has the least choice
+    # First, members keep their previous partitions. Those with the fewest begin, because they have the least choice.
+    for member in reversed(most_first):
         fewest_readers_first = sorted(previous[member], key=lambda partition: (len(readers[partition]), partition))
         for partition in fewest_readers_first:
             if member in open_slots and len(readers[partition]) < readers_per_partition:
                 assign(member, partition)
+    # Then each partition gets the readers that it still lacks.
     for partition in partitions:
         while len(readers[partition]) < readers_per_partition:
             assign(find_reader(partition), partition)

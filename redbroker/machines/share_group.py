@@ -46,9 +46,10 @@ JOIN = 0
 
 @dataclass(frozen=True, slots=True)
 class ShareHeartbeat:
-    """A heartbeat of a member. None means unchanged. Returns `HeartbeatResponse`.
+    """A heartbeat of a member of a share group. The response is `HeartbeatResponse`.
 
-    `session_timeout_ms`: 0 for that of the group. Only members in the SDK can have their own.
+    A field that is None has not changed since the last heartbeat. If `session_timeout_ms` is 0, that of the group
+    applies. Only members in the SDK can have their own.
     """
 
     member_id: str
@@ -72,9 +73,9 @@ class ShareHeartbeat:
 
 @dataclass(frozen=True, slots=True)
 class ChangeOffsets:
-    """An operator changes how far the group has read the topics `moved`, or deletes that of the topics `forgotten`.
+    """An operator sets the group's offsets in the topics `moved`, or deletes its offsets in the topics `forgotten`.
 
-    NON_EMPTY_GROUP if the group has members. If there is no group, moved offsets create it.
+    The response is NON_EMPTY_GROUP if the group has members. If there is no group, setting offsets creates it.
     """
 
     moved: frozenset[str] = frozenset()
@@ -124,7 +125,8 @@ FIELDS = ShareGroup().to_json().keys()
 def step(group: ShareGroup | None, event: Event, now_ms: int, settings: Settings, context: GroupContext) -> Step:
     """Apply an event to a share group, or to None if there is none. A `KafkaError` becomes the response.
 
-    Then compute a due target, which wakes the other members, and add newly subscribed topics to `read_topics`.
+    After the event, compute a new target assignment if one is due; the result then wakes the other members. Also add
+    newly subscribed topics to `read_topics`, the topics in which the group has progress.
     """
     try:
         result = apply_event(group, event, now_ms, settings, context)
@@ -133,10 +135,10 @@ def step(group: ShareGroup | None, event: Event, now_ms: int, settings: Settings
     if result.group is None:
         return result
     new_group = update_target(result.group, now_ms)
-    if not new_group.topics.keys() <= new_group.read_topics:
-        read_topics = (
-            new_group.read_topics | new_group.topics.keys()
-        ) & context.catalogue.keys()  # without deleted ones
+    has_new_topics = not new_group.topics.keys() <= new_group.read_topics
+    if has_new_topics:
+        old_and_new_topics = new_group.read_topics | new_group.topics.keys()
+        read_topics = old_and_new_topics & context.catalogue.keys()  # without deleted topics
         new_group = replace(new_group, read_topics=read_topics)
     has_new_target = group is not None and group.target_epoch != new_group.target_epoch
     return replace(result, group=new_group, wake=has_new_target)
@@ -153,7 +155,7 @@ def apply_event(group: ShareGroup | None, event: Event, now_ms: int, settings: S
             return apply_heartbeat(configured_group, member, event, now_ms, context)
         case ShareHeartbeat():  # the member leaves
             group = group or ShareGroup()
-            member = find_sender(group, event, size_max=0)
+            member = find_sender(group, event, size_max=0)  # the limit applies only to members that join
             return Step(remove_members(group, (member.id,)), HeartbeatResponse(member.id, LEAVE))
         case ChangeOffsets():
             return Step(change_offsets(group, event))
@@ -165,9 +167,10 @@ def apply_event(group: ShareGroup | None, event: Event, now_ms: int, settings: S
 
 
 def change_offsets(group: ShareGroup | None, event: ChangeOffsets) -> ShareGroup | None:
-    """Return the group with the moved topics added to `read_topics`, and the forgotten ones removed.
+    """Return the group after an operator has set (`event.moved`) or deleted (`event.forgotten`) offsets of topics.
 
-    Moved topics create the group if there is none. Raises NON_EMPTY_GROUP or GROUP_ID_NOT_FOUND.
+    This only updates `read_topics`, the topics in which the group has progress. If there is no group, setting offsets
+    creates it, and deleting them raises GROUP_ID_NOT_FOUND. Raises NON_EMPTY_GROUP if the group has members.
     """
     if group is None:
         if not event.moved:
@@ -234,7 +237,8 @@ def apply_heartbeat(
         group = with_member(group, updated)
     sends_assignment = event.member_epoch == JOIN or event.topics is not None or updated.assigned != member.assigned
     response = HeartbeatResponse(member.id, updated.epoch, updated.assigned if sends_assignment else None)
-    touched = frozenset({member.id}) if event.member_epoch != member.epoch else frozenset()
+    renews_session = event.member_epoch != member.epoch
+    touched = frozenset({member.id}) if renews_session else frozenset()
     return Step(group, response, touched=touched)
 
 

@@ -61,7 +61,7 @@ def compile_pattern(pattern: str) -> Callable[[str], Any]:
     """
     if len(pattern) > PATTERN_LENGTH_MAX:
         raise KafkaError(ErrorCode.INVALID_REGULAR_EXPRESSION, f"The pattern exceeds {PATTERN_LENGTH_MAX} characters.")
-    import re2  # few groups have patterns, and it takes 3 MB
+    import re2  # imported late, because it takes 3 MB and few groups have patterns
 
     options = re2.Options()
     options.log_errors = False
@@ -77,7 +77,12 @@ def compile_pattern(pattern: str) -> Callable[[str], Any]:
 
 
 class _MatchCache(NamedTuple):
-    """The topics that each pattern matches among `names`, and what it matched before `added_names` were created."""
+    """The topics that patterns match, for one set of existing topics.
+
+    `names` are these topics, and `matches` has the results by pattern. `previous_matches` has the results for the
+    previous set of topics, and `added_names` are the topics that were created since. So a pattern with a previous
+    result only needs to be tried on `added_names`.
+    """
 
     names: Set[str]
     matches: dict[str, tuple[str, ...]]
@@ -106,7 +111,7 @@ class TopicMatcher:
         for pattern in patterns:
             if pattern in cache.matches:
                 continue
-            if pattern in cache.previous_matches:
+            if pattern in cache.previous_matches:  # keep the matches that still exist, and try only the new topics
                 matching_names = [name for name in cache.previous_matches[pattern] if name in cache.names]
                 unchecked_names = cache.added_names
             else:
@@ -129,9 +134,9 @@ def resolve_subscriptions(
 ) -> tuple[dict[str, KnownTopic], dict[str, tuple[str, ...]]]:
     """Return the existing topics among these names and patterns, and the names that each search key matches.
 
-    A search key is a pattern, perhaps with a principal in front (`PRINCIPAL_END`). Empty ones are ignored. A key with a
-    principal matches only what `visible` allows this principal to see. Without `visible`, this process does not know
-    the permissions, so such a key keeps its names from `previous_matches`.
+    A search key is a pattern, which may be preceded by a principal and `PRINCIPAL_END`. Empty keys are ignored. A key
+    with a principal matches only the topics that the function `visible` allows this principal to see. Without
+    `visible`, this process does not know the permissions, so such a key keeps its names from `previous_matches`.
     """
     sorted_keys = sorted({search_key for search_key in search_keys if search_key})
     patterns = {search_key.rpartition(PRINCIPAL_END)[2] for search_key in sorted_keys}

@@ -66,10 +66,11 @@ class ProducerEpoch(NamedTuple):
 class Transaction(NamedTuple):
     """The last transaction of a transactional id, and the producer that may begin the next one.
 
-    `before` is the producer before its last change. A client that did not receive the response to this change still
-    sends the old one. After InitProducerId of another client it is None, which fences the old client.
+    `before` is the value that `producer` had before its last change. A client that did not receive the response to this
+    change still sends that value. After InitProducerId of another client, `before` is None, which fences the old one.
 
-    `marker` is the producer in the markers of a transaction that is being ended or has ended.
+    `number` identifies the transaction among those of its transactional id, and grows with each one.
+    `marker` is the producer id and epoch for the commit or abort markers, once the outcome is decided.
     `partitions` are pairs of topic id (32 hex digits) and partition. `groups` have offsets in the transaction.
     `committed` are the numbers of the last committed transactions, newest first.
     `extra`: see later_fields.py.
@@ -89,7 +90,10 @@ class Transaction(NamedTuple):
 
     @property
     def is_open(self) -> bool:
-        """Whether consumers may still wait for it. They may if only a later version knows the state."""
+        """Whether the transaction is ongoing or being ended, so that consumers may still wait for its markers.
+
+        A state that only a later version of RedBroker knows also counts as open.
+        """
         return self.state not in CLOSED
 
     def open_ms(self, now_ms: int) -> int:
@@ -98,7 +102,7 @@ class Transaction(NamedTuple):
 
     @property
     def is_known(self) -> bool:
-        """Whether this version knows the state. If not, only a later one may change the transaction."""
+        """Whether this version of RedBroker knows the state. If not, only a later one may change the transaction."""
         return self.state == ONGOING or self.is_ending or self.state in CLOSED
 
     @property
@@ -137,7 +141,10 @@ class Transaction(NamedTuple):
 
     @classmethod
     def from_json(cls, value: Mapping[str, Any]) -> Transaction:
-        """Build a transaction from its stored value. What a later version has appended to a producer is ignored."""
+        """Build a transaction from its stored value.
+
+        A producer is stored as `[id, epoch]`. Further items, which a later version may append, are ignored.
+        """
         before = value["before"]
         marker = value["marker"]
         partitions: list[tuple[str, int]] = []
@@ -168,11 +175,12 @@ FIELDS = Transaction(ProducerEpoch(id=0, epoch=0), timeout_ms=0).to_json().keys(
 class InitProducer:
     """InitProducerId: returns the `ProducerEpoch` that the client must use.
 
-    `claimed` is the producer that a client says it had before an error (KIP-360). `new_id` is used if a new producer id
-    is needed.
+    `claimed` is the producer id and epoch that the client had before an error (KIP-360), or None. `new_id` is used if a
+    new producer id is needed.
 
-    No client receives an id or epoch before it is stored, and both grow. So if it has a later one, Redis has older
-    data, for example from a backup. Kafka fences it then. With `outlives_restore`, it gets a new id instead.
+    Ids and epochs only grow, and no client receives one before it is stored. So if `claimed` is newer than the stored
+    producer, Redis has gone back to older data, for example from a backup. Kafka fences such a client. With
+    `outlives_restore`, the client gets a new producer id instead.
     """
 
     timeout_ms: int
@@ -183,9 +191,9 @@ class InitProducer:
 
 @dataclass(frozen=True, slots=True)
 class Add:
-    """Adds partitions and groups, and begins a transaction if none is open. Returns its number.
+    """Adds partitions and groups to the open transaction, or begins one. The response is the transaction's number.
 
-    Without `new`, it only checks that all were added before.
+    If `new` is False, nothing is added: the event only checks that the open transaction has them all.
     """
 
     producer: ProducerEpoch
@@ -198,8 +206,11 @@ class Add:
 class End:
     """EndTxn: commits or aborts, and returns the `ProducerEpoch` for the next transaction.
 
-    `number` is the transaction that the client means, or None if that is certain. Clients of the first protocol use
-    one epoch for many transactions, so a late request could otherwise end a later one (KAFKA-17754).
+    `bumps` is True from EndTxn v5 on, where the producer gets a new epoch after each transaction. `new_id` is used if
+    its epochs are used up.
+
+    `number` is the number of the transaction that the client wants to end, or None if no check is needed. Clients
+    before v5 use one epoch for many transactions, so a late request could otherwise end a later one (KAFKA-17754).
     """
 
     producer: ProducerEpoch
@@ -229,7 +240,10 @@ class Complete:
 
 @dataclass(frozen=True, slots=True)
 class Finish:
-    """Returns None after a transaction that is being ended has all its markers."""
+    """Makes the engine write the missing markers of a transaction whose outcome is decided.
+
+    The response is `UNFINISHED` while markers may be missing, and otherwise None.
+    """
 
 
 Event = InitProducer | Add | End | Abort | Complete | Finish
@@ -303,9 +317,10 @@ def _bump_epoch(producer: ProducerEpoch, new_id: int) -> ProducerEpoch:
 
 
 def _replace_producer_id(producer: ProducerEpoch, new_id: int) -> ProducerEpoch:
-    """Return a producer with epoch 0 and a higher id: `new_id`, if that is higher.
+    """Return a producer with epoch 0, and with an id that is higher than the present one.
 
-    It need not be, because it is from the clock of a worker, which can be behind that of another.
+    That is normally `new_id`. But `new_id` comes from the clock of a worker, which can be behind that of another
+    worker. If it is not higher, the present id plus 1 is used.
     """
     return ProducerEpoch(max(new_id, producer.id + 1), epoch=0)
 
@@ -313,7 +328,8 @@ def _replace_producer_id(producer: ProducerEpoch, new_id: int) -> ProducerEpoch:
 def _init_producer(transaction: Transaction | None, event: InitProducer) -> Step:
     """Handle InitProducerId: respond with a new producer id or epoch, which fences earlier producers.
 
-    An open transaction is aborted first. The response is then `UNFINISHED`, and the event must be applied again.
+    An open transaction is aborted first. The response is then `UNFINISHED`: the engine must write the abort markers,
+    and apply the event again.
     """
     if transaction is None:
         created = Transaction(ProducerEpoch(event.new_id, epoch=0), event.timeout_ms)
@@ -322,16 +338,18 @@ def _init_producer(transaction: Transaction | None, event: InitProducer) -> Step
         return Step(transaction, UNFINISHED)
     claimed = event.claimed
     is_current = claimed is None or claimed == transaction.producer
-    # A client that missed the last response sends the producer before. It cannot have begun a transaction since.
+    # A client that missed the last response still sends its previous id and epoch. Without the new ones, it cannot have
+    # begun a transaction.
     is_retry = claimed == transaction.before and transaction.state != ONGOING
-    # A client can only be ahead if Redis has older data, for example from a backup.
-    is_ahead = event.outlives_restore and claimed is not None and claimed > transaction.producer
-    if not (is_current or is_retry or is_ahead):
+    # A client can only have a newer id or epoch than the stored one if Redis was restored, for example from a backup.
+    is_newer_than_stored = event.outlives_restore and claimed is not None and claimed > transaction.producer
+    is_accepted = is_current or is_retry or is_newer_than_stored
+    if not is_accepted:
         return Step(transaction, FENCED)
     if transaction.state == ONGOING:
         return Step(_decide_outcome(transaction, commit=False, bumps=True, new_id=event.new_id), UNFINISHED)
     changed = transaction._replace(state=EMPTY, started_ms=NOT_STARTED, timeout_ms=event.timeout_ms)
-    if is_ahead:
+    if is_newer_than_stored:
         assert claimed is not None
         changed = changed._replace(producer=_replace_producer_id(claimed, event.new_id), before=claimed)
     elif is_current:
@@ -340,7 +358,10 @@ def _init_producer(transaction: Transaction | None, event: InitProducer) -> Step
 
 
 def _abort(transaction: Transaction | None, event: Abort) -> Step:
-    """Abort the transaction and fence its producer, if it is open and has this number. Respond whether it was."""
+    """Abort the transaction and fence its producer, if it is ongoing and has the event's number.
+
+    The response is True if this has aborted the transaction, and otherwise False.
+    """
     if transaction is None or transaction.state != ONGOING or transaction.number != event.number:
         return Step(transaction, response=False)
     aborted = _decide_outcome(transaction, commit=False, bumps=True, new_id=event.new_id)
@@ -367,7 +388,7 @@ def _add(transaction: Transaction, event: Add, now_ms: int) -> Step:
     if transaction.state != ONGOING:
         ongoing = transaction._replace(
             state=ONGOING,
-            number=max(transaction.number + 1, now_ms),
+            number=max(transaction.number + 1, now_ms),  # with the clock, numbers also grow if Redis loses data
             started_ms=now_ms,
             partitions=frozenset(),
             groups=frozenset(),
@@ -381,7 +402,8 @@ def _add(transaction: Transaction, event: Add, now_ms: int) -> Step:
 def _end_keeping_epoch(transaction: Transaction, event: End) -> Step:
     """Handle EndTxn before v5: decide to commit or abort, and respond with the unchanged producer.
 
-    The epoch stays, so a repeated request looks like a new one. It succeeds if the last transaction has this outcome.
+    The epoch stays the same, so a retry cannot be recognized by it. If no transaction is ongoing, the request therefore
+    succeeds if the last transaction had the requested outcome. While markers are missing, the response is `UNFINISHED`.
     """
     if event.producer.id != transaction.producer.id:
         return Step(transaction, UNKNOWN_ID)
@@ -401,7 +423,8 @@ def _end_keeping_epoch(transaction: Transaction, event: End) -> Step:
 def _end_bumping_epoch(transaction: Transaction, event: End) -> Step:
     """Handle EndTxn from v5 on (KIP-890): decide to commit or abort, and respond with the producer's next epoch.
 
-    A request with the producer before the current one is a retry. It succeeds if the last transaction has this outcome.
+    A request with the producer's previous id and epoch (`transaction.before`) is a retry. It succeeds if the last
+    transaction had the requested outcome. While markers are missing, the response is `UNFINISHED`.
     """
     is_retry = event.producer == transaction.before
     if event.producer.id != transaction.producer.id and not is_retry:
@@ -422,15 +445,16 @@ def _end_bumping_epoch(transaction: Transaction, event: End) -> Step:
         return Step(transaction, FENCED)
     if event.commit == transaction.commits:
         return Step(transaction, transaction.producer)
-    # It wanted to commit, but the transaction was open too long and is aborted. Or it repeats the request wrongly.
+    # The outcome is not the requested one. If the client wants to commit, the transaction was aborted because it was
+    # open for too long. If it wants to abort, it contradicts its own earlier commit.
     return Step(transaction, FENCED if event.commit else WRONG_STATE)
 
 
 def _decide_outcome(transaction: Transaction, *, commit: bool, bumps: bool, new_id: int) -> Transaction:
     """Return the transaction in PrepareCommit or PrepareAbort, with the producer for its markers.
 
-    With `bumps`, the markers and the producer get the next epoch. If the epochs are used up, the producer gets a new
-    id, but the markers keep the old one.
+    With `bumps`, the markers and the producer get the next epoch. If the epochs are used up, the producer gets a new id
+    from `new_id`, but the markers keep the old id, which the transaction's records have.
     """
     if commit:
         committed = (transaction.number, *transaction.committed)[:COMMITTED_MAX]
@@ -445,7 +469,10 @@ def _decide_outcome(transaction: Transaction, *, commit: bool, bumps: bool, new_
 
 
 def _complete(transaction: Transaction | None, event: Complete) -> Step:
-    """Enter CompleteCommit or CompleteAbort, as all markers are stored. Ignore the event if it is for another one."""
+    """Enter CompleteCommit or CompleteAbort, because all markers are stored.
+
+    Ignore the event if it has the number of another transaction, or if the transaction is not being ended.
+    """
     if transaction is None or not transaction.is_ending or transaction.number != event.number:
         return Step(transaction, response=None)
     state = COMPLETE_COMMIT if transaction.commits else COMPLETE_ABORT

@@ -56,7 +56,7 @@ class RequestStats(Histogram):
 
 
 class TopicStats:
-    """What this worker has appended to a topic (duplicates count once), and read from it."""
+    """What this worker has appended to a topic, and read from it. A batch that a producer sends again counts once."""
 
     __slots__ = ("batches_in", "bytes_in", "bytes_out", "records_in", "records_out")
 
@@ -95,7 +95,7 @@ class RedisStats:
         text.histogram(
             "redbroker_replication_wait_seconds",
             "Duration of waits for replicas (acks=all).",
-            {"": self.waits.to_sample()},
+            {"": self.waits.to_sample()},  # one series, without labels
         )
         text.counter(
             "redbroker_replication_waits_short_total",
@@ -111,7 +111,7 @@ class Metrics:
         self.requests: dict[str, RequestStats] = {}
         self.topics: dict[str, TopicStats] = {}
         self.topics_max = topics_max
-        self.topic_exists: Callable[[str], object] = lambda topic: True
+        self.topic_exists: Callable[[str], object] = lambda topic: True  # replaced by a lookup of the topic
         self._topics_may_be_deleted = False
         self.bytes_received = 0
         self.bytes_sent = 0
@@ -145,7 +145,8 @@ class Metrics:
     def get_topic_stats(self, name: str) -> TopicStats:
         """Return the stats of a topic, which are created at their first use.
 
-        At most `topics_max` topics have their own. All further ones share those with the label `OTHER_TOPICS`.
+        At most `topics_max` topics have stats of their own. All further topics share one object, with the label
+        `OTHER_TOPICS`.
         """
         stats = self.topics.get(name)
         if stats is not None:
@@ -190,9 +191,8 @@ class Metrics:
         text.counter("redbroker_connections_closed_total", "Client connections closed by the worker.", closed)
         handshakes = [(format_labels(result=result), count) for result, count in list(self.tls_handshakes.items())]
         text.counter("redbroker_tls_handshakes_total", "TLS handshakes of clients, by result.", handshakes)
-        text.histogram(
-            "redbroker_event_loop_delay_seconds", "Delays of the event loop.", {"": self.loop_lag.to_sample()}
-        )
+        unlabelled_delays = {"": self.loop_lag.to_sample()}
+        text.histogram("redbroker_event_loop_delay_seconds", "Delays of the event loop.", unlabelled_delays)
         for name, (help_text, read_value) in self.counters.items():
             text.counter(name, help_text, read_value())
         for name, (help_text, read_value) in self.gauges.items():

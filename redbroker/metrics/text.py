@@ -41,7 +41,7 @@ class Text:
 
     def _append_family(self, name: str, metric_type: str, help_text: str, samples: Samples) -> None:
         """Append the header of a metric, and a line for each sample. Without samples, append nothing."""
-        series = samples if isinstance(samples, Iterable) else [("", samples)]
+        series = samples if isinstance(samples, Iterable) else [("", samples)]  # a single number has no labels
         lines = [f"{name}{labels} {value}" for labels, value in series]
         if lines:
             self.lines += (f"# HELP {name} {help_text}", f"# TYPE {name} {metric_type}", *lines)
@@ -51,13 +51,13 @@ class Text:
         if not samples:
             return
         self.lines += (f"# HELP {name} {help_text}", f"# TYPE {name} histogram")
-        for labels, (buckets, total) in samples.items():
+        for labels, (buckets, sum_of_values) in samples.items():
             other_labels = f"{labels[1:-1]}," if labels else ""  # without the braces
             count = 0.0
             for bound, count in buckets:
                 self.lines.append(f'{name}_bucket{{{other_labels}le="{bound}"}} {count}')
-            # The counts are cumulative, so that of the last bucket is the number of all values.
-            self.lines += (f"{name}_sum{labels} {total}", f"{name}_count{labels} {count}")
+            # `count` is now that of the last bucket. The counts are cumulative, so it is the number of all values.
+            self.lines += (f"{name}_sum{labels} {sum_of_values}", f"{name}_count{labels} {count}")
 
     def encode(self) -> bytes:
         """Return all lines as bytes, each with a newline."""

@@ -142,7 +142,10 @@ class AclBinding(NamedTuple):
 
 
 def unpack_acls(packed_acls: Iterable[str]) -> dict[str, AclBinding | None]:
-    """Parse stored ACLs, and return them by their strings. A malformed one, perhaps of a newer version, is None."""
+    """Parse stored ACLs, and return each one under the string that it was parsed from.
+
+    The value is None for a string that cannot be parsed, perhaps because a newer version has stored it.
+    """
     acls: dict[str, AclBinding | None] = dict.fromkeys(packed_acls)
     for packed in acls:
         with contextlib.suppress(ValueError):
@@ -178,6 +181,7 @@ class AclFilter(NamedTuple):
         )
 
     def _matches_name(self, acl: AclBinding) -> bool:
+        """Return True if the names are equal or, with MATCH, if the ACL applies to a resource of the filter's name."""
         assert self.name is not None
         if self.pattern_type is not PatternType.MATCH:
             return self.name == acl.name
@@ -196,16 +200,25 @@ FIRST_DENY_COUNTER = 16
 
 
 def encode_acl(operation: Operation, permission: PermissionType) -> int:
-    """Return what one ACL adds to a sum of ACLs: 1 in the counter for its operation and permission type."""
+    """Return the integer that one ACL adds to the sum of the ACLs of its pattern.
+
+    A sum of ACLs is one integer that holds a row of counters, each `COUNTER_BITS` wide: one for each operation that is
+    allowed, then one for each that is denied. The result has a 1 in the counter for this operation and permission type.
+    """
     counter_index = operation if permission is PermissionType.ALLOW else FIRST_DENY_COUNTER + operation
     return 1 << (COUNTER_BITS * counter_index)
 
 
 def build_mask(permission: PermissionType, *operations: Operation) -> int:
-    """Return the bits that select, in a sum of ACLs, the counters for these operations and for `Operation.ALL`."""
+    """Return a mask that tests a sum of ACLs for one with this permission type and one of these operations.
+
+    A sum of ACLs is one integer that holds a row of counters, each `COUNTER_BITS` wide: one for each operation that is
+    allowed, then one for each that is denied. The mask has all bits of the counters for `operations` and for
+    `Operation.ALL`, so `acl_sum & mask` is not 0 if there is such an ACL.
+    """
     lowest_bits = sum(encode_acl(operation, permission) for operation in (Operation.ALL, *operations))
     full_counter = (1 << COUNTER_BITS) - 1
-    return lowest_bits * full_counter
+    return lowest_bits * full_counter  # fills each counter whose lowest bit is set
 
 
 DENYING_BITS = {operation: build_mask(PermissionType.DENY, operation) for operation in Operation}
@@ -223,9 +236,10 @@ UNUSED_NAME = "\0"
 
 
 class PatternSums:
-    """An integer for each literal name and each prefix: the sum of its ACLs (`encode_acl`), or their number.
+    """An integer for each resource pattern, that is, for each literal name and each prefix.
 
-    A search costs one look into a dict, and another one for each length of a prefix.
+    The integer is either the sum of `encode_acl` over the pattern's ACLs, or just their number. Finding the patterns
+    that match a name costs two dict lookups for the literals, and one for each different length of the prefixes.
     """
 
     __slots__ = ("literals", "prefixes_by_length")
@@ -254,9 +268,10 @@ class PatternSums:
                 yield f"{name[:length]}*", acl_sum
 
     def generate_example_names(self, mask: int) -> Iterator[str]:
-        """Yield a resource name for each pattern whose sum has a bit of `mask`.
+        """Yield a resource name for each pattern that has one of the ACLs which `mask` selects.
 
-        The pattern matches its example, but no narrower pattern does.
+        The pattern matches its example name, but no narrower pattern does. For `*` and for prefixes, this is achieved
+        with `UNUSED_NAME`, a character that no real name contains.
         """
         for name, acl_sum in self.literals.items():
             if acl_sum & mask:
@@ -322,7 +337,10 @@ class AclRules:
                 self._update_index(acl, sign=1)
 
     def _update_index(self, acl: AclBinding, sign: int) -> None:
-        """Add an ACL to the index if `sign` is 1, or remove it if `sign` is -1."""
+        """Add an ACL to the index if `sign` is 1, or remove it if `sign` is -1.
+
+        The index encodes all ACLs of a pattern as one integer, so this adds or subtracts the ACL's value.
+        """
         key = acl.resource_type, acl.principal, normalize_address(acl.host)
         patterns = self._index.setdefault(key, PatternSums())
         patterns.add(acl.pattern_type, acl.name, sign * encode_acl(acl.operation, acl.permission))
@@ -338,8 +356,9 @@ class AclRules:
     def allows_any(self, principal: str, host: str, operation: Operation, resource_type: ResourceType) -> bool:
         """Return True if there can be a resource of this type with which the principal may do this.
 
-        It tries one example name for each pattern that allows the operation. That is enough: what denies this name
-        also denies all others that the pattern matches.
+        It tries one example name for each pattern that allows the operation. That is enough: no narrower pattern
+        matches the example, so an ACL that denies it also denies all other names that the pattern matches. It also
+        tries `UNUSED_NAME`, which stands for a resource without ACLs of its own, because that may be open by default.
         """
         rules = self._find_client_rules(principal, host, resource_type)
         examples = [patterns.generate_example_names(ALLOWING_BITS[operation]) for _, patterns in rules]
@@ -357,7 +376,10 @@ class AclRules:
         return "no ACL allows it"
 
     def _find_client_rules(self, principal: str, host: str, resource_type: ResourceType) -> ClientRules:
-        """Return the ACLs that apply to this client. They are cached, because a request may contain 100,000 names."""
+        """Return the ACLs for this principal or all users, and for this host or all hosts.
+
+        The result is cached, because a request may need it for each of 100,000 resource names.
+        """
         cache_key = resource_type, principal, host
         rules = self._client_rules_cache.get(cache_key)
         if rules is None:
@@ -370,6 +392,7 @@ class AclRules:
 
     def _is_allowed(self, rules: ClientRules, operation: Operation, resource_type: ResourceType, name: str) -> bool:
         """Return True if none of the rules denies the operation, and one allows it or the resource is open to all."""
+        # An `acl_sum` encodes all ACLs of one pattern as bits: see `encode_acl`.
         matching_bits = 0
         for _, patterns in rules:
             for _, acl_sum in patterns.find_matching(name):

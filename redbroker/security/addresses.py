@@ -35,7 +35,7 @@ def normalize_address(host: str) -> str:
 
     A socket for IPv4 and IPv6 reports `::ffff:10.0.0.1` for the IPv4 address 10.0.0.1.
     """
-    without_zone = host.partition("%")[0]
+    without_zone = host.partition("%")[0]  # an IPv6 address can end with an interface: fe80::1%eth0
     try:
         address = ip_address(without_zone)
     except ValueError:
@@ -46,16 +46,16 @@ def normalize_address(host: str) -> str:
 
 
 def find_foreign_host(header: str, own_names: Collection[str] = (), *, only_here: bool = False) -> str:
-    """Return the name in an HTTP header Host if it can belong to another web site, or else an empty string.
+    """Return the name in an HTTP Host header if it can belong to another web site, or else an empty string.
 
-    With DNS rebinding, a site gives its own name the address of this machine. The browser then lets the site read what
-    this port serves. Only the header shows this. For a malformed header, the result is "?".
+    This detects DNS rebinding: a site points its own name at the address of this machine, and the browser then lets the
+    site read what this port serves. Only the Host header reveals that. For a malformed header, the result is "?".
 
-    Addresses, localhost, names without a dot, and those in `PRIVATE_DOMAINS` cannot be foreign. `own_names` has
-    other names of this machine.
+    IP addresses, localhost and `own_names`, the other names of this machine, are always accepted. So are private names,
+    which no web site can have: those without a dot, and those in `PRIVATE_DOMAINS`.
 
-    Set `only_here` if only this machine can connect. Then names without a dot and private names are foreign, too: its
-    users need no other name than localhost, but its network can give the address of this machine to each private name.
+    Set `only_here` if only this machine can connect to the port. Then private names count as foreign, too: local users
+    need no other name than localhost, and others in the local network could point a private name at this machine.
     """
     try:
         name = urlsplit(f"//{header}").hostname or ""
@@ -72,9 +72,10 @@ def find_foreign_host(header: str, own_names: Collection[str] = (), *, only_here
 
 
 def explain_refused_host(header: bytes, own_names: Collection[str] = ()) -> str:
-    """Return why a port on a loopback address refuses its metrics for this header Host, or else an empty string.
+    """Return why a request for metrics with this Host header is refused, or an empty string if it is accepted.
 
-    `own_names` has other names of this machine, which are accepted.
+    This protects a port on a loopback address from web pages in a local browser (DNS rebinding). `own_names` has other
+    names of this machine, which are accepted.
     """
     host = find_foreign_host(header.decode("latin-1"), {*own_names, *CONTAINER_HOSTS}, only_here=True)
     if not host:

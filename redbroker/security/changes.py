@@ -21,9 +21,10 @@ def describe_change(table: str, field: str, value: str | None) -> dict[str, str]
         if table == "acls":
             change = "remove ACL" if value is None else "add ACL"
             return {"change": change, "acl": str(AclBinding.unpack(field))}
+        # The table is "quotas".
         quota_key, _, packed_entity = field.partition(":")
         change = "remove quota" if value is None else f"set quota to {float(value):.15g}"
         return {"change": change, "quota": quota_key, "entity": str(QuotaEntity.unpack(packed_entity))}
-    except (ValueError, TypeError, LookupError):  # a newer version has stored it
+    except (ValueError, TypeError, LookupError):  # a newer version has stored the field in another format
         change = f"remove from {table}" if value is None else f"change {table}"
         return {"change": change, "field": field}

@@ -27,7 +27,7 @@ class ItemsByOwner(Generic[T]):
         """Add an item, which must be new."""
         self._owner_by_item[item] = owner
         items = self._items_by_owner.setdefault(owner, {})
-        items[item] = None
+        items[item] = None  # the dict serves as an ordered set
         self._update_count(owner, old_count=len(items) - 1, new_count=len(items))
 
     def remove(self, item: T) -> None:

@@ -65,7 +65,8 @@ class Permission(enum.Enum):
         If possible, the message ends with the command that adds the permission.
         """
         message = f"{principal} does not have the permission {self}."
-        if len(name) > NAME_CHARACTERS_MAX or "*" in name:  # the command reads it as a prefix, or rejects it
+        # The command would not work for such a name: it would reject the name, or take its `*` for a wildcard.
+        if len(name) > NAME_CHARACTERS_MAX or "*" in name:
             return message
         operation_name, type_name = (part.name.lower().replace("_", "-") for part in self.value)
         resource_option = "--cluster" if type_name == "cluster" else f"--{type_name} {shlex.quote(name)}"

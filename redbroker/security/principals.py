@@ -50,7 +50,8 @@ def read_subject(certificate: bytes) -> str:
     except ValueError as error:
         raise NoPrincipalError(f"the client certificate cannot be decoded: {error}") from None
     # RFC 5280, 4.1: [0] version (optional), serial number, signature, issuer, validity, subject, …
-    has_version = fields[0][0] == VERSION_TAG
+    first_field_tag = fields[0][0]
+    has_version = first_field_tag == VERSION_TAG
     subject = fields[5] if has_version else fields[4]
     return format_distinguished_name(subject)
 
@@ -69,12 +70,16 @@ def format_distinguished_name(name: bytes) -> str:
 
 
 def _format_attribute(attribute: bytes) -> str:
-    """Return one attribute of a name (DER) as `CN=svc`. The value of an unknown type or encoding is `#` and hex."""
+    """Return one attribute of an X.501 name (DER) as Java writes it, for example `CN=svc`.
+
+    If the attribute's type or the encoding of its value is unknown, the value is written as `#` and hex digits.
+    """
     content, _ = _read_value(attribute)
     encoded_identifier, value = _read_value(content)
     identifier = _format_identifier(encoded_identifier)
     keyword = KEYWORDS.get(identifier)
-    encoding = ENCODINGS.get(value[0])  # by the tag
+    value_tag = value[0]  # the first byte of a DER value says which type it has
+    encoding = ENCODINGS.get(value_tag)
     if keyword is None or encoding is None:
         return f"{keyword or identifier}=#{value.hex()}"
     encoded_string, _ = _read_value(value)
@@ -102,7 +107,7 @@ def _escape(string: str) -> str:
 
 def _read_value(der: bytes) -> tuple[bytes, bytes]:
     """Return the content of the first DER value, without its tag and length, and the bytes behind this value."""
-    length = der[1]
+    length = der[1]  # byte 0 is the tag
     start = 2
     if length & 0x80:  # the long form: the other bits say how many bytes the length has
         start += length & 0x7F
@@ -126,7 +131,7 @@ def _format_identifier(identifier: bytes) -> str:
     """Return an object identifier as numbers with dots, for example `2.5.4.3` (X.690, 8.19)."""
     numbers = []
     number = 0
-    for byte in identifier:
+    for byte in identifier:  # each byte has 7 bits of a number; its high bit says that more bytes follow
         number = (number << 7) | (byte & 0x7F)
         is_last_byte = not byte & 0x80
         if is_last_byte:
@@ -148,14 +153,15 @@ class PrincipalRules:
     of the pattern. `L` and `U` change the result to lower or upper case. `DEFAULT` keeps the name. Patterns are RE2's,
     so that no name can make them slow. Raises `SettingsError` for an invalid rule.
 
-    Kafka replaces each match inside the name, so that `.*` is replaced twice. Here, a replacement is used once. Kafka
-    also accepts empty names and groups that the pattern does not have.
+    This differs from Kafka in two ways. Kafka replaces each match inside the name, so with the pattern `.*` it inserts
+    the replacement twice; here it is inserted once. And Kafka accepts an empty result, and references to groups that
+    the pattern does not have.
     """
 
     def __init__(self, rules: str) -> None:
         self._rules: list[_Rule | None] = []  # None is DEFAULT
         position = 0
-        while position < len(rules) or not self._rules:
+        while position < len(rules) or not self._rules:  # at least once, so that an empty string is rejected
             match = RULE.match(rules, position)
             if not match:
                 raise SettingsError(
@@ -196,7 +202,7 @@ class _Rule:
                 f"tls_principal_mapping_rules: {pattern!r} is not a valid RE2 pattern: {reason}."
             ) from None
         self._replacement_parts = _parse_replacement(replacement, pattern, self._pattern.groups)
-        self._change_case = {"L": str.lower, "U": str.upper}.get(case, str)
+        self._change_case = {"L": str.lower, "U": str.upper}.get(case, str)  # `str` changes nothing
 
     def apply(self, name: str) -> str | None:
         """Return the new name, or None if the pattern does not match the whole name."""
@@ -207,7 +213,7 @@ class _Rule:
         for part in self._replacement_parts:
             if isinstance(part, str):
                 new_name += part
-            else:
+            else:  # the number of a group, which is None if it has not taken part in the match
                 new_name += match[part] or ""
         return self._change_case(new_name)
 

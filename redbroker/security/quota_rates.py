@@ -26,10 +26,13 @@ PAUSE_S_MAX = 30.0
 
 
 class Allowance:
-    """What the clients that share a quota may use on one worker. Amounts are bytes, partitions, or the like.
+    """The balance of one quota on one worker: a token bucket, which clients may overdraw and must then pay back.
 
-    `rate` is the quota per second, and `part` what this worker may use of it. `even_part` is the rate divided among all
-    `workers`. A client that pauses can count on that much, because the next exchange of demands provides it.
+    Amounts are bytes, partitions, or the like. `rate` is the quota per second for the whole cluster, and `part` is how
+    much of it this worker may use. The balance grows by `part` each second, up to the amount for `burst_s` seconds.
+
+    The workers regularly exchange how much their clients demand, and divide the rate anew. `even_part` is the rate
+    divided evenly among all `workers`. A worker whose clients must pause gets at least that much in the next exchange.
     """
 
     __slots__ = (
@@ -70,7 +73,11 @@ class Allowance:
         return 0.0 if self._balance >= 0 else self._begin_pause(now_s)
 
     def take_demand(self, now_s: float) -> float:
-        """Return the use per second since the last call, or infinity if clients have to pause. Begin to count anew."""
+        """Return this worker's demand for the quota, and begin a new period of measurement.
+
+        The demand is the amount used per second since the last call. If clients have to pause, or had to a moment ago,
+        it is infinity: they would use more than they get, and how much more is unknown.
+        """
         self._refill(now_s)
         self._was_pausing = self._balance < 0 or self._paused_until_s > now_s - RETURN_S
         elapsed_s = max(now_s - self._exchanged_s, 0.001)
@@ -80,13 +87,13 @@ class Allowance:
         return demand
 
     def set_part(self, part: float, workers: int, now_s: float) -> None:
-        """Use another part of the quota from now on. `workers` is the number of workers that share the quota."""
+        """Set how much of the quota this worker may use per second. `workers` is how many workers share the quota."""
         self._refill(now_s)
         self.part = part
         self.even_part = self.rate / workers
 
     def is_idle(self, now_s: float) -> bool:
-        """Return True if nothing was used since the last exchange, the balance is full, and no client pauses.
+        """Return True if nothing was used since the last `take_demand`, the balance is full, and no client pauses.
 
         A new `Allowance` would then allow the same, so this one can be dropped.
         """
@@ -94,11 +101,16 @@ class Allowance:
         return not self._used and self._balance >= self.part * self.burst_s and self._paused_until_s < now_s
 
     def _begin_pause(self, now_s: float) -> float:
-        """Return the seconds until the negative balance is paid back, and remember that a client pauses so long."""
+        """Return the seconds until the negative balance is paid back, and remember that a client pauses so long.
+
+        The debt is paid back at this worker's `part` of the rate. But the workers regularly divide the rate by their
+        demands, and one whose clients pause then gets at least `even_part`, so the higher of the two counts.
+        """
         debt = -self._balance
         pause_s = debt / max(self.part, self.even_part)
         if not self._was_pausing:
-            # The other workers do not know this demand yet. After the next exchange, this one may have the whole rate.
+            # The other workers do not know yet that clients pause here. Once they do, this worker may get the whole
+            # rate. So limit the first pause to what the whole rate requires, or to the time until they know it.
             first_pause_s_max = max(debt / self.rate, FIRST_PAUSE_S)
             pause_s = min(pause_s, first_pause_s_max)
         self._paused_until_s = max(self._paused_until_s, now_s + min(pause_s, PAUSE_S_MAX))
@@ -114,8 +126,9 @@ class Allowance:
 def compute_fair_part(rate: float, own_demand: float, other_demands: Iterable[float], workers: int) -> float:
     """Return the part of the quota `rate` that a worker with `own_demand` may use per second.
 
-    A worker with a low demand gets it. The others share the rest evenly. What is not needed is spread over all
-    `workers`, also those without demand.
+    Demands are amounts per second. A worker that demands less than an even share gets its demand, and the others share
+    the rest evenly (max-min fairness). What is left after that is spread over all `workers`, also those without demand.
+    Each worker gets a small minimum, so that new clients can begin at once.
     """
     demands = sorted((own_demand, *other_demands))
     unassigned = rate
@@ -123,7 +136,7 @@ def compute_fair_part(rate: float, own_demand: float, other_demands: Iterable[fl
         workers_left = len(demands) - index
         part = min(demand, unassigned / workers_left)
         unassigned -= part
-        if demand == own_demand:
+        if demand == own_demand:  # true at least once, because `demands` contains it
             own_part = part
     spare_part = max(0.0, unassigned) / workers
     part_min = UNUSED_SHARE * rate / workers

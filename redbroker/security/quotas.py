@@ -43,7 +43,11 @@ DEFAULT: Final = ""
 
 
 class QuotaEntity(NamedTuple):
-    """For whom a quota is set. None means that the type is absent, and "" that it is the default for all names."""
+    """The user, client id, both, or IP address for which a quota is set.
+
+    A field is None if the quota does not depend on it. An empty string (`DEFAULT`) stands for all names: `user=""` is
+    the default quota of each user.
+    """
 
     user: str | None = None
     client_id: str | None = None
@@ -89,7 +93,11 @@ def unpack_quotas(fields: Mapping[str, bytes]) -> Quotas:
 
 
 class Limit(NamedTuple):
-    """A quota that applies to a client. Clients with an equal `entity` share it, so it contains names, not defaults."""
+    """A quota that applies to a client.
+
+    All clients with an equal `entity` share the `rate`. So `entity` has the client's actual names, even if the quota
+    was set as a default for all names.
+    """
 
     entity: QuotaEntity
     rate: float
@@ -111,7 +119,8 @@ class QuotaTable:
         user_and_client = QuotaEntity(user=user, client_id=client_id)
         user_only = QuotaEntity(user=user)
         client_only = QuotaEntity(client_id=client_id)
-        # In Kafka's order of precedence: for whom the quota is set, and who then shares it.
+        # Pairs of the entity for which a quota may be set, and the clients that then share it, in Kafka's order of
+        # precedence. DEFAULT stands for any name.
         candidates = (
             (user_and_client, user_and_client),
             (QuotaEntity(user=user, client_id=DEFAULT), user_and_client),
@@ -155,9 +164,10 @@ def check_quota(entity: QuotaEntity, key: str, value: float) -> None:
 
 
 def build_entity(names: Mapping[str, str | None]) -> QuotaEntity:
-    """Return the entity for Kafka's types and names: `user`, `client-id`, `ip`. The name of a default is None.
+    """Build an entity from its names by Kafka's entity types (`user`, `client-id`, `ip`).
 
-    Raises INVALID_REQUEST if it is not valid. Unlike Kafka, an IP entity must be an address, not a host name.
+    The name None stands for the default of that type. Raises INVALID_REQUEST if the entity is not valid. Unlike in
+    Kafka, an IP entity must be an address, not a host name.
     """
     if not names:
         raise _make_invalid_request("Invalid empty client quota entity")
@@ -187,13 +197,14 @@ ENTITY_FIELDS = {"user": "user", "client-id": "client_id", "ip": "ip"}
 def get_entity_names(entity: QuotaEntity) -> dict[str, str | None]:
     """Return the names of an entity by Kafka's types, as in `{"user": "alice", "client-id": None}`.
 
-    None is a default. Types that the entity does not have are left out. `build_entity` does the opposite.
+    The name None stands for the default of that type. Types that the entity does not have are left out. `build_entity`
+    does the opposite.
     """
     names: dict[str, str | None] = {}
     for entity_type, field in ENTITY_FIELDS.items():
         name = getattr(entity, field)
         if name is not None:
-            names[entity_type] = name or None
+            names[entity_type] = name or None  # in the entity, a default is an empty string
     return names
 
 
@@ -203,7 +214,11 @@ KAFKA_ORDER_OF_FEW = ("client-id", "user", "ip", CONSUMER_BYTES, MUTATIONS, REQU
 
 
 def sort_in_kafka_order(values: Mapping[str, T]) -> list[tuple[str, T]]:
-    """Return the names of an entity, or its quotas, in the order of Kafka's responses. Clients compare these lists."""
+    """Return the items of an entity's names, or of its quotas, in the order of Kafka's responses.
+
+    The order matters because clients compare these lists. It is that of a Java HashMap, and differs for up to three
+    items, because the map's table is smaller then. Unknown keys come last.
+    """
     order = KAFKA_ORDER if len(values) > 3 else KAFKA_ORDER_OF_FEW
     ordered_items = [(key, values[key]) for key in order if key in values]
     unknown_items = [(key, value) for key, value in values.items() if key not in KAFKA_ORDER]

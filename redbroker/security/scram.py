@@ -69,7 +69,10 @@ class Mechanism(enum.IntEnum):
 
 
 class ScramCredential(NamedTuple):
-    """What the server stores of a password. `repr` hides the keys, because the client trusts who has `server_key`."""
+    """What the server stores of a password.
+
+    `repr` hides the keys, because anyone who has `server_key` can pose as the server to this user's clients.
+    """
 
     salt: bytes
     iterations: int
@@ -85,7 +88,8 @@ class ScramCredential(NamedTuple):
     def unpack(cls, packed: bytes) -> ScramCredential:
         """Return the credential that `pack` has packed. Raise ValueError for anything else.
 
-        A later version may have appended a condition, so a longer string must not be accepted.
+        A string with more than four fields is rejected, too. A later version may have appended a field that restricts
+        the login, and this version must not ignore such a restriction.
         """
         iterations, *keys = packed.split(b",")
         salt, stored_key, server_key = (b64decode(key, validate=True) for key in keys)
@@ -125,10 +129,10 @@ def password_matches(mechanism: Mechanism, credential: ScramCredential, password
 
 
 class CredentialForm(NamedTuple):
-    """What clients can find out about a credential without its password: how long a check takes, and the salt's kind.
+    """What clients can find out about a credential without its password: mechanism, iterations, and kind of salt.
 
-    A user that does not exist gets a decoy credential of the same form as existing users, so that clients cannot
-    find out which users exist.
+    A user that does not exist gets a decoy credential of the same form as existing users, so that clients cannot find
+    out which users exist.
     """
 
     mechanism: Mechanism
@@ -144,15 +148,18 @@ class CredentialForm(NamedTuple):
 
 
 def choose_decoy_form(user_counts: Mapping[CredentialForm, int], secret: bytes, name: str) -> CredentialForm:
-    """Return the form for the decoy credential of the unknown user `name`. `user_counts` has the users of each form.
+    """Choose the form (mechanism, iterations, and kind of salt) of the decoy credential for the unknown user `name`.
 
-    The more users have a form, the more names get it, so an unknown user looks like any other. A name keeps its form
-    for as long as possible when the counts change (weighted rendezvous hashing).
+    `user_counts` says how many existing users have each form. The more users have a form, the more unknown names get
+    it, so an unknown user looks like any other. The choice uses weighted rendezvous hashing: each form gets a score
+    from a hash and its count, and the highest wins. So a name keeps its form for as long as possible when the counts
+    change.
     """
 
     def compute_score(form: CredentialForm) -> float:
         digest = hmac.digest(secret, f"form:{tuple(form)}:{name}".encode(), "sha256")
-        random_fraction = (int.from_bytes(digest[:6], "big") + 1) / (1 << 48)  # above 0, up to 1
+        random_48_bits = int.from_bytes(digest[:6], "big")
+        random_fraction = (random_48_bits + 1) / (1 << 48)  # above 0, up to 1
         return math.log(random_fraction) / user_counts[form]
 
     return max(user_counts, key=compute_score)
@@ -175,9 +182,11 @@ def make_decoy(form: CredentialForm, secret: bytes, name: str) -> ScramCredentia
 class ScramServer:
     """The server's side of one login: `respond_to_first`, then `respond_to_final`. Each may be called once.
 
-    `find_credential` returns the credential of a user, or None. `secret` is the same in all workers. `forms` says how
-    many existing users have each form. `name` is the user's name after the first step, but the user is logged in only
-    after the second.
+    `find_credential` returns the credential of a user, or None. An unknown user gets a decoy credential, so that
+    clients cannot find out which users exist. The decoy is derived from `secret`, which is the same in all workers. It
+    imitates real credentials: `forms` says how many users have which iterations and kind of salt.
+
+    `name` is the user's name after the first step, but the user is logged in only after the second.
     """
 
     def __init__(
@@ -203,8 +212,9 @@ class ScramServer:
     def respond_to_first(self, message: bytes) -> bytes:
         """Read the client's first message, set `name`, and return the response: nonce, salt and iterations.
 
-        An unknown user gets those of a decoy. Raise `ScramError` if the message is malformed, or asks for another
-        user's permissions or for a delegation token.
+        An unknown user gets the salt and iterations of a made-up credential (a decoy), and fails only in the second
+        step. Raise `ScramError` if the message is malformed, or asks for another user's permissions or for a
+        delegation token.
         """
         fields = _parse_message(CLIENT_FIRST, message, ordinal="first")
         self.name = unescape_name(fields["name"])
@@ -235,7 +245,7 @@ class ScramServer:
         Raise `ScramError` if the user has not proved the password.
         """
         credential = self._credential
-        self._credential = None
+        self._credential = None  # so that a client has only one attempt
         if credential is None:
             raise ScramError("the second message came first, or twice")
         fields = _parse_message(CLIENT_FINAL, message, ordinal="second")
@@ -249,9 +259,10 @@ class ScramServer:
         try:
             proof = b64decode(fields["proof"], validate=True)
         except ValueError:
-            proof = b""
+            proof = b""  # fails the following check
         if len(proof) != len(client_signature):
             raise ScramError("the proof is malformed")
+        # RFC 5802: the proof is the client key XOR the client signature, and the stored key is the client key's hash.
         client_key = bytes(a ^ b for a, b in zip(proof, client_signature, strict=True))
         is_proved = hmac.compare_digest(hashlib.new(hash_name, client_key).digest(), credential.stored_key)
         if not self._user_exists:
@@ -271,7 +282,8 @@ def unescape_name(escaped: str) -> str:
 def _parse_message(pattern: re.Pattern[str], message: bytes, ordinal: str) -> re.Match[str]:
     """Return the fields of a message, or raise `ScramError`. `ordinal` is "first" or "second", for the error.
 
-    The message is checked as received: encoded again, its fields have the same bytes.
+    The bytes are decoded strictly, and nothing is normalised. So encoding a field again gives exactly the bytes that
+    the client has sent, which the signatures of the login cover.
     """
     if len(message) <= MESSAGE_BYTES_MAX:
         try:

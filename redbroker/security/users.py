@@ -17,7 +17,7 @@ RESERVED = {"*": "all users", "ANONYMOUS": "clients without a login"}
 ONLY_SUPER_USERS = "Only a super user may change a super user."
 
 DUMMY_CREDENTIAL = ScramCredential(bytes(32), 4_096, bytes(32), bytes(32)).pack().encode()
-"""Is unpacked in place of the credential of an unknown user."""
+"""What `find_credential` unpacks for an unknown user, so that it takes as long as for an existing one."""
 
 Users = Mapping[str, bytes]
 """The stored fields of all users."""
@@ -31,7 +31,8 @@ def make_user_field(mechanism: Mechanism, name: str) -> str:
 def find_credential(users: Users, mechanism: Mechanism, name: str) -> ScramCredential | None:
     """Return the credential of a user, or None if there is none, or only an unreadable one of a newer version.
 
-    An unknown user costs the same work, so that the time of a response does not show which users exist.
+    For an unknown user, a dummy credential is unpacked and discarded. That takes the same time as for an existing user,
+    so the time of a response does not show which users exist.
     """
     packed = users.get(make_user_field(mechanism, name))
     try:
@@ -59,17 +60,22 @@ def unpack_users(users: Users) -> dict[str, dict[Mechanism, ScramCredential]]:
 
 
 class FormCounter:
-    """Counts the forms of the existing credentials, because the decoys for unknown users must look like them."""
+    """Counts how many stored credentials have each form: mechanism, iterations, and length and kind of salt.
+
+    An unknown user gets a decoy credential at the login. It must have the form of real ones, or clients could find out
+    which users exist.
+    """
 
     def __init__(self) -> None:
         self._counted_users: Users = {}
         self._counts: dict[Mechanism | None, Counter[CredentialForm]] = {}  # None: the first mechanism of each user
 
     def count(self, users: Users, mechanism: Mechanism | None = None) -> Mapping[CredentialForm, int]:
-        """Return how many users have each form of credential. Without any, return the default form with the count 1.
+        """Return how many users have each form of credential (mechanism, iterations, and kind of salt).
 
-        Without `mechanism`, count the first mechanism of each user, as PLAIN uses it. The counts are cached until
-        `users` is another object.
+        With `mechanism`, count the credentials for it. Without, count only the first credential of each user, against
+        which PLAIN checks passwords. If there is no credential to count, return the default form with the count 1. The
+        counts are cached until `users` is another object.
         """
         if users is not self._counted_users:
             self._recount(users)
@@ -78,7 +84,11 @@ class FormCounter:
         return {CredentialForm(mechanism or Mechanism.SCRAM_SHA_256): 1}
 
     def _recount(self, users: Users) -> None:
-        """Replace the counts with those of these users. Skip credentials that only a newer version can read."""
+        """Count anew how many of these users have each form of credential (mechanism, iterations, and kind of salt).
+
+        The counts are kept by mechanism. Under the key None, only the first credential of each user is counted.
+        Credentials that only a newer version can read are skipped.
+        """
         self._counted_users = users
         self._counts = {mechanism: Counter() for mechanism in (None, *Mechanism)}
         mechanisms_by_number = {str(mechanism.value): mechanism for mechanism in Mechanism}
@@ -108,7 +118,10 @@ def find_first_mechanism(users: Users, name: str) -> Mechanism | None:
 
 
 def is_protected(name: str, principal: str, super_users: Collection[str]) -> bool:
-    """Return True if the user `name` is a super user and `principal` is not. No ACL then lets it change that user."""
+    """Return True if `principal` must not change the user `name`, whatever its ACLs allow.
+
+    That is the case if the user is a super user and `principal` is not.
+    """
     return f"User:{name}" in super_users and principal not in super_users
 
 

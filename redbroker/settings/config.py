@@ -77,7 +77,7 @@ def _check_address(value: str) -> str:
 
 
 class NotGiven(str):
-    """A string that is a setting's default. Its class distinguishes it from the same value set by a user."""
+    """A string that is a setting's default. `isinstance` shows that the user has not set it, even to the same value."""
 
 
 class Settings(ClusterRules, InnerLimits):
@@ -421,7 +421,10 @@ DEFAULTS = {name: definition.default for name, definition in Settings.model_fiel
 
 
 def normalise_setting_name(spelling: str) -> str:
-    """Return the name of a setting: `port` for `REDBROKER_PORT` and `Port`, and the present one for an earlier one."""
+    """Return the name of a setting in its normal spelling: `port` for `REDBROKER_PORT` and `Port`.
+
+    If the setting was renamed, its earlier name is translated to the present one.
+    """
     name = _normalise_spelling(spelling)
     return earlier_names.SETTINGS.get(name, name)
 
@@ -432,7 +435,11 @@ def _normalise_spelling(name: str) -> str:
 
 
 def _normalise_names(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values by the present names of their settings, which override earlier names of the same settings."""
+    """Return the values under the normal names of their settings: `port` for `REDBROKER_PORT`.
+
+    The earlier name of a renamed setting becomes the present one. If both names are set, the present one wins.
+    """
+    # False sorts before True, so earlier names come first, and the present ones overwrite them.
     earlier_first = sorted(values, key=lambda name: _normalise_spelling(name) not in earlier_names.SETTINGS)
     return {normalise_setting_name(name): values[name] for name in earlier_first}
 
@@ -440,7 +447,8 @@ def _normalise_names(values: Mapping[str, Any]) -> dict[str, Any]:
 def _read_variables() -> dict[str, str]:
     """Return the environment variables that begin with `REDBROKER_`, in any case, except those of Kubernetes.
 
-    Those in upper case come last, because they override the others.
+    Kubernetes adds variables such as `REDBROKER_SERVICE_HOST`, which are not settings. The names are in reverse order,
+    which puts upper case last. So an upper-case variable overrides other spellings of the same setting.
     """
     # If a program has read an `.env` file, the first name can begin with the byte order mark.
     environment = {name.removeprefix("\ufeff"): value for name, value in sorted(os.environ.items(), reverse=True)}
@@ -452,10 +460,11 @@ def _read_variables() -> dict[str, str]:
 
 
 def _can_be_empty(name: str) -> bool:
-    """Return whether an empty variable is a value of this setting. If not, it means unset: `REDBROKER_HTTP_PORT=`.
+    """Return whether an empty environment variable sets this setting to an empty value.
 
-    An empty `storage_url` or `key_prefix` counts as a value, and is rejected later: with the default, a worker would
-    use other data.
+    For most settings it does not: `REDBROKER_HTTP_PORT=` leaves the setting unset. An empty `storage_url` or
+    `key_prefix` counts as a value, so that it is rejected later. If it meant the default, a worker would silently use
+    other data.
     """
     if name in ("storage_url", "key_prefix"):
         return True

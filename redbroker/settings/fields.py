@@ -29,8 +29,8 @@ class Field:
     ge, gt, le   limits of a number: at least, more than, at most
     pattern      a regular expression that a string must match
     repr         false if the value can be a secret, which is then never shown
-    split        makes a list of one string
-    finalize     checks or changes the value, after all other steps
+    split        a function that splits a string into a list, for a setting with several values
+    finalize     a function that checks or changes the value, after all other steps
     type, name   the annotation as a string, and the name of the attribute. `collect_fields` sets them
     """
 
@@ -60,13 +60,18 @@ class Field:
         else:  # such as Literal['off', 'read']
             choices = re.findall(r"'(\w+)'", type_name)
             value = _parse_choice(value, choices)
+        # If only the lower-case value matches the pattern, use that.
         if self.pattern and not re.fullmatch(self.pattern, value) and re.fullmatch(self.pattern, value.lower()):
             value = value.lower()  # INFO becomes info
         self._check_limits(value)
         return self.finalize(value) if self.finalize else value
 
     def _check_limits(self, value: Any) -> None:
-        """Raise ValueError if the value is out of range (as NaN always is), or does not match the pattern."""
+        """Raise ValueError if the value is out of range, or does not match the pattern.
+
+        The comparisons are negated so that NaN, for which each comparison is false, is out of range, too. The error for
+        a pattern is the setting's description, which says what is allowed.
+        """
         if self.ge is not None and not value >= self.ge:
             raise ValueError(f"the minimum is {self.ge}")
         if self.gt is not None and not value > self.gt:
@@ -112,7 +117,8 @@ def convert_to_setting_unit(name: str, value: Any, *, whole_ms: bool = True) -> 
     """
     if unit := find_time_unit(name):
         return convert_to_unit(value, unit, whole_ms=whole_ms)
-    if "bytes" not in name.split("_") or not isinstance(value, str) or is_bare_number(value):
+    is_size_with_unit = "bytes" in name.split("_") and isinstance(value, str) and not is_bare_number(value)
+    if not is_size_with_unit:
         return value
     nbytes = parse_size_bytes(value)
     if nbytes is None:
@@ -168,7 +174,7 @@ def _parse_strings(value: Any) -> tuple[str, ...]:
 
 
 def _parse_list_literal(literal: str) -> Any:
-    """Parse a list that a program has written into a variable, as JSON or as Python shows it. Raises ValueError."""
+    """Parse a list in JSON or Python syntax, such as `["a", "b"]` in an environment variable. Raises ValueError."""
     try:
         return literal_eval(literal)
     except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):

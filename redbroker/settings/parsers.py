@@ -11,7 +11,11 @@ SASL_MECHANISMS = ("SCRAM-SHA-512", "SCRAM-SHA-256", "PLAIN", "OAUTHBEARER")
 
 
 def check_key_prefix(value: str) -> str:
-    """Return a key prefix, unless it is that of the users and ACLs of another cluster (see `SecurityKeys`)."""
+    """Return a key prefix unchanged. Raises ValueError if it ends with `-security`.
+
+    A cluster stores its users and ACLs under its own prefix plus `-security`, so such a prefix could collide with the
+    keys of another cluster.
+    """
     if value.endswith("-security"):
         raise ValueError("it must not end with -security, because users and ACLs have such keys")
     return value
@@ -53,14 +57,16 @@ def split_names(value: str) -> list[str]:
     """Split a string with names of users and certificates: `alice,bob` or `alice;CN=operator,O=Acme`.
 
     Semicolons and line breaks always separate names. Commas do so only if the string has no semicolon, and never in the
-    name of a certificate, which has `=`. Raises ValueError if commas are between both kinds of names.
+    name of a certificate, which is recognized by its `=`. Raises ValueError if only a comma separates a user's name
+    from that of a certificate.
     """
     names = []
     has_semicolon = ";" in value
     for entry in re.split(r"[;\n]+", value):
         parts = [part for part in re.split(r"(?<!\\),", entry) if part.strip()]  # at commas that are not escaped
         attributes = [part for part in parts if "=" in part]
-        if 0 < len(attributes) < len(parts):
+        mixes_users_and_certificates = 0 < len(attributes) < len(parts)
+        if mixes_users_and_certificates:
             raise ValueError("the names of certificates contain commas, so write ; between names, and \\, in a name")
         if attributes or has_semicolon:
             names.append(entry)

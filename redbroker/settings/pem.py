@@ -27,7 +27,8 @@ def create_client_context(setting: str, ca_file: Path | None) -> ssl.SSLContext:
         return ssl.create_default_context(cafile=ca_file)
     except (OSError, ssl.SSLError) as error:
         if ca_file is not None:
-            with suppress(ImportError):  # redbroker-sdk has no cryptography, which finds the exact cause
+            # This raises a more exact error if it finds the cause. It needs cryptography, which redbroker-sdk lacks.
+            with suppress(ImportError):
                 read_certificates(setting, ca_file)
         raise SettingsError(f"{setting} cannot be used: {error}.") from None
 
@@ -62,7 +63,8 @@ def read_pem_file(setting: str, file: Path) -> bytes:
     except OSError as error:
         name = format_path_unless_secret(setting, file) or "the file"
         raise SettingsError(f"{setting}: {name} cannot be read: {error.strerror}.") from None
-    is_utf16 = not content.endswith(to_utf8(content))  # UTF-8 loses at most its byte order mark
+    # `to_utf8` only removes the byte order mark from the start of UTF-8. If it changes more, the file is UTF-16.
+    is_utf16 = not content.endswith(to_utf8(content))
     if is_utf16:
         raise SettingsError(f"{setting}: {file} is UTF-16, which TLS cannot read; fix: save it as UTF-8.")
     return content
@@ -87,7 +89,7 @@ def check_key(certificate: Certificate, file: Path, setting: str) -> None:
     content = read_pem_file(setting, file)
     try:
         key = load_pem_private_key(content, password=None)
-    except TypeError:
+    except TypeError:  # cryptography raises this if the key needs a password
         raise SettingsError(
             f"{setting}: the private key in {file} is encrypted; fix: decrypt it with `openssl pkey`, and let only the"
             " user of this process read the file."

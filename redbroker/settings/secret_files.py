@@ -11,8 +11,8 @@ SECRET_FILE_SUFFIXES = ("key_file", "password_file", "users_file", "tokens_file"
 def format_path_unless_secret(setting: str, file: Path) -> str:
     """Return the path in a setting for an error message, or an empty string if it may be a secret.
 
-    Some users set the password itself instead of the path of its file. So the value of such a setting is shown only if
-    the file exists, or if it names an existing folder other than `.` and `/`.
+    Some users set the password itself instead of the path of its file. So if the setting names a file with a secret,
+    its value is shown only if it is clearly a path: the file exists, or its folder exists and is not `.` or `/`.
     """
     if not setting.endswith(SECRET_FILE_SUFFIXES):
         return str(file)

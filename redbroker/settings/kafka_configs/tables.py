@@ -413,14 +413,14 @@ _SETTING_BY_SYNONYM = {"message.max.bytes": "message_bytes_max", "min.insync.rep
 def _derive_broker_configs(topic_config: Config) -> Iterable[Config]:
     """Yield a broker config for each synonym of a topic config, such as log.retention.hours for retention.ms.
 
-    As in Kafka, only the first one is dynamic, and only the last one has a default.
+    As in Kafka, clients can change only the first synonym, and only the last one has a default.
     """
     for synonym in topic_config.synonyms:
         if synonym.factor == 1:
             type_ = topic_config.type
             default = topic_config.default
             check = topic_config.check
-        else:  # it has a larger unit
+        else:  # the synonym has a larger unit than the topic config, such as hours instead of milliseconds
             type_ = INT
             default = str(int(topic_config.default or 0) // synonym.factor)
             check = make_integer_check(INT)
@@ -483,9 +483,9 @@ def _derive_limit_configs() -> Iterable[Config]:
 
 
 def _define_rule(name: str, type_: ConfigType, *, default: object, setting: str, documentation: str) -> Config:
-    """Define the dynamic broker config for a rule of the cluster: a setting that is the same in all processes.
+    """Define a broker config that clients can change, for a `setting` that must be the same in all processes.
 
-    Its check is only that of the type. The setting has further limits.
+    The config's own check covers only its type. Further limits are in the definition of the setting.
     """
     check_by_type = {
         BOOLEAN: check_boolean,
@@ -493,7 +493,8 @@ def _define_rule(name: str, type_: ConfigType, *, default: object, setting: str,
         INT: make_integer_check(INT),
         LONG: make_range_check(-DECADES_MS, DECADES_MS),
     }
-    checked_type = LONG if name.endswith(".expiration.ms") else type_  # an INT has only 24 days
+    # Expiration times are declared as INT, but are checked as LONG: an INT holds only 24 days of milliseconds.
+    checked_type = LONG if name.endswith(".expiration.ms") else type_
     check = check_by_type.get(checked_type, accept_any)
     return Config(name, type_, default=str(default), documentation=documentation, check=check, setting=setting)
 
@@ -1020,7 +1021,8 @@ def _define_group_config(
 ) -> Config:
     """Define a group config. Without a `check`, it accepts the range in `GROUP_LIMITS`.
 
-    A group that does not set it uses the broker config `synonym`, or the `setting` if Kafka has no such broker config.
+    For a group that does not set this config, the broker config `synonym` applies. If Kafka has no such broker config,
+    the worker's `setting` applies instead.
     """
     synonyms: tuple[Synonym, ...] = ()
     if synonym is not None:

@@ -20,7 +20,10 @@ def is_tiered(values: Mapping[str, str]) -> bool:
 
 
 def check_tiering(values: Mapping[str, str], tiered_before: bool) -> None:
-    """Raise INVALID_CONFIG if a topic's configs break a rule of tiering. `tiered_before`: its state until now."""
+    """Raise INVALID_CONFIG if a topic's configs break a rule of tiered storage.
+
+    `values` are all configs in effect after a change. `tiered_before` says whether the topic was tiered before it.
+    """
     problem = _find_tiered_problem(values) if is_tiered(values) else _find_untiered_problem(values, tiered_before)
     if problem:
         raise KafkaError(ErrorCode.INVALID_CONFIG, problem)
@@ -70,6 +73,7 @@ def _find_retention_problem(values: Mapping[str, str], prefix: str = "") -> str 
         local = int(values[f"local.retention.{unit}"])
         lag = int(values[f"remote.copy.lag.{unit}"])
         local_name = f"{prefix}local.retention.{unit}"
+        # A negative total retention means no limit.
         if total >= 0 and (local == UNLIMITED or local > total):
             note = ", no limit" if local == UNLIMITED else ""
             return f"{local_name} ({local}{note}) must not exceed {prefix}retention.{unit} ({total})."

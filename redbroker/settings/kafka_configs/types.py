@@ -126,7 +126,7 @@ def make_integer_check(type_: ConfigType, minimum: int | None = None) -> Check:
     """Return a check that accepts the numbers of Java's int or long, and only from `minimum` on if that is given."""
     maximum = INT_MAX if type_ is ConfigType.INT else LONG_MAX
     if minimum is None:
-        minimum = -maximum - 1
+        minimum = -maximum - 1  # the lowest number of the type
     return make_range_check(minimum, maximum)
 
 

@@ -73,8 +73,9 @@ def without_units(configs: Mapping[str, T]) -> dict[str, T | str]:
 def keep_readable_configs(table: Mapping[str, Config], stored: Mapping[str, str]) -> dict[str, str]:
     """Return the stored configs that are in `table`, with valid values. A later version may have stored others.
 
-    An invalid value is replaced by "no limit" if the config has such a value, so that nothing is deleted. Otherwise the
-    config is left out, and its default applies.
+    A later version may also have stored a value that this one rejects. It is replaced by the first value for "no limit"
+    that the config accepts, so that no records are deleted by mistake. If the config accepts none, it is left out, and
+    its default applies.
     """
     unlimited_values = ("-1", str(LONG_MAX), "")
     configs = {}
@@ -186,7 +187,8 @@ def _parse_value(table: Mapping[str, Config], resource: str, name: str, value: C
         if reason == NO_WHOLE_NUMBER and isinstance(value, str):
             unit = name.rpartition(".")[2]
             reason += UNIT_HINTS.get(unit, "")
-        elif isinstance(value, timedelta) and name.endswith(".ms"):  # `without_units` has converted all others
+        elif isinstance(value, timedelta) and name.endswith(".ms"):
+            # `without_units` converts each valid timedelta to a number beforehand, so this one is invalid.
             reason = 'expected 0, or at least "1ms"'
         raise KafkaError(ErrorCode.INVALID_CONFIG, f"{name} = {value!r:.100} is wrong: {reason}.") from None
 
@@ -208,7 +210,8 @@ def format_config_value(value: object) -> str:
 def resolve_topic_default(name: str, dynamic: Mapping[str, str], static: Mapping[str, str]) -> str:
     """Return the value of a topic config for topics that do not set it.
 
-    It comes from the dynamic broker configs, else from the static ones, else from Kafka's default.
+    It comes from the broker configs that clients have set (`dynamic`), else from those that the worker's settings give
+    (`static`), else from Kafka's default.
     """
     config = TOPIC_CONFIGS[name]
     for values in (dynamic, static):
@@ -236,6 +239,7 @@ def build_static_configs(settings: object, **extra_configs: str) -> dict[str, st
     `extra_configs` adds configs that are not settings, with `_` for `.`: `node_id` for node.id, `listeners`, …
     """
     values = {name.replace("_", "."): value for name, value in extra_configs.items()}
+    # These group configs have no broker config as their default, so their setting is listed under their own name.
     group_only_configs = {name: config for name, config in GROUP_CONFIGS.items() if not config.synonyms}
     configs = {**BROKER_CONFIGS, **group_only_configs}
     for config in configs.values():
@@ -246,7 +250,7 @@ def build_static_configs(settings: object, **extra_configs: str) -> dict[str, st
 
 
 def to_group_settings(configs: Mapping[str, str]) -> dict[str, int | bool | str]:
-    """Convert a group's configs to the settings that they override for this group, by the names of the settings."""
+    """Return the settings that a group's configs override for this group, as `{name of the setting: value}`."""
     overrides = {}
     for name, value in configs.items():
         config = GROUP_CONFIGS[name]
@@ -262,7 +266,10 @@ def to_group_settings(configs: Mapping[str, str]) -> dict[str, int | bool | str]
 def describe_topic(
     overrides: Mapping[str, str], dynamic: Mapping[str, str], static: Mapping[str, str]
 ) -> list[ConfigDescription]:
-    """Describe all topic configs, with value and sources, for a topic that sets `overrides`."""
+    """Describe all topic configs, with value and sources, for a topic that sets `overrides`.
+
+    `dynamic` are the broker configs that clients have set, and `static` those from the worker's settings.
+    """
     described = []
     for config in TOPIC_CONFIGS.values():
         sources = _list_sources(config.synonyms, dynamic, static)
@@ -275,7 +282,10 @@ def describe_topic(
 
 
 def describe_broker(dynamic: Mapping[str, str], static: Mapping[str, str]) -> list[ConfigDescription]:
-    """Describe all broker configs, with value and sources, and the unknown ones that clients have set."""
+    """Describe all broker configs, with value and sources, and the unknown ones that clients have set.
+
+    `dynamic` are the broker configs that clients have set, and `static` those from the worker's settings.
+    """
     unknown_configs = [_define_unknown_config(name) for name in dynamic if name not in BROKER_CONFIGS]
     described = []
     for config in (*BROKER_CONFIGS.values(), *unknown_configs):
@@ -293,14 +303,17 @@ def _define_unknown_config(name: str) -> Config:
 def describe_group(
     overrides: Mapping[str, str], dynamic: Mapping[str, str], static: Mapping[str, str]
 ) -> list[ConfigDescription]:
-    """Describe all group configs, with value and sources, for a group that sets `overrides`."""
+    """Describe all group configs, with value and sources, for a group that sets `overrides`.
+
+    `dynamic` are the broker configs that clients have set, and `static` those from the worker's settings.
+    """
     described = []
     for config in GROUP_CONFIGS.values():
         sources = []
         if config.name in overrides:
             sources.append(SourcedValue(config.name, overrides[config.name], ConfigSource.GROUP))
         if config.setting:
-            rule_name = RULES[config.setting]
+            rule_name = RULES[config.setting]  # the broker config that sets this setting for the whole cluster
             if rule_name in dynamic:
                 sources.append(SourcedValue(rule_name, dynamic[rule_name], ConfigSource.DYNAMIC_DEFAULT_BROKER))
         broker_name = config.synonyms[0].name if config.synonyms else config.name
@@ -328,10 +341,11 @@ def _describe_config(config: Config, sources: Sequence[SourcedValue]) -> ConfigD
 def _list_sources(
     synonyms: Sequence[Synonym], dynamic: Mapping[str, str], static: Mapping[str, str], first_name: str | None = None
 ) -> list[SourcedValue]:
-    """Return each value that one of these broker configs has, the strongest first: dynamic, static, default.
+    """Return all values that the broker configs `synonyms` have, each with its source, in order of precedence.
 
-    As in Kafka, the list is cut so that it begins with the strongest value of the config `first_name`, which defaults
-    to the first synonym. If that config has no value, the list is empty.
+    Values that clients have set (`dynamic`) come first, then those from the worker's settings (`static`), then Kafka's
+    defaults. As in Kafka, the list begins with the first value of the config `first_name`, by default the first
+    synonym. Entries before it are dropped. If that config has no value, the list is empty.
     """
     names = [synonym.name for synonym in synonyms]
     configs = [BROKER_CONFIGS[name] for name in names if name in BROKER_CONFIGS]
