@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 class Aggregate(Operator):
     """Keeps one aggregate per key. `update(key, value, aggregate)` returns the new one; None deletes it.
 
-    Records without a key or value are skipped. The time of an aggregate is that of its latest record. It is decoded for
-    each record, so `update` may change it, and earlier results stay what they were.
+    Records without a key or value are skipped. An aggregate is stored after the time of its latest record. The
+    aggregate is decoded again for each record, so `update` may change its argument without changing earlier results.
     """
 
     def __init__(

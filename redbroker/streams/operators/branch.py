@@ -19,6 +19,7 @@ class Branch(Operator):
     async def process(self, records: Records) -> None:
         """Send each record to the branch of the first test that it matches, or else to the last branch."""
         remaining = records
+        # The last branch has no test (None): it gets all records that are left.
         for test, forward in zip((*self._tests, None), self.next, strict=True):
             matches = [True] * len(remaining.keys) if test is None else list(map(bool, test(remaining)))
             if any(matches):

@@ -55,6 +55,7 @@ class DelayedLookup(TableLookup):
         """
         await self._store.load([SEQUENCE_FIELD])
         ready: list[Row] = []
+        # All columns but the last one, `old`, which only the changes of tables have.
         for row in zip(*records[:-1], strict=True):
             key, value, time_ms, headers, now_ms = row
             if key is None or value is None or time_ms + self._grace_ms < now_ms:
@@ -62,6 +63,7 @@ class DelayedLookup(TableLookup):
                 continue
             self._store_waiting(key, value, time_ms, headers)
             due_ms = self._time.cap_due_time(now_ms)
+            # `_take_due` moves the records whose wait is over to `ready`, a chunk at a time.
             while self._timers.next_due_ms <= due_ms and await self._take_due(due_ms, ready):
                 pass
         await super().process(Records.from_rows(ready))
@@ -81,8 +83,9 @@ class DelayedLookup(TableLookup):
     def _store_waiting(self, key: Any, value: Any, time_ms: int, headers: Headers) -> None:
         """Store a record, and set a timer for the end of its wait.
 
-        Its field is time, key and a sequence number. The value is the size of the headers, these as JSON, and the
-        value.
+        The hash field consists of the record's time, its key, and a sequence number that makes the field unique. The
+        stored value consists of the length of the headers, the headers as JSON, and the record's value. `TIME` packs
+        any 64-bit integer, so it also packs the sequence number and the length.
         """
         sequence = int(self._store.get(SEQUENCE_FIELD) or 0) + 1
         self._store.put(SEQUENCE_FIELD, b"%d" % sequence)
@@ -94,7 +97,8 @@ class DelayedLookup(TableLookup):
     async def _take_due(self, now_ms: int, ready: list[Row]) -> bool:
         """Move up to `DUE_MAX` records that have waited long enough from the store to `ready`.
 
-        Return False if none had.
+        Return whether any record was moved. `_store_waiting` has encoded each of them as (time, key, sequence number)
+        in the field, and (length of the headers, headers, value) in the stored value.
         """
         due_timers = await self._timers.pop_due(now_ms, DUE_MAX)
         due_fields = [field for _, field in due_timers]
@@ -107,6 +111,6 @@ class DelayedLookup(TableLookup):
             key = self._key.decode(field[TIME.size : -TIME.size])
             value = self._value.decode(stored[headers_end:])
             time_ms = TIME.unpack_from(field)[0]
-            ready.append((key, value, time_ms, headers, time_ms))
+            ready.append((key, value, time_ms, headers, time_ms))  # its own time is also its stream time
             self._store.put(field, None)
         return bool(due_fields)

@@ -20,11 +20,12 @@ ROWS_MAX = 2_000
 
 
 class Expiring(Operator):
-    """Wraps an operator that stores rows after their time. A row expires `ttl_ms` after this time, with a tombstone.
+    """Wraps an operator that stores the rows of a table, and deletes each row `ttl_ms` after the row's timestamp.
 
-    A record for an expired row begins a new one. So a batch is split there: the results do not depend on batches.
+    A deleted row is forwarded as a tombstone. A record for an expired row begins a new row. A batch is split before
+    such a record, so that results do not depend on how records are batched.
 
-    Each row has one timer. It is moved only when it is due, and not with each update.
+    Each row has one timer. Updates do not postpone it: when it is due, it is moved if the row has not expired yet.
     """
 
     def __init__(
@@ -47,7 +48,8 @@ class Expiring(Operator):
         """Pass records to the wrapped operator. Before a record whose row has expired, delete this row."""
         fields: list[Any] = list(map(self._key.encode, records.keys))
         await self._store.load([field for field in fields if field is not None])
-        # By field: a time that is not after that of its row, also with the records that are not processed yet.
+        # By field: a lower bound for the time of its row, even after the records that the loop has seen but not passed
+        # on yet. `NEVER` means that there is no row to expire, as for records without a key (field None).
         earliest_ms: dict[Any, int] = {None: NEVER}
         processed_count = 0
         for index, (field, time_ms, now_ms) in enumerate(zip(fields, records.times_ms, records.now_ms, strict=True)):
@@ -90,14 +92,16 @@ class Expiring(Operator):
         """
         due_timers = await self._timers.pop_due(now_ms, ROWS_MAX)
         has_more = len(due_timers) == ROWS_MAX
-        last_timer = due_timers[-1] if has_more else (math.inf, b"")  # other rows can expire after this one
+        # If more timers are due, a row that expires after the last popped timer waits for the next call. Otherwise its
+        # tombstone could come before those of rows that expire earlier.
+        last_timer = due_timers[-1] if has_more else (math.inf, b"")
         await self._store.load([field for _, field in due_timers])
         expired = []
         for _, field in due_timers:
             expiry_ms = self._get_row_time(field) + self._ttl_ms
             if expiry_ms <= now_ms and (expiry_ms, field) <= last_timer:
                 expired.append((expiry_ms, field))
-            elif expiry_ms < NEVER:
+            elif expiry_ms < NEVER:  # the row still exists
                 self._timers.put(field, expiry_ms)
         await self._delete_rows(sorted(expired))
         return has_more

@@ -59,7 +59,7 @@ class Instruction(IntEnum):
     RESPOND_ALWAYS = 0
     RESPOND_IF_FOUND = 1
     DELETE = 2  # the row does not refer to this key any more, and gets an empty response
-    DELETE_SILENTLY = 3  # and here it gets none
+    DELETE_SILENTLY = 3  # the row does not refer to this key any more, and gets no response
 
 
 class Subscription(NamedTuple):
@@ -97,7 +97,11 @@ SUBSCRIPTION = Serde(_encode_subscription, _decode_subscription)
 
 
 def make_response_serde(value: Serde) -> Serde:
-    """Return the serde of responses: the hash, and after a zero byte the value if there is one."""
+    """Return the serde for the responses of a foreign-key join.
+
+    A response begins with the hash of the row that has subscribed. If it has a value, a zero byte and the value follow.
+    The zero byte distinguishes an empty value from None.
+    """
 
     def encode(response: Response) -> bytes:
         data = value.encode(response.value)
@@ -107,14 +111,17 @@ def make_response_serde(value: Serde) -> Serde:
         assert data is not None
         value_data = data[DIGEST.size + 1 :] if len(data) > DIGEST.size else None
         [digest] = DIGEST.unpack_from(data)
-        # Only the sender needs a partition.
+        # The partition is not encoded (-1): only the sender needs it, to choose where the response goes.
         return Response(partition=-1, digest=digest, value=value.decode(value_data))
 
     return Serde(encode, decode)
 
 
 def hash_row(key: bytes, value: bytes | None) -> int:
-    """Return the hash of an encoded row, or `NO_ROW` for None. It has 52 bits, because Redis stores it as a score."""
+    """Return the hash of an encoded row, or `NO_ROW` if `value` is None.
+
+    Only 52 of the 64 bits are kept: Redis stores the hash as a score, a float, which must represent it exactly.
+    """
     if value is None:
         return NO_ROW
     return int.from_bytes(blake2b(key + b"\0" + value, digest_size=8).digest(), "big") >> 12
@@ -154,8 +161,9 @@ def make_subscriber(
 def _plan_subscriptions(old_key: Any, new_key: Any, is_left_join: bool) -> list[tuple[Any, Instruction]]:
     """Return the (foreign key, instruction) pairs to send for a row that referred to `old_key`, and now to `new_key`.
 
-    The rules are those of Kafka's SubscriptionSendProcessorSupplier. Without a foreign key, a left join still needs a
-    response: from a partition that looks up nothing.
+    None means that the row has no foreign key, or does not exist. The rules are those of Kafka's
+    SubscriptionSendProcessorSupplier. A left join has a result even for a row without a foreign key. So it subscribes
+    to the key None, and gets an empty response.
     """
     has_moved = old_key is not None and old_key != new_key
     unsubscribe = [(old_key, Instruction.DELETE_SILENTLY)] if has_moved else []
@@ -179,11 +187,11 @@ class UnsentChange(NamedTuple):
 
 
 class Referenced(Operator):
-    """Runs in the task of the rows that others refer to.
+    """The side of a foreign-key join that has the rows to which others refer, such as the customers of orders.
 
-    It responds to subscriptions, and sends changes to subscribers.
-
-    If there are very many, it sends in chunks, with commits between them. The store `<name>-waiting` has the rest.
+    It responds to subscriptions with the current row, and sends each change of a row to its subscribers. If a change
+    has very many subscribers, it is sent in chunks, with commits between them. The store `<name>-waiting` has the
+    changes that are not completely sent yet.
     """
 
     def __init__(self, task: TaskContext, store: str, view: View, key: Serde, value: Serde) -> None:
@@ -212,9 +220,8 @@ class Referenced(Operator):
             if field is not None:
                 put_reference(field, ROW_PARTITION.pack(partition) + subscriber_key, None if is_deletion else digest)
                 row = self._view.get(foreign_key)
-            if instruction == Instruction.DELETE_SILENTLY or (
-                instruction == Instruction.RESPOND_IF_FOUND and row is None
-            ):
+            lacks_required_row = instruction == Instruction.RESPOND_IF_FOUND and row is None
+            if instruction == Instruction.DELETE_SILENTLY or lacks_required_row:
                 continue
             value = None if row is None or is_deletion else self._value.encode(row.value)
             keys.append(subscriber_key)
@@ -242,7 +249,10 @@ class Referenced(Operator):
 
     @property
     def next_due_ms(self) -> float:
-        """-infinity if changes may be unsent, also by an earlier owner of the task: then `advance` is due at once."""
+        """The stream time at which `advance` is due: at once (-infinity) if changes may be unsent, otherwise never.
+
+        Until the store is read, it must be assumed that an earlier owner of the task has left unsent changes.
+        """
         return math.inf if self._waiting.is_known_missing(UNSENT_FIELD) else -math.inf
 
     async def advance(self, now_ms: int) -> bool:
@@ -258,7 +268,8 @@ class Referenced(Operator):
     async def _send(self, changes: list[UnsentChange]) -> list[UnsentChange]:
         """Forward a response for each subscriber of each change, in order, until about `PART_BYTES` are sent.
 
-        Return the changes that are left. The first of them notes how far it has got.
+        Return the changes that are left. If the first of them is partly sent, its `after` is the last subscriber that
+        has got it. Subscribers are read in pages, and the first pages of several changes concurrently.
         """
         responses: list[tuple[bytes, Response, int, Headers, int]] = []
         bytes_left = PART_BYTES
@@ -278,7 +289,7 @@ class Referenced(Operator):
                     bytes_left -= len(page) * response_bytes
                     change = change._replace(after=page[-1])
                     page = await read_references(change.key, change.after, PAGE) if len(page) == PAGE else []
-                if page:  # there is no room for it
+                if page:  # the bytes are used up before all subscribers have got this change
                     changes[done_count] = change
                     break
                 done_count += 1
@@ -305,7 +316,11 @@ class Responses(Operator):
         self._joiner = joiner
 
     async def process(self, records: Records) -> None:
-        """Join each response with its row, and forward the results. Drop responses for rows that have changed since."""
+        """Join each response with its row, and forward the results. Drop responses for rows that have changed since.
+
+        A response has the hash that its row had when it subscribed. If the row has another hash now, a newer response
+        will follow.
+        """
         await self._view.load(records.keys)
         results: list[Any] = []
         are_current: list[bool] = []
@@ -316,7 +331,8 @@ class Responses(Operator):
             assert field is not None
             is_current = hash_row(field, self._value.encode(row)) == response.digest
             if not is_current and row is not None:
-                # Its class may have changed, so that it is encoded in another way now.
+                # The class of the row may have changed since it was stored, so that encoding it again gives other
+                # bytes. Therefore try the hash of the stored bytes, too.
                 stored_bytes = self._view.get_source_bytes(key)
                 is_current = bool(stored_bytes) and hash_row(field, stored_bytes) == response.digest
             are_current.append(is_current)
@@ -325,8 +341,8 @@ class Responses(Operator):
 
 
 def _encode_unsent(changes: Sequence[UnsentChange]) -> bytes:
-    """Encode unsent changes as JSON. It has no bytes, so they become strings with the same characters (Latin-1)."""
-    return orjson.dumps([tuple(change) for change in changes], lambda data: data.decode("latin-1"))
+    """Encode unsent changes as JSON. JSON has no type for bytes, so bytes are written as Latin-1 strings."""
+    return orjson.dumps([tuple(change) for change in changes], default=lambda data: data.decode("latin-1"))
 
 
 def _decode_unsent(data: bytes) -> list[UnsentChange]:

@@ -119,9 +119,11 @@ class KeyWindows(Operator):
         await self.forward(Records.from_rows(results))
 
     def _get_windows(self, field: bytes) -> list[KeyWindow]:
-        """Return the windows of a loaded key, in the order of their end.
+        """Return the windows of a key that is loaded from Redis, in the order of their end.
 
-        The caller may change the list, and saves it.
+        For a key with many windows, `_save_windows` caches the decoded list, which is valid while the store has the
+        same bytes. The list is taken out of that cache, so the caller may change it, and then passes it to
+        `_save_windows`.
         """
         stored = self._store.get(field)
         if stored is None:
@@ -136,9 +138,11 @@ class KeyWindows(Operator):
         return windows
 
     def _save_windows(self, field: bytes, windows: list[KeyWindow]) -> None:
-        """Store the windows of a key, or delete the key if it has none.
+        """Store the windows of a key, or delete the key and its timer if it has none.
 
-        Its timer is set if the key is new, or if a window is due before the stored time. It is never moved to later.
+        The stored value begins with the time of the key's timer. The timer is set if the key is new, or if a window is
+        due before that time. It is never postponed here, which saves a write for most records. The windows of a key
+        that has many are also cached, so that the next batch need not decode them.
         """
         stored = self._store.get(field)
         if not windows:
@@ -147,7 +151,7 @@ class KeyWindows(Operator):
                 self._timers.put(field, None)
             return
         next_due_ms = self._compute_due_time(windows[0])
-        if windows[0].is_emitted:  # a later window can be due earlier, for its result
+        if windows[0].is_emitted:  # it only waits for deletion, and the result of a later window can be due before that
             next_due_ms = min(
                 [next_due_ms, *(self._compute_due_time(window) for window in windows if not window.is_emitted)]
             )
@@ -166,7 +170,7 @@ class KeyWindows(Operator):
         """Return the stream time at which a window's final result is due, or else at which it can be deleted."""
         awaits_result = self._is_final and not window.is_emitted
         wait_ms = self._close_ms if awaits_result else self._keep_ms
-        return window.end_ms + 1 + wait_ms  # the end belongs to the window
+        return window.end_ms + 1 + wait_ms  # + 1, because the end is inclusive
 
     async def advance(self, now_ms: int) -> bool:
         """Forward the final results of closed windows, in the order of their end, then key. Delete outdated windows.
@@ -175,7 +179,9 @@ class KeyWindows(Operator):
         """
         due_timers = await self._timers.pop_due(now_ms, KEYS_MAX)
         has_more = len(due_timers) == KEYS_MAX
-        last_timer = due_timers[-1] if has_more else (math.inf, b"")  # other keys can have windows after this one
+        # If more timers are due, results that are due after the last popped timer wait for the next call. Otherwise
+        # they could come before earlier results of other keys.
+        last_timer = due_timers[-1] if has_more else (math.inf, b"")
         await self._store.load([field for _, field in due_timers])
         closed: list[tuple[bytes, KeyWindow]] = []
         for _, field in due_timers:
@@ -193,7 +199,8 @@ class KeyWindows(Operator):
         """Delete the outdated windows of a key whose timer has come, and set its next timer.
 
         Return (field, window) for each window whose final result is due. A result that is due after `last_timer` waits
-        for the next call of `advance`, so that results stay in order.
+        for the next call of `advance`, so that results stay in order. `last_timer` is the (time, field) of the last
+        timer that `advance` has popped, or infinite if no others are due.
         """
         windows = self._get_windows(field)
         last_due_end_ms = now_ms - 1 - (self._close_ms if self._is_final else self._keep_ms)
@@ -207,7 +214,7 @@ class KeyWindows(Operator):
                     kept.append(window)
                     continue
                 closed.append((field, window))
-                due_ms = window.end_ms + 1 + self._keep_ms
+                due_ms = window.end_ms + 1 + self._keep_ms  # from now on, it only waits for its deletion
             if due_ms > now_ms:
                 kept_window = KeyWindow(
                     window.start_ms, window.end_ms, window.time_ms, window.data, is_emitted=self._is_final
@@ -238,11 +245,10 @@ class KeyWindowView(View):
         """Return the value and time of a loaded key's window; None if there is no such window."""
         field = self._encode(key.key) or b""
         stored = self._store.get(field)
+        # The cache has (stored bytes, decoded windows). An entry is valid while the store has the same bytes.
         if field not in self._decoded or self._decoded[field][0] is not stored:
-            self._decoded[field] = (
-                stored,
-                {(window.start_ms, window.end_ms): window for window in decode_windows(stored)},
-            )
+            decoded_windows = {(window.start_ms, window.end_ms): window for window in decode_windows(stored)}
+            self._decoded[field] = stored, decoded_windows
         _, windows_by_bounds = self._decoded[field]
         window = windows_by_bounds.get((key.start_ms, key.end_ms))
         return None if window is None else TimedValue(self._decode(window.data), window.time_ms)

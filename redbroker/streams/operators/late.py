@@ -16,7 +16,10 @@ if TYPE_CHECKING:
 
 
 def count_late(task: TaskContext, operation: str, records: Records, is_late: Sequence[bool]) -> None:
-    """Count the records for which `is_late` is true, and warn about the first, with what has moved the stream time."""
+    """Count the records for which `is_late` is true, and log a warning about the first of them.
+
+    The warning also names what has moved the stream time so far that this record is late.
+    """
     if not any(is_late):
         return
     first_index = is_late.index(True)

@@ -81,12 +81,12 @@ class KeyContext:
         ctx.set_timer(ctx.timestamp_ms + 60_000)
         ctx.set_timer(ctx.clock_ms + 60_000, clock=True)
         """
-        self.timer = (min(int(due_ms), LATEST_MS),)
+        self.timer = (min(int(due_ms), LATEST_MS),)  # in a tuple, as for `cancel_timer`; a bare None means unchanged
         self.is_by_clock = clock
 
     def cancel_timer(self) -> None:
         """Remove the timer of this key, if it has one, so that `on_timer` is not called."""
-        self.timer = (None,)
+        self.timer = (None,)  # a tuple with the new due time, here none; a bare None would mean unchanged
         self.is_by_clock = False
 
 
@@ -143,7 +143,8 @@ class Process(Operator):
             stored = self._prepare_context(ctx, field, key, time_ms, now_ms, headers)
             function(key, value, ctx)
             self._save_context(ctx, field, stored)
-            if ctx.timer is not None and timers.next_due_ms <= due_ms:  # a late record has set it
+            # The function may have set a timer that is due already, for example for a late record.
+            if ctx.timer is not None and timers.next_due_ms <= due_ms:
                 while await self._call_timers(timers, due_ms, results, done_ms=due_ms):
                     pass
         await self.forward(Records.from_rows(results))
@@ -170,17 +171,17 @@ class Process(Operator):
     async def _call_timers(self, timers: Timers, now_ms: int, results: list[Row], done_ms: int = -1) -> bool:
         """Call `on_timer` for up to `DUE_MAX` timers that are due at `now_ms`, earliest first.
 
-        Return False if none was.
+        Return whether any timer was due. What the calls forward is added to `results`. If a call fails, its results and
+        its state are dropped, and the failure is reported, which can raise.
 
-        Its results are added to `results`. If a call fails, its results and its state are dropped, and the failure is
-        reported, which can raise. `done_ms` is the stream time up to which everything is done already, or -1. For later
-        operations, the results must not be earlier.
+        `done_ms` is the stream time up to which all due work is done already, or -1. Results get at least this stream
+        time, so that it does not go back for later operations.
         """
         due_timers = await timers.pop_due(now_ms, DUE_MAX)
         is_by_clock = timers is self._clock_timers
         if is_by_clock:
             done_ms = self._time.now_ms
-        if len(due_timers) == DUE_MAX:  # there can be millions, and the group waits for heartbeats
+        if len(due_timers) == DUE_MAX:  # millions can be due: let the event loop send the group's heartbeats
             await asyncio.sleep(0)
         self._batch.expect_results(self._name, len(due_timers))
         await self._store.load([field for _, field in due_timers])
@@ -194,7 +195,10 @@ class Process(Operator):
                 if self._on_timer is not None:
                     with treat_cancel_as_failure():
                         self._on_timer(key, ctx)
-                next_timer_ms = None if ctx.timer is None or ctx.is_by_clock != is_by_clock else ctx.timer[0]
+                # Only a new timer of the same kind, by the clock or by the stream time, can be compared with this one.
+                next_timer_ms = None
+                if ctx.timer is not None and ctx.is_by_clock == is_by_clock:
+                    [next_timer_ms] = ctx.timer  # None if it was cancelled
                 if next_timer_ms is not None and next_timer_ms <= due_ms:
                     raise ValueError(f"on_timer has set the timer {next_timer_ms} again, which would never end")
                 self._save_context(ctx, field, stored)

@@ -29,8 +29,9 @@ class Sessions(KeyWindows):
     ) -> tuple[list[Change], bool]:
         """Merge a record and the open sessions within its gap into one session, which replaces them in `windows`.
 
-        Return the changes as (window, new value, old value), in which replaced sessions are deleted, and whether the
-        record is late: then nothing changes.
+        Return the changes and whether the record is late. A change is (window, new value, old value); a replaced
+        session has the new value None. A record is late if the merged session would be closed already. Then nothing
+        changes.
         """
         encode, decode = self._value
         gap_ms = self._gap_ms
@@ -49,7 +50,7 @@ class Sessions(KeyWindows):
         for old_session in merged_sessions:
             aggregate = self._merge(key, aggregate, decode(old_session.data))
             if start_ms == end_ms:
-                old_aggregate = decode(old_session.data)  # the same session continues
+                old_aggregate = decode(old_session.data)  # same bounds as before: an update, not a replacement
             else:
                 changes.append((old_session, None, decode(old_session.data)))
         aggregate = self._update(key, value, aggregate)

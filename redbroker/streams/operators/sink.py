@@ -27,14 +27,17 @@ CREATED_MAX = 1_000
 
 
 class Sink(Operator):
-    """The end of a branch. The partition depends on the key, as for any producer. All windows of a key are in one.
+    """Sends records to a topic. The key decides the partition, as for any producer; all windows of a key go to one.
 
-    In an `internal` topic, each record has its stream time: see `stream_time.py`. The reader sorts by it. But this time
-    can go back, for example with live records of several tasks, and a change of a row must not pass the one before.
+    In an `internal` topic, each record carries its stream time, and the reading task sorts by it (`stream_time.py`).
+    But that time can go back, for example with live records of several tasks, and a change of a row must not be sorted
+    before the previous change. `Pipeline` sets two attributes for such a topic:
 
-    keeps_order   the reader takes the records in the order in which they are sent. `Pipeline` decides it
-    ahead_ms      how far a record can be ahead of later ones, as a pair is of records without a partner. For the
-                  reader, it has a stream time that is so much earlier: otherwise it would close their windows
+    `keeps_order` says that the reader must take the records in the order in which they are sent.
+
+    `ahead_ms` is how far the time of a record can be ahead of records that are sent later. For example, an outer join
+    sends pairs at once, and records without a partner only after its window. The stream time for the reader is reduced
+    by this much. Otherwise the early records would close the windows that the later ones need.
     """
 
     keeps_order = True
@@ -74,7 +77,11 @@ class Sink(Operator):
         self._outputs.add(self.topic, partitions, keys, values, records.times_ms, headers)
 
     def _build_internal_headers(self, records: Records) -> Sequence[Headers]:
-        """Return the headers for an internal topic: with stream time and sort time, if these are not the timestamps."""
+        """Return the headers for records of an internal topic, with two times added where they are not the timestamp.
+
+        The sort time decides in which order the reading task takes the records. The stream time decides which of its
+        windows close. It is reduced by `ahead_ms`, so that windows stay open for results that this task sends later.
+        """
         sort_times_ms = records.now_ms
         if self.keeps_order:
             sort_times_ms = self._outputs.assign_sort_times(self.topic, records.now_ms)

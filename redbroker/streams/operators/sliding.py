@@ -101,7 +101,8 @@ class Addition:
     def add(self) -> None:
         """Add the record to all windows that contain its time, and create those that it makes necessary.
 
-        These are the window after the previous record, the window that ends at this record, and the window after it.
+        Up to three windows are created: the one that begins 1 ms after the previous record, the one that ends at this
+        record, and the one that begins 1 ms after this record. The `time_ms` of a window is that of its latest record.
         """
         windows = self._windows
         time_ms = self._time_ms
@@ -111,36 +112,39 @@ class Addition:
         previous_ms: int | None = None  # the time of the record before it
         for start_ms in sorted(windows, reverse=True):
             window = windows[start_ms]
-            if start_ms > time_ms:
+            if start_ms > time_ms:  # the window begins after the record
                 continue
-            if start_ms + size_ms < time_ms:
+            if start_ms + size_ms < time_ms:  # the window ends before the record, and so do all that are left
                 if start_ms >= time_ms - 2 * size_ms:
                     window_before = window
                     previous_ms = window.time_ms
                 break
             self._add_to_window(start_ms, window)
-            if start_ms + size_ms > time_ms:
+            if start_ms + size_ms > time_ms:  # the window ends after the record
                 window_with_later = window_with_later or window
-            elif window.time_ms < time_ms:
+            elif window.time_ms < time_ms:  # it ends exactly at the record, and had only earlier ones
                 previous_ms = window.time_ms
             else:
-                return  # there was a record with this time
+                return  # an earlier record had the same time, and has created the same windows
+        # Create the window that begins just after the previous record, if this record is in it.
         if previous_ms is not None and previous_ms + 1 not in windows and previous_ms + 1 + size_ms >= time_ms:
             self._add_to_window(previous_ms + 1, base=None)
+        # Create the window that ends at this record.
         if time_ms - size_ms not in windows:
             has_records = previous_ms is not None and time_ms - size_ms <= previous_ms
             self._add_to_window(time_ms - size_ms, window_before if has_records else None)
         self._create_window_after(window_with_later)
 
     def add_early(self) -> None:
-        """Add a record whose time is less than the size of a window.
+        """Add a record from the first moments of 1970: one whose time is less than the size of a window.
 
-        Windows cannot begin before 0. So the one that begins there has all records up to its end.
+        The window that ends at such a record would begin before 0, which is not allowed. The window that begins at 0
+        takes its place, and collects all records up to its end. The `time_ms` of a window is that of its latest record.
         """
         windows = self._windows
         time_ms = self._time_ms
         first_window = windows.get(0)
-        window_with_later = None
+        window_with_later = None  # contains the records that follow this one, if there are any
         for start_ms in sorted(windows):
             if 0 < start_ms <= time_ms:
                 window_with_later = windows[start_ms]
@@ -148,6 +152,7 @@ class Addition:
         if window_with_later is None and first_window is not None and first_window.time_ms > time_ms:
             window_with_later = first_window
         self._create_window_after(window_with_later)
+        # Create the window that begins just after the previous record.
         if first_window is not None and first_window.time_ms < time_ms and first_window.time_ms + 1 not in windows:
             self._add_to_window(first_window.time_ms + 1, base=None)
         self._add_to_window(start_ms=0, base=first_window)
@@ -171,7 +176,11 @@ class Addition:
         self.changes.append((window, aggregate, self._operator.decode_aggregate(old_window)))
 
     def _create_window_after(self, window_with_later: KeyWindow | None) -> None:
-        """Create the window just after the record, if it is missing and `window_with_later` has later records."""
+        """Create the window that begins 1 ms after the record, if it is missing and would not be empty.
+
+        `window_with_later` is an existing window that may have records after this one. The new window gets its
+        aggregate.
+        """
         start_ms = self._time_ms + 1
         if (
             start_ms not in self._windows

@@ -76,7 +76,7 @@ class KeyRecords:
             positions.sort()
             self._positions = positions
         if positions and first_ms <= positions[0][0] and positions[-1][0] <= last_ms:
-            return positions
+            return positions  # all are in the range
         start = bisect_left(positions, (first_ms,))
         end = bisect_left(positions, (last_ms + 1,))
         return positions[start:end]
@@ -106,12 +106,12 @@ class KeyRecords:
 class Side:
     """One of the two streams.
 
-    before_ms, after_ms   where the partners of its records are
-    is_outer              its records come out even if they have no partner
+    before_ms, after_ms   how long before and after one of its records a partner can be
+    is_outer              its records have a result even if they find no partner
     join                  `join(key, own value, value of the other side)`
     latest_ms             the largest time of its records, but not after the stream time
     last_start            the start of the window that the batch has added to last
-    split_starts          the starts of the windows in which a key has parts
+    split_starts          the starts of the windows in which the records of a key are split into several fields
     """
 
     def __init__(
@@ -211,8 +211,9 @@ class StreamJoin(Operator):
     async def _process(self, sides: Iterable[Side], records: Records) -> None:
         """Join each record with those stored on the other side, store it for later partners, and forward the results.
 
-        `sides` has the side of each record. A record of an outer side without a partner comes out at once if no partner
-        can follow, and otherwise when its timer is due. The loop runs for each record, so it makes few calls.
+        `sides` has the side of each record. If a record of an outer side finds no partner, it is joined with None: at
+        once if its join window is over, and otherwise when its timer is due. The loop runs for each record, so it makes
+        few calls.
         """
         fields: list[Any] = list(map(self._key.encode, records.keys))
         sides = list(islice(sides, len(fields)))
@@ -221,7 +222,7 @@ class StreamJoin(Operator):
         late = list["Row"]()
         skipped_count = 0
         expect_results = self._task.batch.expect_results
-        next_yield_count = DUE_MAX
+        next_yield_count = DUE_MAX  # the number of results after which the event loop may run other tasks
         for side, field, key, value, time_ms, headers, now_ms in zip(
             sides, fields, records.keys, records.values, records.times_ms, records.headers, records.now_ms, strict=False
         ):
@@ -241,8 +242,9 @@ class StreamJoin(Operator):
             first_ms = time_ms - side.before_ms
             last_ms = time_ms + side.after_ms
             other_cutoff_ms = other.latest_ms - self._kept_ms  # its records up to here are forgotten
+            # A record is late if some of its partners may be forgotten, or if it is too old to be kept for later ones.
             if first_ms < other_cutoff_ms or time_ms < side.latest_ms - self._kept_ms:
-                late.append((key, value, time_ms, headers, now_ms))  # partners are forgotten, or will not find it
+                late.append((key, value, time_ms, headers, now_ms))
             partners = self._match_partners(other, field, max(first_ms, other_cutoff_ms + 1), last_ms)
             if partners:
                 expect_results(self._name, len(partners))
@@ -254,11 +256,11 @@ class StreamJoin(Operator):
                 joined = side.join(key, own_value, other.value.decode(partner))
                 results.append((key, joined, max(time_ms, other_ms), headers, now_ms))
             is_unmatched = side.is_outer and not partners
-            if is_unmatched and last_ms < now_ms:
+            if is_unmatched and last_ms < now_ms:  # its join window is over
                 own_value = value if is_immutable else side.value.decode(data)
                 results.append((key, side.join(key, own_value, None), time_ms, headers, now_ms))
                 is_unmatched = False
-            if time_ms > side.latest_ms:
+            if time_ms > side.latest_ms:  # move `latest_ms` forward, but not beyond the stream time
                 side.latest_ms = time_ms if time_ms <= now_ms else max(side.latest_ms, now_ms)
             if is_unmatched or time_ms > side.latest_ms - self._kept_ms:
                 self._store_record(side, field, time_ms, is_unmatched, data)
@@ -287,7 +289,8 @@ class StreamJoin(Operator):
     async def _load(self, sides: Sequence[Side], fields: Sequence[Any], times_ms: Sequence[int]) -> None:
         """Read the stored records of both sides that a batch can meet or change.
 
-        Windows that this process has created need no request.
+        Records are stored in fixed windows of `_size_ms`. `_reach_ms` has the distances from a record's time at which
+        it can use one. Windows that this process has created are in memory already, and need no request to Redis.
         """
         self._used_records.clear()  # a batch may have failed
         self._grown_parts.clear()
@@ -305,9 +308,11 @@ class StreamJoin(Operator):
                     await self._load_parts(side, window, zip(sides, fields, times_ms, strict=True))
 
     async def _load_parts(self, side: Side, window: Window, batch: Iterable[tuple[Side, Any, int]]) -> None:
-        """Read the parts of split keys in one window of `side` that each (side, field, time) of a batch needs.
+        """Read from Redis the parts of busy keys that a batch needs in one window of `side`.
 
-        A record of this side needs the part that it is added to. One of the other side needs those with its partners.
+        The records of a busy key are split by time into several fields, its parts. `batch` has (side, field, time) for
+        each record. A record of this side needs the part that it is added to. A record of the other side needs the
+        parts that can have its partners.
         """
         oldest_ms = side.latest_ms - self._kept_ms + 1
         ranges = []
@@ -315,7 +320,7 @@ class StreamJoin(Operator):
             if field is None or not parts.is_index(window.get(field)):
                 continue
             if record_side is side:
-                ranges.append((field, time_ms + 1, time_ms))
+                ranges.append((field, time_ms + 1, time_ms))  # this reversed range selects the part for a new entry
             else:
                 first_ms = max(time_ms - record_side.before_ms, oldest_ms)
                 ranges.append((field, first_ms, time_ms + record_side.after_ms))
@@ -324,7 +329,9 @@ class StreamJoin(Operator):
     async def _load_latest(self) -> None:
         """Set `latest_ms` and `split_starts` of both sides from the store.
 
-        The largest time of a side hides its older records, as in Kafka Streams.
+        The stored value is the largest record time of the side (-1 before its first record), followed by the starts of
+        its windows with split keys. As in Kafka Streams, records that are too far behind this largest time are not
+        joined any more.
         """
         await self._latest_times.load((b"left", b"right"))
         for side in self._left, self._right:
@@ -337,7 +344,8 @@ class StreamJoin(Operator):
     def _store_latest(self, side: Side) -> None:
         """Store the largest time of a side, followed by the starts of its windows with split keys.
 
-        Version 0.7 expects only the time. So it stops before its first record while a key has parts.
+        RedBroker 0.7 cannot read split keys. It expects only the time in this value, so after a downgrade the starts
+        make it fail before its first record, and not misread the state.
         """
         self._latest_times.put(side.field, b"".join(map(TIME.pack, (side.latest_ms, *side.split_starts))))
 
@@ -371,6 +379,9 @@ class StreamJoin(Operator):
         """Store a record for later partners, and set when its window can be deleted.
 
         If it `is_unmatched`, it also gets a timer for its result without a partner.
+
+        Records are stored in fixed windows, in one hash field per key. The field of a busy key is an index, which
+        points to several fields with the records: its parts.
         """
         start = self._compute_window_start(time_ms)
         window = side.windows.get_window(start)
@@ -381,6 +392,7 @@ class StreamJoin(Operator):
         else:
             part = field
             if stored[FLAG_OFFSET] >= TO_VALUES:  # `is_index`, without a call
+                # This reversed range selects the one part in which a new entry belongs.
                 part = parts.find_parts(window, field, time_ms + 1, time_ms)[0]
             records = self._used_records.get((window, part)) or self._open_records(window, part)
             records.add(entry, time_ms)
@@ -430,6 +442,7 @@ class StreamJoin(Operator):
             behind_ms = now_ms - side.latest_ms
             while (start := await side.windows.pop_due_start(now_ms)) is not None:
                 expiry_ms = start + self._size_ms + self._needed_ms
+                # The window is deleted only when the time of its own side has reached the expiry, too.
                 if expiry_ms + behind_ms <= now_ms:
                     side.windows.drop(start)
                     if start in side.split_starts:
@@ -440,9 +453,10 @@ class StreamJoin(Operator):
         return False
 
     async def _emit_unmatched(self, now_ms: int, results: list[Row]) -> bool:
-        """Add results for up to `DUE_MAX` records whose wait for a partner has ended, earliest first.
+        """Join up to `DUE_MAX` records with None, because their wait for a partner has ended, earliest first.
 
-        Return False if none was due.
+        The results are added to `results`. Return whether any timer was due. The member of a timer has the time, side
+        and key of its record, by which the record is found in the stored windows.
         """
         due_timers = await self._unmatched_timers.pop_due(now_ms, DUE_MAX)
         due_members = sorted(member for _, member in due_timers)

@@ -35,9 +35,10 @@ class Change(NamedTuple):
 
 
 def make_change_serde(value: Serde) -> Serde:
-    """Return the serde of changes: the size of the new value or -1, the new value, and the old one if there is one.
+    """Return the serde for a `Change`: the new and the old value of a row.
 
-    A zero byte comes before the old value, so that an empty one differs from none.
+    The encoding is the length of the new value (-1 for None), and the new value. If there is an old value, a zero byte
+    and the old value follow. The zero byte distinguishes an empty old value from None.
     """
 
     def encode(change: Change) -> bytes:
@@ -59,9 +60,10 @@ def make_change_serde(value: Serde) -> Serde:
 def make_regrouper(group: Callable[[Any, Any], Any], rows: Serde | None) -> Callable[[Records], Records]:
     """Return a function that turns changes of a table into changes of groups, whose keys are `group(key, row)`.
 
-    A row that moves gives two changes. Rows whose group is None are skipped.
+    A row that moves to another group gives two changes: it leaves one group, and joins the other.
+    Rows whose group is None are skipped.
 
-    rows   encodes the keys of the table, if each change must name its row in a header
+    `rows` is the serde of the table's keys, or None. With it, each change gets a `ROW` header with the key of its row.
     """
 
     def regroup(records: Records) -> Records:

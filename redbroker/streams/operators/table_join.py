@@ -77,9 +77,8 @@ class TableJoin(Operator):
             await other_view.look_up_with_times(records),
             strict=True,
         ):
-            are_forwarded.append(
-                other_row is not None or (keeps_unmatched and (new_row is not None or old_row is not None))
-            )
+            has_own_row = new_row is not None or old_row is not None
+            are_forwarded.append(other_row is not None or (keeps_unmatched and has_own_row))
             other_value = None if other_row is None else other_row.value
             old_values.append(join(key, old_row, copy_if_mutable(other_value)))
             new_values.append(join(key, new_row, other_value))

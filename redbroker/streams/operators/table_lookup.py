@@ -36,7 +36,8 @@ class TableLookup(Operator):
     async def ignore(self, records: Records) -> None:
         """Do nothing with changes of the table.
 
-        The connection only puts the table into the same task, which processes its topics in the order of time.
+        The table is connected to this operator only so that the table and the stream are in the same task, which
+        processes the records of both in the order of time.
         """
 
     async def process(self, records: Records) -> None:

@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 
 
 class TableSource(Operator):
-    """Receives records, or the changes of a table that has no store.
+    """Stores the latest value of each key. It receives records, or the changes of a table that has no store.
 
-    The last record of a key counts, whatever its timestamp, as in Kafka. Records without a key are skipped. Without
-    `with_old`, the values before are not read.
+    The last record of a key counts, whatever its timestamp, as in Kafka. Records without a key are skipped. The
+    previous value of a key is read and forwarded only if `with_old` is set.
     """
 
     def __init__(self, task: TaskContext, store: str, key: Serde, value: Serde, with_old: bool) -> None:

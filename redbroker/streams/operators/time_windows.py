@@ -28,7 +28,10 @@ DELETED_MAX = 1_000
 
 
 class TimeWindowAggregate(Operator):
-    """What both ways to emit results have in common."""
+    """The base class for aggregates of tumbling and hopping windows.
+
+    `TimeWindowUpdates` forwards each change, and `FinalTimeWindows` only the result of a closed window.
+    """
 
     def __init__(self, task: TaskContext, aggregation: Aggregation, windows: TimeWindows) -> None:
         super().__init__()
@@ -56,6 +59,7 @@ class TimeWindowAggregate(Operator):
         if not records.keys:
             return
         self._batch.expect_results(self._name, len(records.keys) * self.windows.size_ms // self.windows.advance_ms)
+        # One item for each pair of a record and one of its windows: the window's start, and the record's index.
         starts, indexes = self.windows.starts(records.times_ms)
         last_closed_starts = self.windows.closed(records.now_ms)
         on_time = [start > last_closed_starts[index] for start, index in zip(starts, indexes, strict=True)]
@@ -112,7 +116,7 @@ class TimeWindowUpdates(TimeWindowAggregate):
         new_values = []
         new_times_ms = []
         for start, index in zip(starts, indexes, strict=True):
-            window = windows[start][0]
+            window, _ = windows[start]
             field = fields[index]
             time_ms = times_ms[index]
             stored = window.get(field)

@@ -58,6 +58,7 @@ class VersionedTable(Operator):
             old_row = self._store.get(field)
             old_values.append(old_row and self._value.decode(old_row[TIME.size :]))
             self._store.put(field, None if data is None else TIME.pack(time_ms) + data)
+            # A deleted row gets a timer that removes its history later. A new value cancels that timer.
             self._deletion_timers.put(field, time_ms + self._kept_ms if data is None else None)
         await self._save_history(had_parts)
         count_late(self._task, self._name, records, [is_latest is None for is_latest in outcomes])
@@ -83,7 +84,10 @@ class VersionedTable(Operator):
         return bool(due_fields)
 
     async def _save_history(self, had_parts: bool) -> None:
-        """Store the history, and keep version 0.7 from running for as long as a row has parts: it cannot read them."""
+        """Store the history, and block RedBroker 0.7 for as long as the history of a row is split into parts.
+
+        That version cannot read parts, so after a downgrade it must stop. `had_parts` is `has_parts` before the batch.
+        """
         await self._history.save()
         if self._history.has_parts != had_parts:
             self._deletion_timers.set_old_version_barrier(is_set=self._history.has_parts)

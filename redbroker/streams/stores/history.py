@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 
 LATEST_FIELD = b"latest"
+ROW_PREFIX = b"="
+"""The field of a row is this and its key, so that it cannot be `LATEST_FIELD`."""
 DECODED_BYTES = 8 << 20
 """From so much memory on, only the rows of the current batch stay decoded."""
 ROW_BYTES = 400
@@ -28,9 +30,9 @@ VERSION_BYTES = 80
 
 
 def pack_version(time_ms: int, data: bytes | None) -> bytes:
-    """Encode one version of a row for Redis.
+    """Encode one version of a row for Redis: a header with its time, a flag and its length, and then `data`.
 
-    Its flag says whether the row exists then: `data` is None if it is deleted.
+    `data` is None if the row is deleted in this version. The flag is set if the row exists.
     """
     return ENTRY_HEADER.pack(time_ms, data is not None, len(data or b"")) + (data or b"")
 
@@ -86,9 +88,9 @@ class Versions:
         del self.times_ms[:count], self._packed[:count]
 
     def encode(self) -> bytes | None:
-        """Encode the current versions as the value of their field, keep it in `stored`, and return it.
+        """Encode the versions as the value of their hash field, set `stored` to it, and return it.
 
-        None if empty.
+        The value is None if there are no versions.
         """
         self.stored = b"".join(self._packed) or None
         return self.stored
@@ -97,8 +99,8 @@ class Versions:
 class History:
     """The versions of all rows of a table, which are kept for `kept_ms`.
 
-    `latest_ms` is the largest time that the table has seen. If tasks upstream are behind, their records may ask for
-    earlier rows. The stream time shows how far they are.
+    `latest_ms` is the largest record time that the table has seen. `kept_ms` counts back from it, or from the stream
+    time if tasks upstream are behind: their records may still ask for earlier versions.
     """
 
     def __init__(self, store: Store, kept_ms: int, time: StreamTime) -> None:
@@ -108,12 +110,15 @@ class History:
         self.latest_ms = -1
         self._split_row_count = 0
         self._decoded: dict[bytes, Versions] = {}  # by field
-        self._decoded_bytes = 0  # that they need at most
+        self._decoded_bytes = 0  # an upper bound for the memory of `_decoded`
         self._changed: dict[bytes, tuple[bytes, int]] = {}  # by field: its row, and one of its times
 
     @property
     def _cutoff_ms(self) -> int:
-        """Versions that another one has replaced before this time are deleted."""
+        """The oldest time for which the history is kept. Versions that were replaced before it are deleted.
+
+        If tasks upstream are behind, their records may ask for older versions, so the stream time limits the cutoff.
+        """
         has_tasks_upstream = self._time.limit_ms < math.inf
         reached_ms = min(self.latest_ms, self._time.now_ms) if has_tasks_upstream else self.latest_ms
         return reached_ms - self._kept_ms
@@ -124,7 +129,7 @@ class History:
         Call it before the other methods, and `save` after them. It drops what a failed batch has changed, and shrinks
         the cache of decoded rows if that is too large.
         """
-        row_fields = {b"=" + field for field in set(fields) if field is not None}
+        row_fields = {ROW_PREFIX + field for field in set(fields) if field is not None}
         for field in self._changed:  # by a batch that has failed
             del self._decoded[field]
         self._changed.clear()
@@ -132,14 +137,14 @@ class History:
             self._decoded = {field: self._decoded[field] for field in self._decoded.keys() & row_fields}
             self._decoded_bytes = sum(versions.nbytes for versions in self._decoded.values())
         await self._store.load([LATEST_FIELD, *row_fields])
+        # This field has the latest time, and the number of rows whose versions are split into several fields (parts).
         stored = self._store.get(LATEST_FIELD) or TIME.pack(-1)
         [self.latest_ms] = TIME.unpack_from(stored)
         self._split_row_count = int(stored[TIME.size :] or 0)
         if not self._split_row_count:
             return
-        split_rows = {
-            row[1:]: row for row in row_fields if parts.is_index(self._store.get(row))
-        }  # by field without "="
+        # The fields of the split rows, by their key without `ROW_PREFIX`.
+        split_rows = {row[1:]: row for row in row_fields if parts.is_index(self._store.get(row))}
         if not split_rows:
             return
         ranges: list[tuple[bytes, float, float]] = []
@@ -156,6 +161,7 @@ class History:
 
     def _find_part(self, row: bytes, time_ms: float = math.inf) -> bytes:
         """Return the field with the version of a row at a time; by default, with its latest version."""
+        # This reversed range selects exactly one field: the row's own, or one of its parts if the row is split.
         return parts.find_parts(self._store, row, time_ms + 1, time_ms)[0]
 
     def _get_versions(self, field: bytes) -> Versions:
@@ -173,7 +179,7 @@ class History:
 
         The latest version is returned however old it is.
         """
-        row = b"=" + field
+        row = ROW_PREFIX + field
         is_too_old = time_ms < self._cutoff_ms
         part = row
         if self._split_row_count:
@@ -194,10 +200,11 @@ class History:
             return None
         if time_ms > self.latest_ms and now_ms > self.latest_ms:
             self.latest_ms = min(time_ms, now_ms)  # a record from the future must not make the others too old
-        row = b"=" + field
-        if row not in self._decoded and self._store.get(row) is None:
+        row = ROW_PREFIX + field
+        if row not in self._decoded and self._store.get(row) is None:  # the first version of this row
             self._store.put(row, pack_version(time_ms, data))
             return True
+        # The versions of a busy row are split into several fields, its parts. Any other row is its own only part.
         part = self._find_part(row, time_ms) if self._split_row_count else row
         versions = self._get_versions(part)
         is_latest_in_part = versions.set(time_ms, data)
@@ -210,14 +217,17 @@ class History:
 
     async def forget_deleted(self, field: bytes) -> None:
         """Remove all versions of a row if its latest version is a deletion."""
-        row = b"=" + field
+        row = ROW_PREFIX + field
         versions = self._get_versions(self._find_part(row))
         if versions.times_ms and versions.get_value(-1) is None:
             await self._delete_parts_before(row, math.inf)
             self._store.put(row, None)
 
     async def _delete_parts_before(self, row: bytes, time_ms: float) -> None:
-        """Delete the parts of a split row before the one that has `time_ms`."""
+        """Delete the parts of a row that come before the part with `time_ms`, if the row is split into parts.
+
+        If only one part is left, the row is stored in a single field again, and no longer counts as split.
+        """
         if parts.is_index(self._store.get(row)):
             await parts.delete_parts_before(self._store, row, time_ms)
             if not parts.is_index(self._store.get(row)):

@@ -26,7 +26,11 @@ class PositionedHeaders(list[tuple[str, bytes | None]]):
 
 
 def assign_positions(records: Records, positions: Iterable[int]) -> Records:
-    """Return the records with headers that carry these positions in the batch."""
+    """Return the records with headers that carry these positions in the batch.
+
+    A position says when a record would be processed if the batch were processed one by one. It is an attribute of the
+    list of headers, because operators pass that list on to their results.
+    """
     header_column = list(map(PositionedHeaders, records.headers))
     for headers, position in zip(header_column, positions, strict=True):
         headers.position = position
@@ -80,19 +84,20 @@ class JournalView(View):
     async def look_up(self, records: Records) -> list[Any]:
         """Return the value of the row for each record, as it was at the record's position in the batch."""
         if self._journal.positions:
-            return await View.look_up(self, records)  # it calls `look_up_with_times`
+            return await View.look_up(self, records)  # the default, which uses `look_up_with_times` of this class
         return await self._view.look_up(records)
 
     async def look_up_with_times(self, records: Records) -> list[TimedValue | None]:
         """Return the value and time of the row for each record, as they were at the record's position in the batch.
 
-        All changes of the batch are undone, and then made again between the reads. At the end, the stores are as
-        before.
+        The batch has changed the table already. So all its changes are undone in memory, and then made again in the
+        order of their positions, with each read at its place between them. At the end, all changes are applied again.
         """
         change_positions = self._journal.positions
         if not change_positions:
             return await self._view.look_up_with_times(records)
         written = self._journal.written
+        # `written` is a flat list. Each change has the dict of its store, a field, the old value and the new value.
         store_values = written[0::ITEMS_PER_WRITE]
         fields = written[1::ITEMS_PER_WRITE]
         old_values = written[2::ITEMS_PER_WRITE]
@@ -100,7 +105,7 @@ class JournalView(View):
         undone = sorted(range(len(change_positions)), key=change_positions.__getitem__)
         undone.reverse()  # the indexes of the changes, latest first
         for change in undone:
-            if old_values[change] is MISSING:
+            if old_values[change] is MISSING:  # the field was not in memory
                 del store_values[change][fields[change]]
             else:
                 store_values[change][fields[change]] = old_values[change]

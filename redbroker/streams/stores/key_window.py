@@ -44,7 +44,10 @@ class KeyWindow:
         self.packed = packed
 
     def pack(self) -> bytes:
-        """Encode the window for Redis, and keep the result in `packed`. So the window must not change any more."""
+        """Encode the window for Redis, cache the result in `packed`, and return it.
+
+        The window must not be changed afterwards, because the cached bytes would be stored instead of the change.
+        """
         assert self.data is not None
         header = WINDOW_HEADER.pack(self.start_ms, self.end_ms, self.time_ms, self.is_emitted, len(self.data))
         self.packed = header + self.data

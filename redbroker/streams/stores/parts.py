@@ -48,20 +48,25 @@ def is_index(data: bytes | None) -> bool:
 @lru_cache(maxsize=256)
 def _decode_index(index: bytes) -> tuple[Sequence[int], Sequence[int], Sequence[bytes]]:
     """Decode an index into three columns: the first time, the flag and the field of each part."""
-    times_ms, flags, _, fields = zip(*POINTER.iter_unpack(index[:-1]), strict=True)
+    times_ms, flags, _, fields = zip(*POINTER.iter_unpack(index[: -len(INDEX_END)]), strict=True)
     return times_ms, flags, fields
 
 
 def find_parts(store: Store, field: bytes, first_ms: float, last_ms: float) -> list[bytes]:
-    """Return the fields that have the entries of a key between two times, earliest first. Call `load_parts` before.
+    """Return the hash fields that have the entries of a key from `first_ms` to `last_ms`, earliest first.
 
-    For a key without parts, that is its own `field`. An index that is not loaded is returned in place of its parts.
-    From `time_ms + 1` to `time_ms`, there is exactly one field: that in which a new entry of this time belongs.
+    Most keys have all entries in their own `field`. The field of a busy key is an index, which points to parts: fields
+    with the entries of a time range, or further indexes. Call `load_parts` first: a field that is not loaded is
+    returned as it is, even if it is an index.
+
+    The reversed range from `time_ms + 1` to `time_ms` gives exactly one field: that in which a new entry of this time
+    belongs.
     """
     data = store.get(field) if store.is_loaded(field) else None
     if data is None or not is_index(data):
         return [field]
     times_ms, _, fields = _decode_index(data)
+    # `times_ms` has the first time of each part. `lo=1`, because the first part also has all earlier times.
     start = bisect_left(times_ms, first_ms, lo=1) - 1
     end = bisect_right(times_ms, last_ms, lo=1)
     part_fields = []
@@ -83,10 +88,10 @@ async def load_parts(store: Store, ranges: Sequence[tuple[bytes, float, float]])
 
 
 def split_if_large(store: Store, field: bytes, time_ms: int) -> bool:
-    """Split what has become too large after a key has got an entry of this time. Return whether the key has parts.
+    """Split the fields of a key that have become too large after it has got an entry with the time `time_ms`.
 
-    If the key's own field is split, its entries move to parts with random fields, and it becomes their index. That is
-    repeated while this index is itself too large.
+    Return whether the key is split now. If the key's own field is too large, its entries move to new fields with random
+    names (parts), and it becomes an index of pointers to these. That is repeated while this index is itself too large.
     """
     max_bytes = PART_BYTES if is_index(store.get(field)) else WHOLE_BYTES
     while pointers := _split_field(store, field, time_ms, max_bytes, first_part_field=os.urandom(FIELD_BYTES)):
@@ -96,7 +101,9 @@ def split_if_large(store: Store, field: bytes, time_ms: int) -> bool:
 
 
 def _split_field(store: Store, field: bytes, time_ms: int, max_bytes: int, first_part_field: bytes) -> bytes:
-    """Store the entries of a field in several parts if it is too large, and return the pointers to these, or b"".
+    """Store the entries of a field in several smaller fields (parts) if it is too large.
+
+    Return the index entries that point to these parts, or b"" if the field was not split.
 
     The first part is stored in `first_part_field`, the others in random fields. If the field is an index, its part for
     `time_ms` is split first, which can make the index itself too large.
@@ -118,7 +125,7 @@ def _split_field(store: Store, field: bytes, time_ms: int, max_bytes: int, first
     entries = _split_into_entries(data, end=len(data) - len(suffix))
     if len(entries) <= UNDIVIDED_ENTRIES_MAX:
         return b""
-    entries.sort(key=TIME.unpack_from)  # those of one time stay in their order
+    entries.sort(key=TIME.unpack_from)  # by time; entries with equal times keep their order
     entries_per_full_part = max(UNDIVIDED_ENTRIES_MAX, len(entries) * PART_BYTES // len(data))
     pointers = []
     part_field = first_part_field

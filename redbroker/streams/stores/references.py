@@ -49,9 +49,11 @@ class References:
     async def read(self, foreign_key: bytes, after: Reference, max_count: int) -> list[Reference]:
         """Return the next references to a foreign key, sorted, from Redis and from the changes that are not stored yet.
 
-        For the first ones, pass `after=(-1, b"")`.
+        A reference is (hash of the referring row, its identity), and the hash is its score in Redis. At most
+        `max_count` references are returned, all greater than `after`. For the first page, pass `after=(-1, b"")`.
         """
         pending = dict(self._pending.get(foreign_key, {}))  # Redis may not have these when it runs the command
+        # Read extra members: pending changes replace some, and those with the hash of `after` may come again.
         limit = max_count + len(pending) + HASH_COLLISIONS_MAX
         key = self._get_redis_key(foreign_key)
         after_digest, _ = after

@@ -22,7 +22,7 @@ class State(Protocol):
         """Undo the changes of a batch that has failed."""
 
     def save(self, changes: Changes) -> None:
-        """Add all accepted changes to a commit. Redis has stored the commit before it."""
+        """Add all accepted changes to a commit. It is called only after Redis has stored the previous commit."""
 
     def saved(self) -> None:
         """Note that Redis has stored the last commit."""

@@ -66,7 +66,8 @@ class Store:
         """Set a value in memory, or delete it with None. The old value is kept, in case the batch is rolled back."""
         if key not in self._undo:
             self._undo[key] = self.values.get(key, MISSING)
-        if self._reads.written is not None:  # a `Journal` records the changes
+        # While a `Journal` records changes, add four items to its flat list: the dict, key, old value and new value.
+        if self._reads.written is not None:
             self._reads.written += self.values, key, self.values.get(key, MISSING), value
         self.values[key] = value
 
@@ -104,7 +105,7 @@ class Store:
         self._sent = self._changed
         self._changed = set()
         if self._reads.has_too_many([self.values]):
-            # No batch is being processed now, so only Redis must know the others.
+            # No batch is being processed now, so all other values are in Redis, and can be read again from there.
             self._is_complete = False
             self.values = {key: self.values[key] for key in self._sent}
 

@@ -54,15 +54,19 @@ class Timers:
             heapq.heappush(self._heap, (time_ms, member))
 
     def set_old_version_barrier(self, is_set: bool) -> None:
-        """Add or remove a member that stops version 0.7 before its first record, because it cannot read the score -inf.
+        """Add or remove a special member that keeps RedBroker 0.7 from running on state that it cannot read.
 
-        The member is never due: in memory, its time is infinite.
+        The member is stored with the score -inf. Version 0.7 cannot parse that, so it stops before its first record. In
+        memory, the time of the member is +infinity, so it is never due.
         """
         self.put(OLD_VERSION_BARRIER, BARRIER_TIME if is_set else None)
 
     @property
     def next_due_ms(self) -> float:
-        """The stream time before which no timer is due. It can be earlier than the first timer."""
+        """The stream time before which no timer is due. It can be earlier than the first timer.
+
+        All timers up to the horizon are in memory. Any time after it may have a timer that only Redis knows.
+        """
         first_cached_ms = self._heap[0][0] if self._heap else math.inf
         horizon_ms, _ = self._horizon
         return min(first_cached_ms, horizon_ms)
@@ -80,6 +84,7 @@ class Timers:
         due_timers: list[tuple[int, bytes]] = []
         while len(due_timers) < max_count:
             heap = self._heap
+            # Timers and the horizon are (time, member). After the horizon, Redis may have an earlier timer.
             if heap and heap[0][0] <= now_ms and heap[0] <= self._horizon:
                 time_ms, member = heapq.heappop(heap)
                 if self._times.get(member) == time_ms:  # otherwise the timer was moved or deleted since
@@ -92,12 +97,13 @@ class Timers:
         return due_timers
 
     async def _load_more(self) -> None:
-        """Read the next timers from Redis into memory, and move the horizon to the last of them.
+        """Read the next timers from Redis into memory, and move the horizon, up to which all timers are in memory.
 
-        Redis may still have some that were due before. These are in `_times`, and do not count.
+        Redis may still have timers that were moved or deleted here, because these changes are not committed yet. What
+        `_times` has for them wins, and the read is larger by their number.
         """
         limit = self._read_count + len(self._changed) + len(self._sent) + len(self._undo)
-        min_score = str(max(self._horizon[0], -(1 << 64)))  # after `OLD_VERSION_BARRIER`
+        min_score = str(max(self._horizon[0], -(1 << 64)))  # finite, to skip `OLD_VERSION_BARRIER` at -inf
         reply = await self._reads.call(
             self._key, "ZRANGEBYSCORE", self._key, min_score, "+inf", "WITHSCORES", "LIMIT", 0, limit
         )
@@ -108,7 +114,8 @@ class Timers:
                 heapq.heappush(self._heap, (time_ms, member))
         old_horizon = self._horizon
         self._horizon = timers[-1] if len(timers) == limit else (math.inf, b"")
-        if self._read_count < CACHED_TIMERS_MAX or self._horizon == old_horizon:  # many timers can have the same time
+        # Read more next time. Beyond the maximum, only if the horizon is stuck because many timers have the same time.
+        if self._read_count < CACHED_TIMERS_MAX or self._horizon == old_horizon:
             self._read_count *= 4
 
     # --- batches and commits: see `State` ------------------------------------------------------------------------
@@ -139,7 +146,7 @@ class Timers:
             if time_ms is None:
                 deleted.append(member)
             else:
-                score = b"-inf" if time_ms is BARRIER_TIME else time_ms
+                score = b"-inf" if time_ms is BARRIER_TIME else time_ms  # see `set_old_version_barrier`
                 scores_and_members += score, member
         if scores_and_members:
             changes.add("ZADD", self._key, scores_and_members, step=2)
@@ -159,9 +166,10 @@ class Timers:
             self._shrink_cache(unsaved)
 
     def _shrink_cache(self, unsaved: set[bytes]) -> None:
-        """Move the horizon back to the first `CACHED_TIMERS_MAX` timers, and drop later ones from memory.
+        """Keep only the first `CACHED_TIMERS_MAX` timers in memory; later ones are read from Redis again when needed.
 
-        Deletions and the `unsaved` members stay, because Redis may not have them.
+        The horizon, up to which all timers are in memory, moves back accordingly. Deletions (time None) and the
+        `unsaved` members stay in memory, because Redis may not have them.
         """
         timers = sorted((time_ms, member) for member, time_ms in self._times.items() if time_ms is not None)
         if len(timers) >= CACHED_TIMERS_MAX:

@@ -47,7 +47,8 @@ class Window(Store):
     async def take(self, max_count: int) -> list[Entry]:
         """Remove and return up to `max_count` keys and values, in the order of the keys. Fewer means that none is left.
 
-        If another process has collected more than `SORTED_MAX` keys, only those of each call are sorted.
+        To sort the keys, the first call reads the whole hash, unless it is in memory already. A hash with more than
+        `SORTED_MAX` keys is read in random chunks instead, and only each chunk is sorted.
         """
         if self._remaining_keys is None:
             if not self._is_complete and await self._reads.call(self._key, "HLEN", self._key) <= SORTED_MAX:
@@ -75,7 +76,7 @@ class Window(Store):
         # Redis may still have those that were taken: their deletion is not stored yet.
         count += len(self._sent) + len(self._changed) + len(self._undo)
         reply = await self._reads.call(self._key, "HRANDFIELD", self._key, count, "WITHVALUES")
-        self._is_complete = len(reply) < 2 * count
+        self._is_complete = len(reply) < 2 * count  # two items per entry; fewer than requested means all
         self._remaining_keys = sorted(self._cache_reply(reply), reverse=True)
         return bool(self._remaining_keys)
 
@@ -116,20 +117,21 @@ class WindowStore:
         # Redis has no window with a later start. Infinite means that this is not known yet.
         self._newest_stored_ms: float = -1 if timers.next_due_ms == math.inf else math.inf
         self._windows: dict[int, Window] = {}
-        self._used: set[int] = set()  # by the batch
-        self._changed: set[int] = set()  # since the last commit
+        self._used: set[int] = set()  # the starts of the windows that the current batch has used
+        self._changed: set[int] = set()  # the starts of those that accepted batches have used since the last commit
         self._sent: list[Window] = []
-        self._dropped: dict[int, Window] = {}  # by the batch
-        self._deleted: dict[int, Window] = {}  # by the next commit
-        self._unlinked: set[int] = set()  # by the last commit, until Redis has it
+        self._dropped: dict[int, Window] = {}  # dropped by the current batch, which may still be rolled back
+        self._deleted: dict[int, Window] = {}  # dropped by accepted batches: the next commit deletes them
+        self._unlinked: set[int] = set()  # deleted by the last commit, until Redis has confirmed it
 
     async def load(self, start_ms: int, keys: Iterable[bytes]) -> Window:
         """Read the values of some keys in a window, and return the window.
 
-        Call it before `get_window` if the window may be new: it finds out that Redis cannot have it, which saves
-        requests.
+        If the window may be new, call this before `get_window`. The first call finds out the latest start that a window
+        in Redis can have. Later windows are then known to be empty, and need no request.
         """
-        if self._newest_stored_ms == math.inf:  # functions can set times after the stream time
+        if self._newest_stored_ms == math.inf:  # not known yet
+            # The stream time at the takeover is not enough: the application's functions can give records later times.
             latest_starts = map(int, await self._timers.load_latest_member())
             self._newest_stored_ms = max([self._takeover_ms, *latest_starts])
         window = self.get_window(start_ms)
@@ -140,6 +142,7 @@ class WindowStore:
         """Return the window with this start, and note that the batch uses it. If it is not in memory, it is created."""
         window = self._windows.get(start_ms)
         if window is None:
+            # A deletion has three stages: in this batch, in the next commit, and in a commit that is being sent.
             is_deleted = start_ms in self._dropped or start_ms in self._deleted or start_ms in self._unlinked
             is_new = is_deleted or start_ms > self._newest_stored_ms
             window = Window(self._reads, self._get_redis_key(start_ms), is_new=is_new)
@@ -205,6 +208,7 @@ class WindowStore:
             window.save(changes)
         is_cache_full = self._reads.has_too_many([window.values for window in self._windows.values()])
         if is_cache_full or len(self._windows) > WINDOWS_MAX:
+            # The windows that leave memory may be in Redis, so `get_window` must not take them for new ones.
             self._newest_stored_ms = max(self._newest_stored_ms, *self._windows)
             self._windows = {start_ms: self._windows[start_ms] for start_ms in self._changed}
         self._changed = set()

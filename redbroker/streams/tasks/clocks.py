@@ -37,8 +37,8 @@ LATER_RECORD_COUNT = 9
 class TimestampGuard:
     """Decides for one task how far the records of the application's topics move its stream time.
 
-    is_shared   its time reaches several partitions, through an internal topic. Otherwise each record moves it, as in
-                Kafka Streams
+    `is_shared` says that the task's stream time reaches several partitions, through an internal topic. Only then is the
+    time of a record from a wrong clock ignored. Otherwise each record moves the stream time, as in Kafka Streams.
     """
 
     def __init__(self, now_ms: Callable[[], int], after_max_ms: int, counts: Counts, *, is_shared: bool) -> None:
@@ -64,11 +64,12 @@ class TimestampGuard:
         """Return the time to which each record moves the stream time: its own, unless that comes from a wrong clock.
 
         `seen_ms` is the stream time before the records, and `runs` has their inputs. Raises ValueError for a record
-        that was too far in the future when it was written, as `check` did in the live run.
+        that was too far in the future when it was written. So a replay rejects the records that `check` rejected when
+        they were new.
         """
         max_jump_ms = min(AHEAD_MS, self._after_max_ms)
         warn_after_ms = self._now_ms() + WARN_AHEAD_MS
-        if max(times_ms) <= min(seen_ms + max_jump_ms, warn_after_ms):
+        if max(times_ms) <= min(seen_ms + max_jump_ms, warn_after_ms):  # the usual case: no time is suspicious
             self._all_wrong_since_ms = None
             return times_ms
         effective_ms = list(times_ms)
@@ -79,15 +80,16 @@ class TimestampGuard:
                     task_input = next(run_input for run_input, _ in runs if run_input.source.topic == record.topic)
                     effective_ms[index] = self._judge_jump(task_input, record, time_ms, seen_ms)
                 seen_ms = max(seen_ms, effective_ms[index])
-            if effective_ms[index] == time_ms:
+            if effective_ms[index] == time_ms:  # a trusted time ends a series of wrong ones
                 self._all_wrong_since_ms = None
         return effective_ms
 
     def iter_turn_times(self, time: StreamTime, task_input: Input, records: Iterable[ConsumerRecord]) -> Iterator[int]:
-        """Yield the time by which each record takes turns with those of other topics.
+        """Yield for each record the time by which it is ordered among the records of the task's other topics.
 
-        That is its own time, or -1 (at once) if it will fail, or will not move the stream time. Otherwise all records
-        behind it would wait until the other topics have reached its time, and then be late.
+        That is normally the record's own time. It is -1, so that the record comes at once, if its time is so far ahead
+        that it will fail, or will not move the stream time. Otherwise all records behind it would wait until the other
+        topics have reached that time, and would then be late.
         """
         max_jump_ms = min(AHEAD_MS, self._after_max_ms)
         ignores_wrong_times = self._is_shared and not self._expects_future
@@ -109,17 +111,20 @@ class TimestampGuard:
     def _get_reference_ms(self, task_input: Input, record: ConsumerRecord, seen_ms: int) -> int:
         """Return the time with which a record's time is compared, to decide whether it is too far in the future.
 
-        That is the clock. If the time comes from the value, it is at most the later of the record's timestamp and
-        `seen_ms`.
+        Normally that is the clock. If the source takes times from the values (`timestamp=`), the Kafka timestamp shows
+        when the record was written. Then the reference is the later of that timestamp and the stream time `seen_ms`,
+        but never after the clock.
         """
         if task_input.source.timestamp is not None and record.timestamp_ms > 0:
             return min(self._now_ms(), max(record.timestamp_ms, seen_ms))
         return self._now_ms()
 
     def _estimate_written_ms(self, task_input: Input, record: ConsumerRecord) -> int:
-        """Estimate by when a record was written; never after the clock.
+        """Estimate the latest time at which a record can have been written. The result is never after the clock.
 
-        If its time comes from the value, its own timestamp says it. Otherwise the median of the next records does.
+        If the source takes times from the values (`timestamp=`), the estimate is the record's Kafka timestamp.
+        Otherwise that timestamp is the one in doubt, so the median timestamp of the next records is used, or the clock
+        if too few follow.
         """
         if task_input.source.timestamp is not None and record.timestamp_ms > 0:
             return min(self._now_ms(), record.timestamp_ms)
@@ -129,16 +134,18 @@ class TimestampGuard:
         return self._now_ms()
 
     def _judge_jump(self, task_input: Input, record: ConsumerRecord, time_ms: int, seen_ms: int) -> int:
-        """Return the time to which a record moves the stream time, if it is far ahead of that or of the clock.
+        """Return the time to which a record moves the stream time, for a record far ahead of that or of the clock.
 
-        Warns about a time that seems wrong, and ignores it if the stream time is shared. Raises ValueError if it is too
-        far in the future.
+        Its time counts as wrong if it is more than `AHEAD_MS` after both the stream time `seen_ms` and the moment when
+        the record was written. That is logged, and so is a time well ahead of the clock. A wrong time is ignored only
+        if this task's stream time reaches other partitions. Raises ValueError if the time is too far in the future.
         """
         self._check_not_in_future(time_ms, self._get_reference_ms(task_input, record, seen_ms))
         written_ms = self._estimate_written_ms(task_input, record)
         clock_ms = self._now_ms()
         is_wrong = time_ms > max(written_ms, seen_ms) + AHEAD_MS
-        if self._expects_future or not (is_wrong or time_ms > clock_ms + WARN_AHEAD_MS):
+        is_suspicious = is_wrong or time_ms > clock_ms + WARN_AHEAD_MS
+        if self._expects_future or not is_suspicious:
             return time_ms
         is_ignored = is_wrong and self._is_shared
         self._counts.warn(
@@ -153,7 +160,9 @@ class TimestampGuard:
         if not is_ignored:
             return time_ms
         self._all_wrong_since_ms = self._all_wrong_since_ms or written_ms
-        # Time goes on if all clocks are ahead. But one record does not move it: those around it can be old.
+        # If all producers have wrong clocks, the stream time must still go on. So once all records have been wrong for
+        # `AHEAD_MS`, it follows the time of writing at that distance. A single wrong record does not move it, because
+        # the records around it can be old.
         safe_ms = written_ms - AHEAD_MS
         return safe_ms if safe_ms >= self._all_wrong_since_ms else max(0, seen_ms)
 

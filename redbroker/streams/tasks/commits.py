@@ -57,14 +57,14 @@ class Commits:
         self._running: asyncio.Task[None] | None = None
         self.positions: Mapping[str, Position] = {}
         self.time_ms = -1
-        self._entry_count = 0  # that were in the outbox
+        self._entry_count = 0  # how many entries the outbox has had since this process took the task
         self._trimmed_count = 0  # how many of them are deleted
         self._undelivered: deque[UndeliveredCommit] = deque()
 
     async def take(self, owner: str, producer_id: int) -> Mapping[str, bytes]:
-        """Become the task's owner, and begin to deliver what the previous one has left.
+        """Become the task's owner, and begin to deliver the outputs that the previous owner has left in the outbox.
 
-        Return the task's fields (keys.py).
+        Return the fields of the task's hash in Redis, such as its offsets and stream time. `engine/keys.py` lists them.
         """
         fields, outbox = await self._stored.take(owner, producer_id)
         self._entry_count = len(outbox)
@@ -83,7 +83,7 @@ class Commits:
 
     @property
     def error(self) -> KafkaError | None:
-        """Why a commit or its outputs are repeated now."""
+        """The error because of which a commit, or the delivery of its outputs, is being retried; None if neither is."""
         return self._stored.error or self._delivery.error
 
     @property
@@ -102,9 +102,8 @@ class Commits:
     ) -> int:
         """Begin a commit of everything that was accepted, as soon as the one before has ended.
 
-        Return its size in bytes.
-
-        It runs in the background. Raises what has prevented an earlier commit or its delivery.
+        Return the size of the commit in bytes, without waiting for it: it runs in the background. If an earlier commit
+        or the delivery of its outputs has failed, that error is raised.
 
         positions     where the next owner reads each topic
         orders        for internal topics: which records after the position are done (`SortedInput.encode_order`)
@@ -115,14 +114,17 @@ class Commits:
         await self._delivery.catch_up()
         changes = Changes()
         delivered = self._delivery.delivered
+        # The outbox is a Redis list of outputs. Remove the entries that have reached their topics.
         if delivered > self._trimmed_count:
             changes.add("LTRIM", self._keys.outbox, [delivered - self._trimmed_count, -1])
         for state in self._states.values():
             state.save(changes)
         self.time_ms = time.now_ms
+        # Other tasks need the due time only if this one sends delayed results to an internal topic.
         fields = _build_progress_fields(positions, orders, time, next_due_ms if any(sink_delays.values()) else None)
         self._entry_count += len(outputs.entries)
         self._undelivered.append(UndeliveredCommit(self._entry_count, time.now_ms, self.number + 1))
+        # Find the newest commit whose outputs are all in their topics.
         last_delivered = None
         while self._undelivered and self._undelivered[0].entry_count <= delivered:
             last_delivered = self._undelivered.popleft()
@@ -136,12 +138,12 @@ class Commits:
         return changes.nbytes
 
     async def wait_until_stored(self) -> None:
-        """Wait until Redis has the last commit. Raises what prevents it."""
+        """Wait until Redis has stored the last commit. If the commit fails, its error is raised."""
         if self._running is not None:
             await await_shielded(self._running)
 
     async def finish(self) -> None:
-        """Wait until the last commit is stored, and its outputs are delivered. Raises what prevents it."""
+        """Wait until the last commit is stored, and its outputs are delivered. If either fails, its error is raised."""
         await self.wait_until_stored()
         await self._delivery.finish()
 
@@ -173,7 +175,7 @@ def _build_progress_fields(
     if cause := time.describe_cause(time.seen_ms):
         fields += "cause", f"{time.seen_ms} {cause}"
     if next_due_ms is not None:
-        fields += "due", int(next_due_ms) if math.isfinite(next_due_ms) else -1
+        fields += "due", int(next_due_ms) if math.isfinite(next_due_ms) else -1  # -1: no due time
     for topic, (offset, epoch) in positions.items():
         fields += f"in {topic}", offset, f"epoch {topic}", epoch
     for topic, order in orders.items():

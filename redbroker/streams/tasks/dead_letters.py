@@ -73,10 +73,10 @@ class DeadLetters:
             if not is_kept and self._failures.may_repeat_effects(source):
                 extra_headers = self._build_resume_headers(source, record, origins)
             record = original
-        elif source.has_row_changes:
+        elif source.has_row_changes:  # a change of a group or a message of a foreign-key join: report its row
             value = _extract_row(source, record)
             row_record = None
-            if value is None:  # in a foreign-key join, a row without a partner is the wrong one
+            if value is None:  # a foreign-key join found no partner, so blame the row with this key
                 row_record = await self._search_record(origins, source.key.decode(record.key), ANY_VALUE)
             if row_record is None:
                 key = (record.key or b"").decode(errors="replace")
@@ -88,11 +88,12 @@ class DeadLetters:
         self._handle(source.node.name, origins, record, error, extra_headers)
 
     def _build_resume_headers(self, source: Source, record: ConsumerRecord, origins: Sequence[Source]) -> Headers:
-        """Return the headers with which a dead letter is sent again to the internal topic where `record` has failed.
+        """Return the headers for the dead letter of a record that has failed after an internal topic.
 
-        So the operations before that topic do not get it twice. If that is not possible, return `KEPT_HEADERS`.
+        With them, a resent dead letter goes straight to that internal topic, so the operations before the topic do not
+        process it twice. If that is not possible, return `KEPT_HEADERS`, which warn that resending can repeat results.
         """
-        # What is sent again gets the time of the clock. A window needs the one that is in the value.
+        # A resent record gets the current time. That is wrong for windows if the time came from the original's value.
         needs_time = self._task.subtopology.reaches_windows(source) and any(origin.timestamp for origin in origins)
         if source.has_row_changes or needs_time or len(record.value or b"") > VALUE_BYTES_MAX:
             return KEPT_HEADERS
@@ -104,12 +105,15 @@ class DeadLetters:
         """Skip results that were left out, or make dead letters of the records to blame. Raises if the app must stop.
 
         `cause` is the record that was processed, with its source; None if the results were due by time.
+
+        A result is left out if it has failed, and the work was then repeated without it.
         """
         for node, key, value, error, side in results:
+            # True if a join of streams keeps the record, so that resending its dead letter could repeat results.
             is_kept = node.row_serdes is None and cause is not None
-            if side is not None:
+            if side is not None:  # a value that the join has stored is to blame
                 await self._report_stored_value(node, side, key, value, error, is_kept=is_kept)
-            elif cause is not None and (node.operation == "join" or not node.parents):
+            elif cause is not None and (node.operation == "join" or not node.parents):  # blame the processed record
                 source, record = cause
                 is_stream_in_join = bool(node.parents) and not source.is_table
                 await self.report_record(source, record, error, is_kept=is_kept or is_stream_in_join)
@@ -119,11 +123,17 @@ class DeadLetters:
     async def _report_stored_value(
         self, node: Node, side: int, key: Any, value: Any, error: Exception, *, is_kept: bool
     ) -> None:
-        """Report a wrong value that a join has stored on side 0 or 1: as its original record, if that is found."""
+        """Report a wrong value that a join has stored. `side` is 0 for its left side, and 1 for its right side.
+
+        The dead letter has the original record if that is found, and otherwise only key and value. `is_kept` adds a
+        header that warns that resending the record can repeat results.
+        """
         parent = node.parents[0] if side == 0 else node.parents[-1]
         origins = self._find_origins(parent)
         record = await self._search_record(origins, key, value)
-        if any(origin.on_failure == "raise" for origin in origins):  # nothing can stop before a stored record
+        # "raise" means to stop before the wrong record, but this one is committed already. So use the `on_failure` of
+        # the join's other sources, if they continue.
+        if any(origin.on_failure == "raise" for origin in origins):
             continuing_origins = [origin for origin in self._find_origins(node) if origin.on_failure != "raise"]
             origins = continuing_origins or origins
         if record is None:
@@ -160,11 +170,13 @@ class DeadLetters:
     ) -> None:
         """Let `Failures` decide about a record, count the outcome, and add any dead letter to the task's outputs.
 
-        A record that stays stored can fail with each partner. It gets one dead letter; later failures count as skipped.
+        A record that stays in a table or join can fail again with each partner. It gets only one dead letter, and its
+        later failures count as skipped. `extra_headers` is `KEPT_HEADERS` for a record that may stay in a join.
         """
         dead_letter = self._failures.handle(origins, record, error, name)
         is_kept = extra_headers is KEPT_HEADERS
-        if any(origin.topic == record.topic and (origin.is_table or is_kept) for origin in origins):
+        stays_stored = any(origin.topic == record.topic and (origin.is_table or is_kept) for origin in origins)
+        if stays_stored:
             if len(self._reported) >= REPORTED_MAX:
                 self._reported.clear()
             position = record.topic, record.partition, record.offset
@@ -190,15 +202,16 @@ class DeadLetters:
         return [source for source in self._failures.find_upstream(node).values() if source is not None]
 
     async def _load_original(self, record: ConsumerRecord, origins: Sequence[Source]) -> ConsumerRecord | None:
-        """Read the record that has caused one in an internal topic, by its `ORIGIN` header.
+        """Read the producer's record that has caused `record`, which is from an internal topic.
 
-        None if it is gone or unknown.
+        The `ORIGIN` header says where it is, as topic/partition/offset/timestamp. Return None if this header is
+        missing, or if the original is not in the log any more.
         """
-        with suppress(ValueError):  # there is no mark
+        with suppress(ValueError):  # the header is missing
             topic, *numbers = (dict(record.headers).get(ORIGIN) or b"").decode().split("/")
             partition, offset, time_ms = map(int, numbers)
             if any(origin.topic == topic for origin in origins):
-                for candidate in await self._read_records(topic, partition, offset, max_bytes=1):
+                for candidate in await self._read_records(topic, partition, offset, max_bytes=1):  # one batch
                     if (candidate.offset, candidate.timestamp_ms) == (offset, time_ms):
                         return candidate
         return None
@@ -217,7 +230,7 @@ class DeadLetters:
             for depth in SEARCH_DEPTHS:
                 records = await self._read_records(source.topic, self._task.partition, end - depth, SEARCHED_BYTES)
                 for record in records[::-1]:
-                    with suppress(Exception):  # it has failed before
+                    with suppress(Exception):  # skip records that cannot be decoded
                         if record.offset >= end or source.key.decode(record.key) != key:
                             continue
                         if value is ANY_VALUE or decode_value(source.value, record.value, record.headers) == value:
@@ -227,7 +240,7 @@ class DeadLetters:
     async def _read_records(self, name: str, partition: int, offset: int, max_bytes: int) -> list[ConsumerRecord]:
         """Read the records of whole batches from an offset on, or from the start of the log if that is later.
 
-        Raises an error that a later attempt may not have. After other errors, the result is empty.
+        Raises KafkaError if the error is retriable. After any other error, the result is empty.
         """
         log = self._task.engine.log
         topic = self._task.engine.topics.get(name)
@@ -251,10 +264,10 @@ class DeadLetters:
 
 
 def add_origin_marks(runs: Sequence[Run], order: Sequence[Input], batch: Records) -> Records:
-    """Return a decoded batch in which each record has a header that says where it was first read.
+    """Return a decoded batch in which each record has an `ORIGIN` header that says where it was first read.
 
-    `order` has the input of each record. Records of internal topics get the marks back that they came with. Decoding
-    has removed all marks, also those of producers.
+    `order` has the input of each record. Decoding has removed RedBroker's own headers (`MARKS`), so that producers
+    cannot forge them. Records of internal topics get those back that they came with; all others get a new `ORIGIN`.
     """
     raw_records: dict[Input, Iterator[ConsumerRecord]] = {}
     for task_input in set(order):
@@ -272,9 +285,9 @@ def add_origin_marks(runs: Sequence[Run], order: Sequence[Input], batch: Records
 
 
 def _extract_row(source: Source, record: ConsumerRecord) -> Any:
-    """Return the row in a change of a group, or in a message of a foreign-key join.
+    """Return the table row in a record of an internal topic, or the record's raw value if it cannot be decoded.
 
-    Its bytes if it cannot be decoded.
+    The record is either the change of a group, (new row, old row), or a longer message of a foreign-key join.
     """
     with suppress(Exception):
         message = source.value.decode(record.value)

@@ -62,7 +62,8 @@ def decode_batch(runs: Sequence[Run], time: StreamTime, guard: TimestampGuard, o
         segments = [(is_internal, len(list(group))) for is_internal, group in groups]
     now_ms: list[int] = []
     for is_internal, count in segments:
-        span = slice(len(now_ms), len(now_ms) + count)
+        start = len(now_ms)  # the earlier segments have their stream times already
+        span = slice(start, start + count)
         if is_internal:
             now_ms += time.observe_internal_records(times_ms[span], headers[span])
         else:
@@ -81,7 +82,7 @@ def _decode_run(source: Source, records: Sequence[ConsumerRecord]) -> Records:
         if type(source.value) is SchemaSerde:
             raw_values = tuple(map(prepend_header_id, raw_values, headers, repeat("value")))
         headers = tuple(remove_schema_ids(record_headers, source.key, source.value) for record_headers in headers)
-    if source.value.decode is ANY.decode and any(headers):
+    if source.value.decode is ANY.decode and any(headers):  # without a declared type, headers can say how to decode
         values = list(map(decode_value, repeat(source.value), raw_values, headers))
     else:
         values = _decode_column("value", source.value.decode, raw_values)
@@ -93,7 +94,10 @@ def _decode_run(source: Source, records: Sequence[ConsumerRecord]) -> Records:
 
 
 def _compute_time_order(runs: Sequence[Run], order: Sequence[Input]) -> list[int]:
-    """Return the index that each record of `order` has among the records of all runs, put one after another."""
+    """Return the indexes that put the records of all runs, concatenated, into the order of time.
+
+    `order` has the input of each record in the order of time. The records of one input keep their order.
+    """
     indexes_by_input: dict[Input, deque[int]] = {task_input: deque() for task_input, _ in runs}
     start = 0
     for task_input, records in runs:

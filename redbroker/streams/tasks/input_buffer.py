@@ -49,7 +49,8 @@ class InputBuffer:
         task_input.add(records)
         self._partitioner_check.check(records)
         if task_input.source.is_awaited:
-            # In the order of time, the last record that is processed can have an epoch that ends before the offset.
+            # This topic is processed in the order of time, not of offsets. The epoch of the last processed record could
+            # end before the committed offset, so take the epoch of the last record that was read.
             self._leader_epochs[topic] = records[-1].leader_epoch
         added_bytes = sum(map(len, filter(None, map(get_value, records))))
         self._waiting_bytes[topic] = self._waiting_bytes.get(topic, 0) + added_bytes
@@ -106,7 +107,7 @@ class InputBuffer:
         """Move the positions past these records, so that the next commit stores that they are processed."""
         for task_input, records in runs:
             task_input.mark_done(records)
-            if not task_input.source.is_awaited:
+            if not task_input.source.is_awaited:  # for topics that are sorted by time, `add` sets the epoch
                 self._leader_epochs[task_input.source.topic] = records[-1].leader_epoch
 
     def get_positions(self) -> dict[str, Position]:

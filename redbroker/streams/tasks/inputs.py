@@ -93,7 +93,7 @@ class Input:
 
     @property
     def is_full(self) -> bool:
-        """Whether too many records wait for a slower task."""
+        """Whether too many records wait for a slower task upstream. Only a `SortedInput` can be full."""
         return False
 
     @property
@@ -106,11 +106,18 @@ class Input:
 
     @property
     def held_ms(self) -> float:
-        """The earliest own time of the records that wait behind a later one. Only a `SortedInput` has such records."""
+        """The earliest stream time of the records that are sorted behind a record with a later time.
+
+        Only a `SortedInput` has such records, so here it is infinite.
+        """
         return math.inf
 
     def get_time_ms(self, record: ConsumerRecord) -> int:
-        """Return the time of a record. It is -1 if `timestamp=` fails for it: then it comes next, and fails there."""
+        """Return the time of a record: its timestamp, or what the source's `timestamp=` function finds in its value.
+
+        If that fails, return -1. The record is then the earliest, so it is processed next, and its failure is handled
+        there.
+        """
         if self.source.timestamp is None:
             return record.timestamp_ms
         try:
@@ -138,11 +145,11 @@ class Input:
         """
 
     def get_first_ms(self) -> int:
-        """Return the time by which the next record takes its turn. There must be one."""
+        """Return the time by which the next record is ordered among those of other topics. A record must be waiting."""
         return next(self.turn_times(self._records))
 
     def iter_times_ms(self) -> Iterator[int]:
-        """Iterate over the times by which the waiting records take their turns."""
+        """Iterate over the times by which the waiting records are ordered among those of other topics."""
         return self.turn_times(self._records)
 
     def get_latest_ms(self) -> int:
@@ -154,16 +161,16 @@ class Input:
         return self.get_time_ms(self._records[len(self._records) // 2])
 
     def count_ready(self, limit_ms: float) -> int:
-        """Return how many records can be taken if those from `limit_ms` on must wait.
+        """Return how many records can be taken if those from the time `limit_ms` on must wait for tasks upstream.
 
-        In the order of the log, all can.
+        This input takes records in the order of the log, so it counts all of them. Only a `SortedInput` uses the limit.
         """
         return len(self._records)
 
     def take(self, max_count: int, until_ms: float) -> Sequence[ConsumerRecord]:
         """Remove and return the next records: at least one, at most `max_count`.
 
-        Only the first can be after `until_ms`.
+        It stops before the first record whose time is after `until_ms`, but the very first record is always taken.
         """
         records = self._records
         count = min(max_count, len(records))
@@ -186,9 +193,10 @@ class Input:
         self.offset = end
 
     def make_offset_exact(self) -> bool:
-        """Make `offset` exact, because earlier versions know nothing else. Return whether it has changed.
+        """Move `offset` to the first unprocessed record, and return whether it has changed.
 
-        Here it is always exact. That of a `SortedInput` can lag behind.
+        Here it is always there already. The offset of a `SortedInput` can lag behind, and earlier versions of
+        RedBroker, which read only the offset, would then process records twice.
         """
         return False
 
@@ -197,7 +205,10 @@ class Input:
         return ()
 
     def encode_order(self) -> str:
-        """Return what a commit must store besides the offset. In the order of the log, that is nothing: ""."""
+        """Return what a commit must store besides the offset to know which records are processed.
+
+        This input processes records in the order of the log, so the offset is enough, and the string is empty.
+        """
         return ""
 
 
@@ -227,7 +238,7 @@ class Inputs:
 
     @property
     def is_live(self) -> bool:
-        """Whether live records do not wait."""
+        """Whether the tasks upstream had caught up a moment ago, so that recent records need not wait for them."""
         return self._clock() <= self.live_until_ms
 
     @property
@@ -238,12 +249,15 @@ class Inputs:
 
     @property
     def held_ms(self) -> float:
-        """The earliest own time of the records that wait behind a later one; infinite if there is none."""
+        """The earliest stream time of the records that are sorted behind a later one; infinite if there is none.
+
+        A record of an internal topic is sorted like that if it must not pass an earlier record of its sender.
+        """
         return min(task_input.held_ms for task_input in self.by_topic.values()) if self._has_awaited_topic else math.inf
 
     @property
     def latest_ms(self) -> int:
-        """The latest time of a record that was read, as far as it matters; -1 if there is none."""
+        """The latest time of the waiting records, which is an estimate for unsorted topics; -1 if there is none."""
         return max((task_input.get_latest_ms() for task_input in self._get_non_empty()), default=-1)
 
     def _get_non_empty(self) -> list[Input]:
@@ -262,7 +276,7 @@ class Inputs:
         if self._must_read or not len(self):
             return None
         candidates = [(task_input.get_first_ms(), task_input.rank, task_input) for task_input in self._get_non_empty()]
-        candidates.sort(key=itemgetter(0, 1))
+        candidates.sort(key=itemgetter(0, 1))  # by time; `rank` decides between equal times
         time_ms, rank, earliest = candidates[0]
         until_ms = self._compute_until_ms(time_ms) if self._has_awaited_topic else math.inf
         if time_ms > until_ms:
@@ -283,9 +297,10 @@ class Inputs:
             run = self.take_run(max_count)
             return [] if run is None else [run]
         until_ms = self._compute_until_ms(int(self.first_ms)) if self._has_awaited_topic else math.inf
-        turns_by_input = []  # for each record: its time, and the index of its input
+        turns_by_input = []  # for each input, an iterator of (time of a record, index of the input)
         for index, task_input in enumerate(inputs):
-            # After the last record of a topic that has more, nothing can follow: its next one could be earlier.
+            # If the log of a topic has unread records, the batch must end after its last record here, because the next
+            # one could be earlier than those of other topics. A marker with the index -1 ends the loop below.
             stop_marker = [] if self._at_end(task_input.source.topic) else [(-1, -1)]
             turns_by_input.append(chain(zip(task_input.iter_times_ms(), repeat(index)), stop_marker))
         order = []
@@ -301,8 +316,9 @@ class Inputs:
 
     @property
     def _must_read(self) -> bool:
-        """Whether the next record can be one that is not here yet."""
-        # The high watermark can be lower than it was for the owner before, so `at_end` does not end the repetition.
+        """Whether the task must read more before it takes a record, because the earliest one may not be here yet."""
+        # An input that is catching up reads again what the previous owner of the task had read. It waits even at the
+        # end of its topic, because the high watermark can be lower now than it was for that owner.
         return any(
             task_input.is_catching_up or (not len(task_input) and not self._at_end(topic))
             for topic, task_input in self.by_topic.items()
@@ -316,10 +332,11 @@ class Inputs:
         return len(task_input) if is_live else task_input.count_ready(self._time.limit_ms)
 
     def _compute_until_ms(self, next_record_ms: int) -> float:
-        """Return the time up to which records need not wait for tasks upstream; infinite if they are live.
+        """Return the latest time that a record can have without having to wait for slower tasks upstream.
 
-        If the next record would have to wait, this can raise the stream time's `limit_ms`: for live records, and, with
-        a warning, if too many records wait.
+        That is normally just before the stream time's `limit_ms`. If the next record would have to wait, there are two
+        exceptions, and both raise `limit_ms`. A recent (live) record does not wait while the tasks upstream keep up:
+        then the result is infinite. And if too many records wait, the first half is released, with a warning.
         """
         time = self._time
         if next_record_ms >= time.limit_ms:

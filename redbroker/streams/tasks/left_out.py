@@ -28,7 +28,10 @@ if TYPE_CHECKING:
 
 
 class Pair(NamedTuple):
-    """What a joiner returns while the work is repeated: its two values, and its result or its error."""
+    """The outcome of one call of a join function: its two values, and its result or its error.
+
+    While failed work is repeated to find the cause, the wrapped function returns this instead of raising.
+    """
 
     values: tuple[Any, Any]
     result: Any
@@ -71,7 +74,11 @@ class LeftOut:
         self.begin_repetition()
 
     def begin_repetition(self) -> None:
-        """Reset what one repetition of the work collects, so that its results get the same paths as in the last one."""
+        """Reset what is collected during one attempt to repeat failed work.
+
+        A result is recognized in the next attempt by its path: its number, after the numbers of the results that have
+        caused it. So the numbering must begin again in each attempt.
+        """
         self.results: list[FailedResult] = []
         self.is_complete = True
         self.is_removal = False
@@ -79,10 +86,13 @@ class LeftOut:
         self.result_counts: Counter[tuple[int, ...]] = Counter()
 
     def wrap_joiner(self, name: str, function: Joiner) -> Joiner:
-        """Wrap the function of a join, so that it returns a `Pair` and does not raise while the work is repeated.
+        """Wrap the function of a join, so that the value that makes it fail can be found.
 
-        The wrapper also keeps the last two values that it has joined. An app that stops at failures gets `function`
-        itself.
+        Normally, the wrapper behaves like `function`. While failed work is repeated (`self.failed` is not None), it
+        never raises, and returns a `Pair` with both values and the result or error. It also keeps the last two values
+        that were joined successfully, as partners with which to test suspects.
+
+        An app that stops at failures gets `function` itself.
         """
         if not self.failures.continues:
             return function
@@ -90,23 +100,25 @@ class LeftOut:
         self.joiners[name] = function, last_good_values
 
         def join(key: Any, left: Any, right: Any) -> Any:
-            values = (left, right) if self.failed is None else (copy_if_mutable(left), copy_if_mutable(right))
+            is_repeating = self.failed is not None
+            values = (copy_if_mutable(left), copy_if_mutable(right)) if is_repeating else (left, right)
             try:
                 result = function(key, left, right)
             except Exception as error:
-                if self.failed is None:
+                if not is_repeating:
                     raise
-                return Pair(values, None, error)
+                return Pair(values, result=None, error=error)
             if left is not None and right is not None:
                 last_good_values[:] = values
-            return result if self.failed is None else Pair(values, result, None)
+            return Pair(values, result, error=None) if is_repeating else result
 
         return join
 
     def install_guards(self, operators: Mapping[Node, Operator]) -> None:
-        """Put a `Guard` behind each join, and behind each operation whose rows can be left out.
+        """Put a `Guard` behind each join, and behind each operation whose row changes can be left out after a failure.
 
-        An app that stops at failures has none, so this costs nothing there.
+        A guard passes results on, and can leave out single ones that fail. An app that stops at failures normally needs
+        no guards, and so does not pay for them.
         """
         self.nodes = {operator: node for node, operator in operators.items()}
         for node, operator in operators.items():
@@ -116,9 +128,10 @@ class LeftOut:
 
     @contextmanager
     def guard_temporarily(self, operator: Operator) -> Iterator[None]:
-        """Pass an operator's results through a `Guard` within the `with` block, if it has none.
+        """Pass an operator's results through a `Guard` within the `with` block, unless it has one already.
 
-        It is for what is due.
+        A guard can leave out single results that fail. Any operator needs that for the results of its timers and
+        windows, because these have no input record that could be skipped instead.
         """
         original_next = operator.next
         if operator not in self.guarded:
@@ -130,9 +143,9 @@ class LeftOut:
 
 
 class Guard:
-    """Passes on the results of one operation.
+    """Passes the results of one operation to the next operators.
 
-    While failed work is repeated, it does so one by one, and notes failures.
+    While failed work is repeated, it passes them one by one, notes those that fail, and leaves these out the next time.
     """
 
     def __init__(self, left_out: LeftOut, node: Node, next_operators: Sequence[Callable[[Records], Any]]) -> None:
@@ -142,10 +155,15 @@ class Guard:
         self._upstream_by_side = [left_out.failures.find_upstream(parent) for parent in node.parents]
 
     async def process(self, records: Records) -> None:
-        """Pass results to the next operators, without those that have failed in an earlier repetition.
+        """Pass results to the next operators, without those that have failed in an earlier attempt.
 
-        New failures are added to `LeftOut.failed`, so that the work is repeated once more. Raises if the record that
-        the task processes is known to be wrong, or if the work is not being repeated.
+        Normally, `LeftOut.failed` is None, and the batch is passed on whole. While failed work is repeated, results are
+        passed one by one. Each is identified by its path: its number, after those of the results that have caused it.
+        New failures are added to `LeftOut.failed`, so that the work is repeated once more.
+
+        Results also go one by one if an earlier change of one of their rows was left out, to correct their old values.
+
+        Raises if the record that the task processes is known to be wrong, or if the work is not being repeated.
         """
         left_out = self._left_out
         node = self._node
@@ -165,7 +183,7 @@ class Guard:
             left_out.result_counts[parent_path] += 1
             path = (*parent_path, left_out.result_counts[parent_path])
             left_out.path = path
-            if node.operation == "source" and result.values[0].new is None:
+            if node.operation == "source" and result.values[0].new is None:  # a row leaves its group
                 left_out.is_removal = True
             try:
                 if left_out.failed and path in left_out.failed:
@@ -178,9 +196,10 @@ class Guard:
                     await self._forward(result)
                 has_passed = True
             except Exception as error:
-                # If the partner was joined with the row before, the new row is wrong.
+                # If the previous value of the row had the same partner, the new value is wrong: the record must fail.
                 was_joined = old_pair is not None and None not in old_pair.values
-                if left_out.failed is None or isinstance(error, StateError) or (was_joined and left_out.source):
+                is_record_wrong = was_joined and left_out.source is not None
+                if left_out.failed is None or isinstance(error, StateError) or is_record_wrong:
                     raise
                 new_failures.append((path, result.keys[0], pair, error))
             finally:
@@ -206,16 +225,21 @@ class Guard:
         """Decide which value has made a result fail, and return the result to leave out.
 
         Raises `error` if the record that the task processes is to blame, so that it fails as a whole. `has_passed` says
-        that this record has other results that did not fail.
+        that this record has other results that did not fail. `pair` has the joined values, or is None if the result is
+        not from a join. Side 0 is the left one, and 1 the right one. `left_out.source` is the source node of the record
+        that the task processes, or None for results of timers and windows.
         """
         left_out = self._left_out
         node = self._node
         if pair is None:
-            if left_out.source and node.parents and not (left_out.is_removal and node.operation != "join"):
-                raise error  # behind a total: its new row is wrong. But one that goes must be subtracted
+            # If a result fails after an aggregate, the record that has changed the aggregate is to blame. But a row
+            # that leaves its group must still be subtracted, so then only the result is left out.
+            must_subtract_row = left_out.is_removal and node.operation != "join"
+            if left_out.source and node.parents and not must_subtract_row:
+                raise error
             return FailedResult(node, key, value=None, error=error)
         is_from_side = [left_out.source in self._upstream_by_side[0], left_out.source in self._upstream_by_side[-1]]
-        record_side = _find_only_true(is_from_side)
+        record_side = _find_only_true(is_from_side)  # None if the record can reach both sides, or there is none
         is_wrong = []
         for side in (0, 1):
             is_fine = self._joins_with_other_value(key, pair, side) or (has_passed and side == record_side)
@@ -229,7 +253,7 @@ class Guard:
             if left_out.source:
                 raise error
             wrong_side = 0
-        elif wrong_side is None:
+        elif wrong_side is None:  # a join of streams, and either value could be the wrong one
             error.add_note(f"It or its partner is wrong, so {node.name} keeps both: {pair.values!r:.500}")
             if left_out.source:
                 return FailedResult(node, key, value=None, error=error)

@@ -36,7 +36,9 @@ class LeftOutRows:
     def __init__(self, store: Store, subtopology: Subtopology) -> None:
         self.store = store
         self.are_possible = False
-        self._names: dict[Node, str] = {}  # by topics and stores, which stay if operations get other numbers
+        # Each node gets a name for its stored fields. It is made of the names of topics and stores, because these stay
+        # the same if a new version of the app numbers its operations differently.
+        self._names: dict[Node, str] = {}
         for node in subtopology.nodes:
             name = "+".join(map(self._names.__getitem__, node.parents)) or str(node.topic)
             if node.stores:
@@ -46,7 +48,10 @@ class LeftOutRows:
             self._names[node] = name
 
     def wrap_view(self, node: Node, view: View) -> View:
-        """Return a view that shows the rows of a joined table as later operations have got them."""
+        """Return a view of a joined table that hides the changes which were left out because they failed.
+
+        So it shows the rows as later operations have got them. If no change can be left out, return `view` itself.
+        """
         return ForwardedRowsView(self, node, view) if self.are_possible else view
 
     @property
@@ -55,7 +60,10 @@ class LeftOutRows:
         return int(self.store.get(COUNT_FIELD) or 0)
 
     async def load(self, fields: Iterable[bytes] = ()) -> bool:
-        """Read the count, and some fields if it is not 0. Return whether one of these fields has a value."""
+        """Read the count of left-out rows from Redis, and also `fields` unless the count is 0.
+
+        Return whether one of these fields has a value.
+        """
         if not self.store.is_loaded(COUNT_FIELD):
             await self.store.load([COUNT_FIELD])
         fields = list(fields) if self.count else []
@@ -63,7 +71,11 @@ class LeftOutRows:
         return any(map(self.store.get, fields))
 
     async def has_left_out_row(self, node: Node, records: Records) -> bool:
-        """Return whether the last change of one of these rows was left out. It loads what `restore_old_value` needs."""
+        """Return whether the last change of one of these rows was left out because it failed.
+
+        This also loads what `restore_old_value` needs. For changes of groups, the aliases are loaded first: they lead
+        from the value of a row to the field in which the row is stored.
+        """
 
         def iter_alias_fields() -> Iterator[bytes]:
             for change in records.split_into_single():
@@ -80,9 +92,10 @@ class LeftOutRows:
         return await self.load(iter_fields())
 
     async def fail_if_left_out(self, node: Node, records: Records) -> None:
-        """Raise LookupError if the last change of one of these rows was left out.
+        """Raise LookupError if the last change of one of these rows was left out because it failed.
 
-        So a batch of several topics is split, until the record is alone and gets its earlier value.
+        This is for batches with several topics, which cannot correct the old value of such a row. The error makes the
+        task divide the batch until the record is alone, and then the old value is corrected.
         """
         if await self.has_left_out_row(node, records):
             raise LookupError("the last change of a row was left out")
@@ -96,7 +109,8 @@ class LeftOutRows:
     def restore_old_value(self, node: Node, change: Records) -> Records | None:
         """Return a single change with the old value that later operations really have, and delete this stored value.
 
-        Return None if the last change of its row was not left out.
+        If the previous change of a row failed and was left out, later operations still have the value from before it.
+        Return None if the previous change of this row was not left out.
         """
         assert node.row_serdes is not None
         _, value_serde = node.row_serdes
@@ -105,13 +119,14 @@ class LeftOutRows:
             values = self.get_values(field)
             if not values:
                 continue
+            # An alias leads from the value of a row to the row's field. Remove it together with the stored value.
             alias_field = fields[-1] + ALIAS_SUFFIX
             aliases = self.get_values(alias_field)
             if field in aliases:
                 self._put_values(alias_field, [alias for alias in aliases if alias != field], count_change=0)
             old = value_serde.decode(values.pop())
             self._put_values(field, values, count_change=-1)
-            if node.parents:
+            if node.parents:  # a joined row
                 return change._replace(old=[old])
             return change.with_values([old._replace(new=change.values[0].new)])  # a change of a group has both values
         return None
@@ -128,6 +143,8 @@ class LeftOutRows:
             old = group_change._replace(new=None)
             next_change = change.with_values([group_change._replace(old=group_change.new)])
         fields = self._list_fields(node, next_change, follow_aliases=False)
+        # The value goes into the first field. Aliases of the others point to it, because the row's next change may lack
+        # the `ROW` header, and is then known only by its value.
         alias_fields = [field + ALIAS_SUFFIX for field in fields[1:]]
         await self.store.load([*fields, *alias_fields, COUNT_FIELD])
         if not fields:
@@ -154,10 +171,11 @@ class LeftOutRows:
         return blake2b(repr(identity).encode(), digest_size=16).digest()
 
     def _list_fields(self, node: Node, change: Records, *, follow_aliases: bool = True) -> list[bytes]:
-        """Return the fields in which the row of a single change may be stored, the best one first.
+        """Return the fields in which the row of a single change may be stored, the most specific one first.
 
-        A joined row has one, by its key. A row of a group has one by its `ROW` header, and a last one by its old value.
-        Without the header, `follow_aliases` adds the fields that this value refers to.
+        A joined row has one field, which is computed from its key. A row of a group has up to two: one from its `ROW`
+        header, and one from its old value. If the change lacks this header, `follow_aliases` puts the fields of rows
+        that were stored with this value in its place.
         """
         assert node.row_serdes is not None
         [key] = change.keys

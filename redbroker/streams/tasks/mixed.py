@@ -81,6 +81,8 @@ class MixedBatches:
         self._task = task
         self._journal = Journal(task.reads)
         self._edges: dict[Node, list[Edge]] = {}
+        # A position says when a record would be processed one by one. Then each child of a node would finish a record
+        # before the next child gets it. So each child's positions are shifted by those that earlier children need.
         position_counts = dict.fromkeys(operators, 1)  # how many positions the results of one record need after a node
         for node in reversed(list(operators)):
             if node in before_meeting or len(node.parents) > 1:
@@ -103,16 +105,18 @@ class MixedBatches:
     def create_if_possible(
         cls, subtopology: Subtopology, operators: Mapping[Node, Operator], task: TaskContext
     ) -> MixedBatches | None:
-        """Create it for a task.
+        """Return a `MixedBatches` for a task, or None if its topics cannot be processed together in one batch.
 
-        Return None if no branches meet, or if an operation before that needs records one by one.
+        That is so if no branches meet (no node has several parents), or if an operator up to that point needs records
+        one by one, or if records could reach an output topic in another order than one by one.
         """
         before_meeting: set[Node] = set()
         for node in reversed(subtopology.nodes):
             operator = operators[node]
             if node in before_meeting or len(node.parents) > 1:
                 before_meeting.update(node.parents)
-                # Results without a partner come from timers, and so have no position.
+                # An outer join (it has a delay) makes results from timers. These have no position in the batch, so they
+                # cannot be merged with another branch later.
                 is_usable_join = isinstance(operator, StreamJoin) and not (operator.delay_ms and node in before_meeting)
                 if not is_usable_join and type(operator) not in POSITION_KEEPING_OPERATORS:
                     return None
@@ -120,9 +124,11 @@ class MixedBatches:
             return None
         nodes = subtopology.nodes
         output_topics = [node.topic for node in nodes if node.parents and (node.topic or node.operation == "sink")]
+        # None is a sink that chooses the topic for each record, so it can choose that of another sink.
         may_repeat_topic = None in output_topics or len(set(output_topics)) < len(output_topics)
         shares_topic = len(output_topics) > 1 and may_repeat_topic
         if shares_topic:  # then the records must reach that topic in their order
+            # The first nodes after the branches have met.
             first_after = {
                 node for node in nodes if node not in before_meeting and not before_meeting.isdisjoint(node.parents)
             }
@@ -153,7 +159,8 @@ class MixedBatches:
     async def process(self, order: Sequence[Input], batch: Records) -> None:
         """Process records of several topics as one batch, operator by operator.
 
-        `order` has the input of each record.
+        `order` has the input of each record. Each record gets a position: when it would be processed one by one. Its
+        results keep this order where branches meet. `step` leaves room between records for the results of each branch.
         """
         waiting: defaultdict[Node, list[PortRecords]] = defaultdict(list)
         step = self._positions_per_record
@@ -167,7 +174,7 @@ class MixedBatches:
                 arrivals = waiting.pop(node, None)
                 if not arrivals:
                     continue
-                if node in self._edges:
+                if node in self._edges:  # before the branches meet, or where they do
                     await self._run_operator(node, operator, arrivals, waiting)
                 else:
                     records, _ = merge_by_position(arrivals)
@@ -190,7 +197,8 @@ class MixedBatches:
     ) -> None:
         """Let an operator process the records that have arrived for it, and put its results into `waiting`.
 
-        So its next operators are not called now. The writes of a table are recorded in the journal.
+        For this, its next operators are temporarily replaced by collectors. The writes of a table are recorded in the
+        journal, so that joins can read the table as it was at each record. A port is the name of an operator's method.
         """
 
         def make_collector(edge: Edge) -> Callable[[Records], Awaitable[None]]:
@@ -215,6 +223,7 @@ class MixedBatches:
                 await operator.process_mixed(ports, records)
                 return
             for port in dict.fromkeys(port for port, _ in arrivals):
+                # A list makes the stores record their writes in it, and None switches that off.
                 self._task.reads.written = [] if isinstance(operator, TABLE_OPERATORS) else None
                 records, _ = merge_by_position([arrival for arrival in arrivals if arrival[0] == port])
                 await getattr(operator, port)(records)

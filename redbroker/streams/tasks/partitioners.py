@@ -50,12 +50,14 @@ class PartitionerCheck:
         ]
         self._record_counts = {source.topic: 0 for source in checked_sources if partition_count > 1}
         self._stored_name = stored_name.decode() if stored_name else ""
+        # Internal topics always use murmur2, so the other topics must, too. An empty name means not known yet.
         self._name = "murmur2" if any(source.internal for source in sources) else self._stored_name
 
     def check(self, records: Sequence[ConsumerRecord]) -> None:
         """Check a sample of one topic's records, and warn if a key is not where the task's partitioner puts it.
 
-        While the partitioner is unknown, the first key that only one of them explains decides it.
+        The task's partitioner is unknown at first (`_name` is empty). It is set at the first key that exactly one of
+        `PARTITIONERS` would put into this partition.
         """
         topic = records[0].topic
         partition = records[0].partition
@@ -63,7 +65,11 @@ class PartitionerCheck:
             return
         earlier_count = self._record_counts[topic]
         self._record_counts[topic] += len(records)
-        sample = records if earlier_count < FIRST_RECORDS else records[-earlier_count % SAMPLE_STEP :: SAMPLE_STEP]
+        if earlier_count < FIRST_RECORDS:
+            sample = records
+        else:  # every `SAMPLE_STEP`th record, counted across calls
+            first_index = -earlier_count % SAMPLE_STEP
+            sample = records[first_index::SAMPLE_STEP]
         for record in sample:
             if not record.key:
                 continue
@@ -95,7 +101,7 @@ class PartitionerCheck:
         return PARTITIONERS.get(name, choose_partition)(key, self._partition_count)
 
     def accept(self) -> None:
-        """Do nothing: keys are checked before their batch, whatever becomes of it."""
+        """Do nothing. Keys are checked when they are read, so it does not matter whether their batch succeeds."""
 
     roll_back = accept
     saved = accept

@@ -38,8 +38,9 @@ class Pipeline:
         self._delays: dict[Operator, int] = {}  # how far its records can be behind the stream time
         self.sink_delays: dict[str, int] = {}
         operators = {}
-        delayed: set[Operator] = set()  # their records come after later ones, and no store has seen that order
-        min_delays: dict[Operator, int] = {}  # the delay of its promptest records: pairs of a join have none
+        # Operators whose results can follow results with later times, and have not passed a store since that delay.
+        delayed: set[Operator] = set()
+        min_delays: dict[Operator, int] = {}  # the smallest delay of its records: a join sends pairs at once
         for node in subtopology.nodes:
             operator = node.make(task)
             operators[node] = operator
@@ -52,7 +53,8 @@ class Pipeline:
                 delayed.add(operator)
             if isinstance(operator, Sink) and operator.internal and node.topic is not None:
                 self.sink_delays[node.topic] = self._delays[operator]
-                # Windows need delayed results at their own time. Version 0.7 would drop them as late at another one.
+                # The reader must sort delayed results by their own time, not by the order of sending: windows need
+                # them at that time, and version 0.7 would otherwise drop them as late.
                 needs_time = operator in delayed or (node.feeds_windows and self._delays[operator] > 0)
                 operator.keeps_order = not needs_time
                 operator.ahead_ms = self._delays[operator] - min_delays[operator] if node.feeds_windows else 0
@@ -72,12 +74,12 @@ class Pipeline:
         return min(operator.next_due_clock_ms for operator in self._delays)
 
     async def advance(self, now_ms: int, left_out: LeftOut | None = None) -> bool:
-        """Let each operator do what is due at this stream time.
+        """Let each operator do what is due at this stream time, such as closing windows and calling timers.
 
-        Return True if there may be more: it follows after a commit.
+        Return True as soon as an operator may have more to do. The caller then commits, and calls this again. The
+        operators after that one must wait, because they do not have all records of this time yet.
 
-        The operators after one that has more must wait, because they do not have all records of this time yet. With
-        `left_out`, results are passed on one by one, without those that have failed.
+        With `left_out`, results are passed on one by one, without those that have failed.
         """
         for operator, delay in self._delays.items():  # in the order of the topology
             if operator.next_due_ms > now_ms - delay and operator.next_due_clock_ms > self._task.clock_ms:
@@ -102,5 +104,8 @@ def _wrap_with_counting(process: Process, name: str, task: TaskContext) -> Proce
 
 
 def _get_min_delay(operator: Operator) -> int:
-    """Return how far an operator's promptest results are behind its input. A join of streams has pairs at once."""
+    """Return the smallest delay, in stream time, between an operator's input and its results.
+
+    A join of streams delays only records without a partner, and forwards pairs at once.
+    """
     return 0 if isinstance(operator, StreamJoin) else operator.delay_ms

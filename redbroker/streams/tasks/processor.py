@@ -46,7 +46,10 @@ class Spans(Protocol):
         """Whether tracing is on."""
 
     def trace_batch(self, runs: Sequence[Run]) -> contextlib.AbstractContextManager[Sequence[Run]]:
-        """Run a block in the span of a batch. It gives the records with the headers that their results must have."""
+        """Return a context manager that runs its block in the tracing span of a batch.
+
+        It yields the runs, whose records now have the tracing headers that their results must carry.
+        """
 
 
 class Processor:
@@ -97,14 +100,15 @@ class Processor:
                     await self.process(chunk)
                 return
             if not is_retry and await self._does_due_work_fail(self._last_record_ms):
-                # The record may be fine. What is due before it is done first, with commits of its own.
+                # The record may be fine, because the timers and windows that are due before it fail without it, too.
+                # Handle these first, with commits of their own, and then retry the record.
                 time = self._context.time
                 due_ms = time.cap_due_time(self._last_record_ms)
                 time.seen_ms = max(time.seen_ms, due_ms)  # what closes stays closed, also if the record fails
                 await self.advance(due_ms)
                 await self.process(runs, is_retry=True)
                 return
-            if has_too_many:
+            if has_too_many:  # a single record cannot be divided, so retry it without a limit on its results
                 await self.process(runs, is_retry=True)
                 return
             await self._handle_failed_record(task_input, records[0], failure)
@@ -137,6 +141,7 @@ class Processor:
         context = self._context
         self._buffer.raise_if_broken(runs)
         batch = decode_batch(runs, context.time, self._timestamp_guard, order)
+        # If the task writes or reads an internal topic, records carry their origin in a header, for dead letters.
         if context.has_marks and (
             self._pipeline.sink_delays or any(task_input.source.internal for task_input, _ in runs)
         ):
@@ -144,7 +149,7 @@ class Processor:
         self._last_record_ms = batch.now_ms[-1]
         for task_input, records in runs:
             context.counts.add(task_input.source.node.name, "records", len(records))
-        task_input, _ = runs[-1]  # without `mixed`, there is only one run
+        task_input, _ = runs[-1]  # there is only one run, unless `mixed` processes several topics together
         mixed = self._pipeline.mixed
         if mixed and len(order) > 1 and (len(runs) > 1 or task_input.one_by_one or mixed.windows):
             await self._run_mixed(mixed, order, batch)
@@ -169,13 +174,17 @@ class Processor:
     async def _advance_before(self, now_ms: int) -> None:
         """Do all that is due before the record with this stream time, as a part of the current batch."""
         due_ms = self._context.time.cap_due_time(now_ms)
+        # -infinity stands for work that is sent in chunks with commits between them. It is not done within a batch.
         while -math.inf < self._pipeline.next_due_ms <= due_ms:
             has_more = await self._pipeline.advance(due_ms)
             if not has_more:
                 return
 
     async def _does_due_work_fail(self, now_ms: int) -> bool:
-        """Try what is due before a record, and undo it. Return whether it has failed, or had too many results."""
+        """Try the timers and windows that are due before a record with the stream time `now_ms`, and undo their work.
+
+        Return whether that work has failed, or had too many results.
+        """
         self._context.batch.begin(can_divide=True)
         try:
             with treat_cancel_as_failure():
@@ -198,7 +207,7 @@ class Processor:
         source = task_input.source
         failure: Exception | None = error
         try:
-            if context.left_out.guarded:
+            if context.left_out.guarded:  # some operators can leave out single results
                 process_record = partial(self._run_operators, [(task_input, [record])], [task_input])
                 await self._repeat_without_failed(process_record, source.node)
                 failure = None
@@ -237,10 +246,11 @@ class Processor:
         return self._context.time.advance(next_record_ms)
 
     async def advance(self, taken_ms: int | None = None) -> None:
-        """Do all that is due, in chunks, and begin a commit after each: the first one also stores the records before.
+        """Do all that is due by time, such as timers and closing windows, in chunks, and begin a commit after each.
 
-        With `taken_ms`, the time of a record that is not processed yet, do what is due before it. Results that fail are
-        left out. Raises if the app must stop.
+        The first commit also stores the records that were processed before. With `taken_ms`, the time of a record that
+        was taken but is not processed yet, do what is due before this record. Results that fail are left out. Raises if
+        the app must stop.
         """
         has_more = True
         while has_more:
@@ -287,7 +297,8 @@ class Processor:
     async def _repeat_without_failed(self, work: Callable[[], Awaitable[Any]], source_node: Node | None) -> Any:
         """Undo and repeat work that has failed, until all results that fail are left out. Return its last result.
 
-        `source_node` is that of the record that is processed; None for what is due.
+        Each attempt adds the results that fail to `left_out.failed`, and the next attempt leaves them out.
+        `source_node` is the source of the record that is processed; None for the work of timers and windows.
         """
         left_out = self._context.left_out
         left_out.failed = {}
@@ -305,9 +316,10 @@ class Processor:
             left_out.failed = None
 
     async def _commit_before_stop(self) -> None:
-        """Undo the failed work, and commit what was done before it.
+        """Undo the failed work, and commit what was done before it, because the app is about to stop.
 
-        If another process owns the task now, the state was wrong and not the record. Then the commit raises that.
+        If another process has taken the task over, the failure may come from outdated state, and not from the record.
+        In that case the commit raises, and its error replaces the failure.
         """
         self._context.state.roll_back()
         await self._committer.commit_and_wait()

@@ -46,9 +46,9 @@ class SortedInput(Input):
         "_done_since_search",
         "_entries",
         "_first_waiting",
-        "_held",
-        "_is_sorted",
         "_last_done",
+        "_needs_order",
+        "_postponed",
         "_reached_ms",
         "_read_end",
         "_start_offset",
@@ -62,11 +62,12 @@ class SortedInput(Input):
         """Continue after the last commit. `order` is what `encode_order` returned for it."""
         super().__init__(source, operator, offset, one_by_one)
         self._entries: list[Entry] = []
-        self._is_sorted = True
+        self._needs_order = True  # False once the offset alone says what is processed: see `take_overtaken`
         self._value_bytes = 0  # of the values in `_entries`
-        self._taken: deque[Entry] = deque()  # and not processed yet
+        self._taken: deque[Entry] = deque()  # taken, but not processed yet
         # A heap of the records that wait behind a later one: their own time, and what they are sorted by.
-        self._held: list[tuple[int, tuple[int, int]]] = []
+        self._postponed: list[tuple[int, tuple[int, int]]] = []
+        # The time and offset of the last processed record, and how far the log had been read; -1 if there is none.
         done_ms, done_offset, catch_up_end = map(int, order.split()[:3]) if order else (-1, -1, -1)
         self._last_done = done_ms, done_offset
         self._reached_ms = done_ms  # of the last record taken
@@ -91,12 +92,16 @@ class SortedInput(Input):
 
     @property
     def held_ms(self) -> float:
-        """The earliest own time of the records that wait behind a later one; infinite if there is none."""
-        while self._held:
-            own_ms, sort_key = self._held[0]
+        """The earliest stream time of the records that are sorted behind a later one; infinite if there is none.
+
+        A record is sorted like that if it must not pass an earlier record of its sender. Processed records are removed
+        from the heap of these records here.
+        """
+        while self._postponed:
+            own_ms, sort_key = self._postponed[0]
             if sort_key > self._last_done:
                 return own_ms
-            heappop(self._held)
+            heappop(self._postponed)
         return math.inf
 
     def get_time_ms(self, record: ConsumerRecord) -> int:
@@ -110,6 +115,7 @@ class SortedInput(Input):
         get_time_ms = self.get_time_ms
         reached_ms = self._reached_ms
         self._read_end = records[-1].offset + 1
+        # Before `_catch_up_end`, the last commit includes all records that sort up to `_last_done`: (time, offset).
         if records[0].offset < self._catch_up_end:
             if records[0].offset < self._start_offset:  # the topic was created again
                 self._catch_up_end = -1
@@ -119,11 +125,13 @@ class SortedInput(Input):
                 if record.offset >= self._catch_up_end or (get_time_ms(record), record.offset) > self._last_done
             ]
         self._value_bytes += count_bytes(record.value for record in records)
+        # A late record is sorted in at the time that the task has reached, so that it comes next.
         entries = [(max(get_time_ms(record), reached_ms), record.offset, record) for record in records]
         for sort_ms, offset, record in entries:
-            # With two such headers, the record is sorted by a later time than its own.
+            # If the last two headers are both stream times, the first is the record's own, and the second is a later
+            # one by which it is sorted, so that it does not pass an earlier record of its sender.
             if len(record.headers) > 1 and record.headers[-2][0] == STREAM_TIME_HEADER:
-                heappush(self._held, (read_sender_time(record.timestamp_ms, record.headers), (sort_ms, offset)))
+                heappush(self._postponed, (read_sender_time(record.timestamp_ms, record.headers), (sort_ms, offset)))
         self._entries += entries
         self._entries.sort()
 
@@ -132,12 +140,15 @@ class SortedInput(Input):
         self._catch_up_end = min(self._catch_up_end, log_end)
 
     def get_first_ms(self) -> int:
+        """Return the time by which the earliest waiting record is sorted. A record must be waiting."""
         return self._entries[0][0]
 
     def iter_times_ms(self) -> Iterator[int]:
+        """Iterate over the times by which the waiting records are sorted, earliest first."""
         return map(itemgetter(0), self._entries)
 
     def get_latest_ms(self) -> int:
+        """Return the time by which the last waiting record is sorted. A record must be waiting."""
         return self._entries[-1][0]
 
     def count_ready(self, limit_ms: float) -> int:
@@ -145,12 +156,13 @@ class SortedInput(Input):
         return bisect_left(self._entries, (limit_ms,))
 
     def get_middle_ms(self) -> int:
+        """Return the median of the times by which the waiting records are sorted."""
         return self._entries[len(self._entries) // 2][0]
 
     def take(self, max_count: int, until_ms: float) -> Sequence[ConsumerRecord]:
         """Remove and return the earliest records: at least one, at most `max_count`.
 
-        Only the first can be after `until_ms`.
+        Records whose time is after `until_ms` stay, but the very first record is always taken.
         """
         entries = self._entries
         ready_count = len(entries)
@@ -166,9 +178,10 @@ class SortedInput(Input):
 
     def mark_done(self, records: Sequence[ConsumerRecord]) -> None:
         """Note that `records`, the next ones of those that were taken, are processed, and update the offset."""
-        for _ in records:
-            time_ms, offset, _ = self._taken.popleft()
-        self._last_done = time_ms, offset
+        for _ in range(len(records) - 1):
+            self._taken.popleft()
+        last_time_ms, last_offset, _ = self._taken.popleft()
+        self._last_done = last_time_ms, last_offset
         self._done_since_search += len(records)
         self.offset = self._find_safe_offset()
 
@@ -178,9 +191,10 @@ class SortedInput(Input):
         self.offset = self._find_safe_offset()
 
     def make_offset_exact(self) -> bool:
-        """Move `offset` exactly to the first waiting record, because earlier versions know nothing else.
+        """Move `offset` exactly to the first waiting record, and return whether it has changed.
 
-        Return whether it has changed.
+        Normally the offset can lag behind, because the search for that record takes time. But earlier versions of
+        RedBroker read only the offset, and would process the records after it again.
         """
         if not self._done_since_search:
             return False
@@ -199,15 +213,17 @@ class SortedInput(Input):
         last_done_offset = self._read_end - 1
         while last_done_offset in waiting_offsets:
             last_done_offset -= 1
+        # An entry is (time, offset, record).
         self._taken = deque(entry for entry in waiting if entry[1] < last_done_offset)
         self._entries = [entry for entry in waiting if entry[1] > last_done_offset]
-        self._is_sorted = False
+        self._needs_order = False
         return [record for _, _, record in self._taken]
 
     def _find_safe_offset(self) -> int:
         """Return an offset before which no record waits. It can be smaller than necessary.
 
-        The search takes time, so it is repeated only after as many records are done as are waiting.
+        Finding the smallest offset means looking at all waiting records. To keep the cost per record constant, that is
+        repeated only after as many records were processed as are waiting.
         """
         if not self._entries and not self._taken:
             self._first_waiting = self._read_end
@@ -223,7 +239,7 @@ class SortedInput(Input):
         its offset is below `end`. Normally, `end` is how far the log was read. But a late record that still waits also
         sorts before the last processed one, so `end` is lowered to its offset. "-1 -1 -1" skips nothing.
         """
-        if not self._is_sorted:
+        if not self._needs_order:
             return "-1 -1 -1"
         done_ms, done_offset = self._last_done
         end_offset = max(self._read_end, self._catch_up_end)

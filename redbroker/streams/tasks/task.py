@@ -108,7 +108,7 @@ class Task:
 
     @property
     def awaited_topics(self) -> list[str]:
-        """The internal topics whose senders this task does not pass in stream time."""
+        """The internal topics for which this task waits: its stream time must not pass that of their senders."""
         return [source.topic for source in self.subtopology.sources if source.is_awaited]
 
     @property
@@ -133,7 +133,11 @@ class Task:
 
     @property
     def waits_for_others(self) -> bool:
-        """Whether something would be due, or records be processed, if other tasks were further."""
+        """Whether the task depends on the progress of other tasks now.
+
+        That is so if its records must wait, if it has sent far more than the other senders to an internal topic, or if
+        its timers or windows would be due once the tasks upstream advance.
+        """
         waiter = self._waiter
         return waiter.is_blocked or self.ahead.is_large or (bool(self.awaited_topics) and waiter.is_held_back)
 
@@ -263,9 +267,10 @@ class Task:
         self._waiter.wake()
 
     def wake_for_markers(self) -> None:
-        """Wake the task if a topic was read beyond its last commit.
+        """Wake the task if a topic was read beyond the offset of its last commit.
 
-        If only markers of transactions have followed, no record wakes it. But it must store that all is processed.
+        If the log had only transaction markers there, no record has woken the task. But it must still commit the new
+        offset, to show that everything is processed.
         """
         for topic in self.inputs.by_topic:
             position = self.commits.positions.get(topic)
@@ -282,7 +287,7 @@ class Task:
         on_room      is called with a topic whose records are needed again
         on_blocked   is called if there are records, and the task must wait for others
 
-        Raises KafkaError: with a code in `LOST`, if the task must be taken again.
+        Raises KafkaError. If its code is in `LOST`, this process must take the task again before it can go on.
         """
         context = self.context
         while True:
@@ -296,7 +301,7 @@ class Task:
                 if not runs:
                     break
                 if processed_count == 0:
-                    await self._turns.wait()
+                    await self._turns.wait()  # the tasks of a process take turns on the event loop
                     began_s = time.monotonic()
                 processed_count += self._release_room(runs, on_room)
                 await self._processor.process(runs)
@@ -340,8 +345,9 @@ class Task:
 
         The task stays usable, so `run` also calls this before it sleeps.
 
-        for_earlier_version   the next owner may process internal topics in the order of their logs. So the records that
-                              later ones have overtaken are processed first
+        `for_earlier_version` says that the next owner may be an earlier version of RedBroker, which knows only offsets.
+        This version processes internal topics in the order of time, which can leave unprocessed records before
+        processed ones in the log. These records are then processed first, so that the offset alone says what is done.
         """
         self.context.state.roll_back()
         await self.commits.finish()

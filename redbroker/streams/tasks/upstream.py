@@ -62,7 +62,8 @@ class SenderProgress:
     def get_slowest_other_ms(self, own_partition: int) -> float:
         """Return the stream time of the slowest working sender besides `own_partition`; infinite if there is none.
 
-        That sender must not pass it by far. It does not wait for a task that could only wait for it.
+        The sender of `own_partition` must not get far ahead of this time. Senders that can get more records only
+        through a cycle of topics do not count as working: they could be waiting for `own_partition` in turn.
         """
         return min(
             (time_ms for partition, time_ms in self.working.items() if partition != own_partition), default=math.inf
@@ -91,9 +92,10 @@ class SenderSnapshot(NamedTuple):
 
 
 class CatchUpTracker:
-    """Finds out by the clock up to when one task has caught up: `caught_up_s`.
+    """Finds the last moment, `caught_up_s`, for which one task has sent the results of all that its topics had then.
 
-    Under load, a task is never at its end. So the question is whether it has sent the results of what was there before:
+    Under load, a task never reaches the end of its topics. So the tracker notes where they end at one moment, and waits
+    until the task has processed these records, and delivered their results:
 
         10:00  its topics end at 70    10:01  it has processed 75, in commit 8    10:02  commit 8 is delivered
     """
@@ -102,7 +104,7 @@ class CatchUpTracker:
         self.caught_up_s = -math.inf
         self._target_set_s = -math.inf
         self._target_ends: Sequence[int] = ()
-        self._target_commit: int | None = 0  # that has processed the records before `_target_ends`
+        self._target_commit: int | None = 0  # the commit that has reached `_target_ends`; None if none has yet
         self._offsets: Sequence[int] = ()
         self._stuck_since_s: float | None = None  # since when it is the slowest one, and has processed nothing
 
@@ -120,14 +122,15 @@ class CatchUpTracker:
         if self._offsets != offsets:
             self._offsets = offsets
             self._stuck_since_s = None
-        if self._target_commit is None and all(map(ge, offsets, self._target_ends)):
+        if self._target_commit is None and _has_reached(offsets, self._target_ends):
             self._target_commit = commit
         if self._target_commit is not None and self._target_commit <= delivered:
             self.caught_up_s = self._target_set_s
             self._target_set_s = now_s
             self._target_ends = ends
-            self._target_commit = commit if all(map(ge, offsets, ends)) else None
+            self._target_commit = commit if _has_reached(offsets, ends) else None
             if self._target_commit is not None and self._target_commit <= delivered:
+                # The task has reached the new target already, too.
                 self.caught_up_s = now_s
 
     def is_stuck(self, now_s: float) -> bool:
@@ -139,12 +142,12 @@ class CatchUpTracker:
             self._stuck_since_s = now_s
         if now_s - self._stuck_since_s < STUCK_S:
             return False
-        self._stuck_since_s = math.inf
+        self._stuck_since_s = math.inf  # not stuck again until `observe` sees progress
         return True
 
 
 class Upstream:
-    """The tasks that send to others. `refresh` sets the limits of some tasks."""
+    """Follows how far the tasks are that send to internal topics, so that the readers of these do not pass them."""
 
     def __init__(
         self, engine: Engine, application_id: str, subtopologies: Iterable[Subtopology], clock: Callable[[], int]
@@ -153,13 +156,13 @@ class Upstream:
         self._application_id = application_id
         self._clock = clock
         self._senders: dict[str, Subtopology] = {}  # by internal topic
-        self._awaited_topics: set[str] = set()  # topics that no task reads before their senders are there
+        self._awaited_topics: set[str] = set()  # internal topics whose readers wait for the slowest sender
         for subtopology in subtopologies:
             self._awaited_topics |= {source.topic for source in subtopology.sources if source.is_awaited}
             self._senders |= {
                 node.topic: subtopology for node in subtopology.nodes if node.topic and node.operation == "sink"
             }
-        self._reading = asyncio.Lock()
+        self._refresh_lock = asyncio.Lock()
         self._trackers: defaultdict[bytes, CatchUpTracker] = defaultdict(CatchUpTracker)  # by task
 
     @property
@@ -172,11 +175,16 @@ class Upstream:
 
         It reads how far the tasks upstream are, and then where the records end that they had sent until then.
         """
-        async with self._reading:
+        async with self._refresh_lock:
             return await self._refresh(tasks)
 
     async def _refresh(self, tasks: Sequence[Task]) -> bool:
-        """Do the work of `refresh`, under its lock."""
+        """Update the limits of some tasks, wake those that can go on, and return whether there is one.
+
+        The caller holds the lock. First, each task that has sent much to internal topics learns how far the slowest
+        other sender is. Then each task that reads internal topics gets a limit for its stream time: that of its slowest
+        sender.
+        """
         readers = [
             (task, task.inputs.latest_ms) for task in tasks if task.awaited_topics and not task.time.has_pending_limit
         ]
@@ -204,6 +212,8 @@ class Upstream:
             caught_up_s = min(sender.caught_up_s for sender in senders)
             are_senders_live = began_s - caught_up_s <= 2 * LIVE_MS / 1000
             task.inputs.live_until_ms = live_until_ms if are_senders_live else -1
+            # The checkpoint is an earlier moment, and the latest time of the records that the task had then. Once all
+            # senders have caught up to that moment, these records stop waiting, and a new checkpoint is set.
             checkpoint_s, checkpoint_record_ms = task.inputs.checkpoint
             if caught_up_s >= checkpoint_s:
                 slowest_ms = max(slowest_ms, checkpoint_record_ms + 1)
@@ -225,7 +235,7 @@ class Upstream:
             return progress_by_topic[topic]
         progress_by_topic[topic] = SenderProgress()  # in a circle of topics, each one is looked at once
         sender = self._senders[topic]
-        earlier = []
+        earlier = []  # the progress of the tasks that send to these senders
         for source in sender.sources:
             if source.internal:
                 source_progress = await self._load_progress(source.topic, progress_by_topic)
@@ -233,26 +243,27 @@ class Upstream:
         observed_s = min([self._get_loop_time(), *(progress.caught_up_s for progress in earlier)])
         snapshots = await self._load_snapshots(sender, topic)
         awaited = [progress_by_topic[source.topic] for source in sender.sources if source.is_awaited]
-        are_earlier_done = not any(progress.behind for progress in earlier)
-        gets_more = any(progress.behind for progress in awaited)
-        coming_ms = max((progress.fastest_ms for progress in awaited), default=-1)
+        are_upstream_done = not any(progress.behind for progress in earlier)
+        will_get_records = any(progress.behind for progress in awaited)
+        upstream_ms = max((progress.fastest_ms for progress in awaited), default=-1)
         result = SenderProgress()
         for partition, snapshot in enumerate(snapshots):
             result.causes |= snapshot.causes
-            # Without records, it learns the time a bit later. If results are due then, that is work like a record.
-            has_due_results = snapshot.now_ms < snapshot.due_ms <= coming_ms
+            # A sender that gets no records learns the stream time of its own senders a bit later. If it has results
+            # that are due by that time, it still has work. So its time is one more position, with a target or -1.
+            has_due_results = snapshot.now_ms < snapshot.due_ms <= upstream_ms
             reached = [*snapshot.offsets, snapshot.now_ms]
-            targets = [*snapshot.end_offsets, coming_ms if has_due_results else -1]
-            if snapshot.outbox_size or gets_more or not all(map(ge, reached, targets)):
+            targets = [*snapshot.end_offsets, upstream_ms if has_due_results else -1]
+            if snapshot.outbox_size or will_get_records or not _has_reached(reached, targets):
                 result.working[partition] = snapshot.sent_ms
-            if partition in result.working or not are_earlier_done:
+            if partition in result.working or not are_upstream_done:
                 result.behind[partition] = snapshot.sent_ms
             result.fastest_ms = max(result.fastest_ms, snapshot.sent_ms)
             tracker = self._trackers[snapshot.task_key]
             delivered = snapshot.delivered_commit if snapshot.outbox_size else math.inf
             tracker.observe(observed_s, reached, targets, snapshot.commit, delivered)
             result.caught_up_s = min(result.caught_up_s, tracker.caught_up_s)
-        if result.behind and are_earlier_done:
+        if result.behind and are_upstream_done:
             slowest_partition = min(result.behind, key=result.behind.__getitem__)
             if self._trackers[snapshots[slowest_partition].task_key].is_stuck(self._get_loop_time()):
                 log.warning(
@@ -268,8 +279,8 @@ class Upstream:
     async def _load_snapshots(self, sender: Subtopology, topic: str) -> list[SenderSnapshot]:
         """Read the last commit of each task of a subtopology that sends to `topic`, and where its own topics end.
 
-        Redis reads each outbox after the task's offsets: results are there from the commit of their records until their
-        topics have them.
+        The length of each outbox is read after the task's offsets. Results are in the outbox from the commit of their
+        records until they are delivered. So an empty outbox proves that all results up to these offsets are delivered.
         """
         storage = self._engine.storage
         input_topics = [source.topic for source in sender.sources]
@@ -286,7 +297,8 @@ class Upstream:
         end_offsets, *replies = await asyncio.gather(self._load_end_offsets(logs), *requests)
         snapshots = []
         for partition, task in enumerate(tasks):
-            sent, cause, commit, delivered, *offsets, now_ms, due_ms = replies[2 * partition]
+            field_values, outbox_size = replies[2 * partition : 2 * partition + 2]  # of HMGET and LLEN
+            sent, cause, commit, delivered, *offsets, now_ms, due_ms = field_values
             first_log = partition * len(input_topics)
             snapshot = SenderSnapshot(
                 task_key=task.task,
@@ -298,7 +310,7 @@ class Upstream:
                 end_offsets=end_offsets[first_log : first_log + len(input_topics)],
                 now_ms=int(now_ms or -1),
                 due_ms=int(due_ms or -1),
-                outbox_size=replies[2 * partition + 1],
+                outbox_size=outbox_size,
             )
             snapshots.append(snapshot)
         return snapshots
@@ -330,8 +342,16 @@ class Upstream:
         return topic
 
 
+def _has_reached(positions: Sequence[int], targets: Sequence[int]) -> bool:
+    """Return whether each position is at or beyond the target with the same index."""
+    return all(map(ge, positions, targets))
+
+
 def _update_causes(time: StreamTime, senders: Iterable[SenderProgress]) -> None:
-    """Replace what a task knows about the causes of stream times: by that of its own time, and those of its senders."""
+    """Replace `time.causes`, which says for warnings what has moved the stream time to certain values.
+
+    It keeps the cause of the task's own latest time, and gets the causes that its senders have stored.
+    """
     own_cause = time.describe_cause(time.seen_ms)
     causes = {time.seen_ms: own_cause} if own_cause else {}
     for sender in senders:

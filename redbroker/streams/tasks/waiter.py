@@ -56,7 +56,7 @@ class Waiter:
 
     @property
     def is_held_back(self) -> bool:
-        """Whether something would be due if the tasks upstream were further."""
+        """Whether a timer or window of this task would be due, if slower tasks upstream did not hold its time back."""
         time = self._context.time
         latest_ms = max(time.seen_ms, time.fastest_upstream_ms)
         return self._pipeline.next_due_ms <= latest_ms and time.now_ms < latest_ms
@@ -86,13 +86,13 @@ class Waiter:
         self.is_blocked = len(inputs) > 0
         if self.is_blocked:
             self._blocked_since_s = min(self._blocked_since_s, asyncio.get_running_loop().time())
-            if self.backoff_s < BLOCKED_MAX_DELAY_S:  # later, the runner looks often enough by itself
+            if self.backoff_s < BLOCKED_MAX_DELAY_S:  # after that, the runner's own polling is frequent enough
                 on_blocked()
             await self._wait_for_other_tasks()
             return
         for topic, task_input in inputs.by_topic.items():
             read_end = self._buffer.read_to(topic)
-            if read_end > (task_input.offset or 0):  # after the last record, there are only markers
+            if read_end > (task_input.offset or 0):  # only transaction markers follow the last record
                 task_input.skip_to(read_end)
                 self._committer.has_changes = True
         await self._committer.commits.finish()
@@ -105,7 +105,8 @@ class Waiter:
     async def _sleep(self) -> None:
         """Sleep until `wake`, a timer of the clock, or the end of `idle=`.
 
-        In the last case, the stream time goes on with the clock if the inputs are really idle.
+        `idle=` is how long the inputs may be silent before the stream time goes on with the clock. When that wait
+        ends, the stream time is moved if the inputs are confirmed to be idle. Otherwise the wait begins again.
         """
         time = self._context.time
         idle_deadline_ms = math.inf if self.is_held_back else self._compute_idle_deadline()
@@ -120,7 +121,8 @@ class Waiter:
             for waiting in waits:
                 waiting.cancel()
         self.is_working = True
-        if self._woken.is_set() or self._wake_clock_ms != idle_deadline_ms:
+        has_idle_wait_ended = not self._woken.is_set() and self._wake_clock_ms == idle_deadline_ms
+        if not has_idle_wait_ended:
             return
         clock_ms = self._clock.now_ms()
         if not await self._confirm_idle():
@@ -133,9 +135,10 @@ class Waiter:
         return self._context.time.compute_idle_deadline(self._pipeline.next_due_ms, self._pipeline.idle_ms)
 
     async def _confirm_idle(self) -> bool:
-        """Return whether producers can write, and all that they have written is processed. Silence is no proof.
+        """Return whether the inputs are really idle: producers can write, and all that they have written is processed.
 
-        A commit that succeeds quickly shows that Redis accepts writes.
+        That no records arrive does not prove it, because Redis could be refusing writes. A commit that succeeds quickly
+        shows that it accepts them.
         """
         began_ms = self._clock.now_ms()
         await self._committer.commit_and_wait()
@@ -150,7 +153,7 @@ class Waiter:
             if bounds.log_end_offset > max(0, read_end):
                 return False
         has_awaited_topic = any(source.is_awaited for source in self._context.subtopology.sources)
-        are_senders_live = not has_awaited_topic or inputs.live_until_ms >= 0
+        are_senders_live = not has_awaited_topic or inputs.live_until_ms >= 0  # -1 if senders lag behind
         return self._clock.now_ms() - began_ms < LIVE_MS and are_senders_live
 
     def _list_feeding_logs(self) -> list[tuple[Topic, int]]:
