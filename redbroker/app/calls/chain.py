@@ -63,7 +63,7 @@ class Chain:
         self._is_cancelled = is_cancelled
         self._failures = failures
         self._hooks = hooks
-        self.threads = Threads()  # all functions share them: each may have a connection to a database
+        self.threads = Threads()  # shared by all functions, because each thread may hold a database connection
         self._tracing = load_opentelemetry()
         self.counts = Counts()
         self.tracebacks = LoggedTracebacks()
@@ -78,12 +78,13 @@ class Chain:
     ) -> None:
         """Await `work(subject, span)` with the log fields of a record, in a tracing span for it or for its `batch`.
 
-        `span` is None if tracing is off. `job_attempt` is that of a job's attempt; other records have it in their
-        headers.
+        `subject` is passed to `work` unchanged, and `span` is None if no span is needed. `job_attempt` is the attempt
+        number if the record is a job. For other records it is None, and the number is read from their headers.
         """
         with LogFields(describe_record, record, self._topic, self._group, job_attempt):
             api = self._tracing
-            # Without a provider, a span is only needed to pass on a trace, or to hide that of the caller.
+            # Without a tracer provider, nothing is recorded. A span is then only needed to pass on a trace from the
+            # headers, or to keep the function out of a trace that is current in the calling task.
             needs_span = api is not None and (batch or record.headers or api.context.get_current() or has_provider(api))
             if not needs_span:
                 return await work(subject, None)

@@ -17,7 +17,7 @@ __all__ = ["Context", "SendingContext"]
 
 
 class SendingContext:
-    """What the contexts of single records and of batches share. `app` is the `RedBroker`, or None."""
+    """The base class of the contexts of single records and of batches. `app` is the `RedBroker`, or None."""
 
     __slots__ = ("_send", "app", "group")
 
@@ -28,7 +28,7 @@ class SendingContext:
 
     @property
     def _calls(self) -> AppLoop | None:
-        """The event loop of the app, in which `@sends` runs the calls of other threads; None without an app."""
+        """The app's event loop, to which `send` passes calls from other threads; None if the context has no app."""
         return None if self.app is None else get_app_loop(self.app)
 
     @runs_in_app_loop

@@ -21,7 +21,8 @@ def call_with_connections(function: Callable[..., Any], *args: Any, **kwargs: An
     try:
         result = function(*args, **kwargs)
     except BaseException:
-        for connection in _list_idle_connections():  # a thread ends after a failure
+        # A handler thread ends after a failed call, so its connections would never be used or closed again.
+        for connection in _list_idle_connections():
             connection.close()
         raise
     _close_old()
@@ -47,7 +48,8 @@ async def close_broken_connections() -> None:
 def forget_connections() -> list[Any]:
     """Make Django open new connections and pools after a fork, and return those of the parent.
 
-    The caller must keep them: deleting them would close the connections that the parent still uses.
+    The caller must keep a reference to the returned objects. If they were garbage collected, they would close the
+    connections that the parent still uses.
     """
     connections = _get_connections()
     inherited = connections.all(initialized_only=True) if connections else []
@@ -68,16 +70,22 @@ def _close_old() -> None:
 
 
 def _close_broken() -> None:
-    """Close the idle connections of this thread that have had an error and are unusable. Django checks the others."""
+    """Close this thread's connections that are in no transaction, have had an error, and are unusable or too old.
+
+    All others are flagged, so that Django checks their health before the next query.
+    """
     for connection in _list_idle_connections():
         connection.health_check_enabled = True
         connection.health_check_done = False
-        if connection.errors_occurred:  # others may be in use by another call
+        if connection.errors_occurred:  # a connection without errors may be in use by another async call
             connection.close_if_unusable_or_obsolete()
 
 
 def _list_idle_connections() -> list[Any]:
-    """Return the open connections of this thread that are in no transaction. A test may have begun one."""
+    """Return the open connections of this thread that are not in a transaction.
+
+    A connection in a transaction must stay open: Django's tests, for example, run within one.
+    """
     connections = _get_connections()
     if not connections:
         return []

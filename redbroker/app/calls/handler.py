@@ -55,7 +55,7 @@ LATE_CALLS_MAX = 200
 
 
 class Arguments(Protocol):
-    """Turns the value of a job into the arguments of its function: `Signature`."""
+    """The part of `Signature` that `Handler` uses: it turns the value of a job into the arguments of its function."""
 
     @property
     def needs_job(self) -> bool: ...
@@ -63,7 +63,7 @@ class Arguments(Protocol):
 
 
 class InChild(Protocol):
-    """A function that runs in child processes, with its synchronous hooks: `ChildFunction`."""
+    """The part of `ChildFunction` that `Handler` uses: it runs a function and its synchronous hooks in a child."""
 
     processes: Processes
 
@@ -99,7 +99,8 @@ class Handler:
         self.name = getattr(function, "__qualname__", type(function).__qualname__)
         if not callable(function):
             raise TypeError(f"{function!r} is not a handler: it cannot be called.")
-        layers = unwrap_layers(function, decorated=False)  # only a call shows whether a decorator runs what it wraps
+        # Do not look inside decorators: one may run the generator or coroutine that it wraps, which only a call shows.
+        layers = unwrap_layers(function, decorated=False)
         if any(map(is_generator_function, layers)):
             raise TypeError(f"{self.name} yields, so calling it runs nothing. Fix: return, or `await ctx.send(…)`.")
         self._function = function
@@ -108,7 +109,7 @@ class Handler:
         self._is_cancelled = is_cancelled
         self._context_type = kind
         self.is_async = any(map(inspect.iscoroutinefunction, layers))  # an async one runs in the event loop
-        self._awaiting_tasks = set[asyncio.Task[Any] | None]()  # they await what a sync function has returned
+        self._awaiting_tasks = set[asyncio.Task[Any] | None]()  # those that are in `_await_in_loop` now
         self.value_type: Any = Parameter.empty
         """The annotation of the value, if there is one."""
         if signature is None:
@@ -127,7 +128,11 @@ class Handler:
         self._in_child = in_child
 
     def can_stop(self, task: asyncio.Task[Any]) -> bool:
-        """Return whether cancelling this task would stop its call now. A call in a thread cannot be stopped."""
+        """Return whether cancelling `task` would stop the call of the function that it runs now.
+
+        It would if the function is async, or if the task awaits a coroutine that a synchronous decorator has returned.
+        A call that runs in a thread cannot be stopped.
+        """
         return self.is_async or task in self._awaiting_tasks
 
     async def run(self, value: Any, context: Any, results: Results | None = None) -> Any:
@@ -142,7 +147,7 @@ class Handler:
         call = HandlerCall(results)
         token = CURRENT_CALL.set(call)
         try:
-            if self._is_bare:
+            if self._is_bare:  # a shortcut: there is no time limit, and no hook runs in the event loop
                 result = await self._call(value, context)
                 await call.finish()
                 return result
@@ -160,10 +165,12 @@ class Handler:
         except (Exception, KeyboardInterrupt):
             raise
         except BaseException as error:
-            if isinstance(error, GeneratorExit) and not (get_running_loop_or_none() and asyncio.current_task() is task):
-                raise  # the event loop was closed and Python deletes this coroutine
+            if isinstance(error, GeneratorExit):
+                is_in_own_task = get_running_loop_or_none() and asyncio.current_task() is task
+                if not is_in_own_task:
+                    raise  # the event loop was closed, and Python garbage collects this coroutine
             if isinstance(error, asyncio.CancelledError) and task.cancelling() and self._is_cancelled():
-                raise
+                raise  # the app has cancelled the task
             while task.cancelling():  # the function has cancelled its own task, which must still store the failure
                 task.uncancel()
             raise to_ordinary_exception(error).with_traceback(error.__traceback__) from error
@@ -182,7 +189,7 @@ class Handler:
         )
 
     def check_threads(self) -> None:
-        """Raise RuntimeError if too many calls still run after `timeout_s`."""
+        """Raise RuntimeError if too many timed-out calls still run in their threads, which Python cannot stop."""
         if self._threads.late_call_count >= LATE_CALLS_MAX:
             raise RuntimeError(
                 f"{self._threads.late_call_count} calls of {self.name} still run after timeout_s, and threads cannot"
@@ -203,8 +210,10 @@ class Handler:
             return await self._await_result(result) if type(result) in UNSTARTED_TYPES else result
         # A synchronous decorator can return the coroutine of an async function, which the event loop must await.
         function_and_args = call_with_connections, self._call_sync, args, kwargs, context
-        if self._sync_hooks:  # they must also surround that coroutine, so their thread waits for it
+        if self._sync_hooks:
+            # The hooks must also surround that coroutine, so their thread waits while the event loop runs it.
             return await self._threads.run_with_loop(self._await_in_loop, *function_and_args)
+        # Without hooks, the thread returns such a coroutine unchanged, and it is awaited here.
         result = await self._threads.run(*function_and_args, lambda work: work)
         return await self._await_in_loop(result) if is_unstarted_work(result) else result
 
@@ -246,39 +255,53 @@ class Handler:
             return await function.run(child, context)
 
     async def _await_in_time_limit(self, work: Awaitable[Any]) -> Any:
-        """Await `work`. If only the time limit cancels it, raise TimeoutError, so that hooks see the real error."""
+        """Await `work`. If the time limit of the current call cancels it, raise TimeoutError instead of CancelledError.
+
+        The hooks around `work` then see the real error. If the app has cancelled the task, too, the CancelledError
+        passes unchanged.
+        """
         try:
             return await work
         except asyncio.CancelledError as error:
             call = CURRENT_CALL.get()
             task = asyncio.current_task()
             has_timed_out = call and call.limit and call.limit.expired()
-            if has_timed_out and task and task.cancelling() == 1:  # with more, the app has cancelled it, too
+            if has_timed_out and task and task.cancelling() == 1:  # the time limit is the only cancellation
                 raise self._build_timeout_error(error) from None
             raise
 
     def _build_timeout_error(self, cancellation: BaseException | None) -> TimeoutError:
         """Return the error for `timeout_s`, with the traceback of the cancellation: it shows where the function was."""
-        while isinstance(cancellation, TimeoutError):  # since Python 3.13, asyncio puts one of its own before it
+        while isinstance(cancellation, TimeoutError):  # since Python 3.13, asyncio chains an extra TimeoutError
             cancellation = cancellation.__context__
         error = TimeoutError(f"{self.name} took longer than timeout_s ({self._timeout_s}).")
         return error.with_traceback(None if cancellation is None else cancellation.__traceback__)
 
     def _call_sync(self, args: list[Any], kwargs: dict[str, Any], context: Any, finish: Callable[[Any], Any]) -> Any:
-        """Call the function within its synchronous hooks. If it returns unstarted work, return `finish(work)`."""
+        """Call the function within its synchronous hooks, and return its result.
+
+        If the function returns an awaitable or a generator instead of doing its work, that is passed to `finish`, still
+        within the hooks, and the result of `finish` is returned.
+        """
         hooks = enter_sync_hooks(self._sync_hooks, context) if self._sync_hooks else contextlib.nullcontext()
         with hooks:
             result = self._function(*args, **kwargs)
             return finish(result) if is_unstarted_work(result) else result
 
     def _bind_value_and_context(self, *value_and_context: Any) -> tuple[list[Any], dict[str, Any]]:
-        """Return the `args` and `kwargs` that pass the value and the context as the function expects them."""
+        """Return the `args` and `kwargs` that pass the value and the context as the function expects them.
+
+        It is called as `(value, context)`. `_plan_arguments` has stored an index into this pair for each parameter.
+        """
         args = [value_and_context[index] for index in self._positional_arguments]
         kwargs = {name: value_and_context[index] for name, index in self._keyword_arguments.items()}
         return args, kwargs
 
     def _plan_arguments(self, parameters: list[Parameter]) -> tuple[list[int], Mapping[str, int]]:
-        """Decide how `VALUE` and `CONTEXT` are passed. Return those that go by position, and those that go by name.
+        """Decide how the value and the context are passed to the function: by position, or by name.
+
+        Return a list for the positional arguments, and a dict for the keyword arguments. Each entry is the constant
+        `VALUE` or `CONTEXT`, and says what to pass there.
 
         This also sets `value_type`. Raises TypeError if the function needs other arguments.
         """

@@ -23,13 +23,16 @@ Takes: TypeAlias = "Callable[Concatenate[V, ...], Any] | Callable[Concatenate[C,
 
 
 class Unchanged(Protocol):
-    """Returns its argument."""
+    """For type checkers: the half of a decorator that gives the decorated handler its own, unchanged type."""
 
     def __call__(self, handler: H, /) -> H: ...
 
 
 class ForValues(Generic[V, C]):
-    """Accepts a handler of one value."""
+    """For type checkers: the half of a decorator that checks that a handler takes a value V, and maybe a context C.
+
+    It is used in a union with `Unchanged`, and returns `Never`, so that it adds nothing to the type of the result.
+    """
 
     @overload
     def __call__(self, handler: Takes[V, C], /) -> Never: ...
@@ -39,7 +42,10 @@ class ForValues(Generic[V, C]):
 
 
 class ForLists(Generic[V, C]):
-    """Accepts a handler of a list of values."""
+    """For type checkers: the half of a decorator that checks that a batch handler takes a list of values V.
+
+    It is used in a union with `Unchanged`, and returns `Never`, so that it adds nothing to the type of the result.
+    """
 
     @overload
     def __call__(self, handler: Takes[list[V], C] | Takes[list[V | None], C], /) -> Never: ...
@@ -61,7 +67,7 @@ class BatchDecorator(Generic[V, C]):
 
 
 class UnchangedWorker(Generic[V, C]):
-    """`Unchanged`, with the arguments of `Queue.worker`."""
+    """For type checkers: the half of `Queue.worker` that keeps the type of the function, and checks the options."""
 
     @overload
     def __call__(self, function: H, /) -> H: ...
@@ -79,7 +85,10 @@ class UnchangedWorker(Generic[V, C]):
 
 
 class ForJobs(Generic[V, C]):
-    """`ForValues`, which also accepts arguments."""
+    """For type checkers: the half of `Queue.worker` that checks that the function takes a value V.
+
+    It is used in a union with `UnchangedWorker`. It accepts any options, because that class checks them.
+    """
 
     @overload
     def __call__(self, function: Takes[V, C], /) -> Never: ...

@@ -39,7 +39,7 @@ class Hook:
         self.is_async = inspect.isasyncgenfunction(generator)
         signature = resolve_signature(function)
         parameters = list(signature.parameters.values())
-        positional = [parameter for parameter in parameters if parameter.kind < parameter.KEYWORD_ONLY]
+        positional = [parameter for parameter in parameters if parameter.kind < parameter.KEYWORD_ONLY]  # with *args
         self._argument_count = min(len(offered_names), len(positional))
         check_callable(function, name, parameters[self._argument_count :])
         try:
@@ -49,6 +49,7 @@ class Hook:
                 f"The hook {name} has other parameters. Fix: def {name}({', '.join(offered_names)})."
             ) from None
         manager: Any = contextlib.asynccontextmanager if self.is_async else contextlib.contextmanager
+        # `__call__` has created the generator already, so the decorated function only has to hand it on.
         self._to_context_manager = manager(lambda generator: generator)
 
     def __call__(self, *arguments: Any) -> Any:
@@ -106,7 +107,7 @@ async def enter_hooks(hooks: Sequence[Hook], context: Any) -> AsyncIterator[None
         except BaseException as error:
             failure = error
             raise
-    if failure is not None:
+    if failure is not None:  # the first hook has swallowed the error
         raise failure
 
 
@@ -124,5 +125,5 @@ def enter_sync_hooks(hooks: Sequence[Hook], *arguments: Any) -> Iterator[None]:
         except BaseException as error:
             failure = error
             raise
-    if failure is not None:
+    if failure is not None:  # the first hook has swallowed the error
         raise failure

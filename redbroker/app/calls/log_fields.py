@@ -51,7 +51,9 @@ class LogFields:
 
     def __exit__(self, error_type: object, error: object, trace: object) -> None:
         self.has_ended = True
-        if error_type is not GeneratorExit:  # Python deletes the coroutine of a closed event loop, in any context
+        # GeneratorExit means that Python garbage collects the coroutine of a closed event loop. That can happen in
+        # another context, where `reset` would raise.
+        if error_type is not GeneratorExit:
             CURRENT.reset(self._token)
 
 
@@ -59,15 +61,17 @@ CURRENT: ContextVar[LogFields | None] = ContextVar("redbroker_log_fields", defau
 
 
 def describe_record(record: ConsumerRecord, topic: str, group: str, attempt: int | None = None) -> dict[str, Any]:
-    """Return the log fields for an `attempt` at a job, or without one, for a record in a handler of `topic`.
+    """Return the log fields of a record: its topic, partition, offset, group and attempt number.
 
-    For a record in a retry topic, they have the position of the original record.
+    For a job, pass its `attempt`. Without it, the record belongs to a handler that subscribes to `topic`, and the
+    attempt is read from its headers. For a record in a retry topic, the fields have the position of the original
+    record.
     """
     if attempt is not None:
         values = (record.topic, record.partition, record.offset, group, attempt)
     else:
         origin = find_earlier_attempts(record, topic)
-        original_topic = escape_controls(origin.topic)  # it is from a header
+        original_topic = escape_controls(origin.topic)  # any producer can have written it into a header
         values = (original_topic, origin.partition, origin.offset, group, origin.attempts + 1)
     return dict(zip(DEFAULT_FIELDS, values, strict=True))
 
@@ -77,7 +81,8 @@ def log_fields() -> dict[str, Any]:
     current = CURRENT.get()
     if current is None:
         return {}
-    # A task can work for many records after the handler that has started it. A thread runs on after `timeout_s`.
+    # After the handler has ended, a task that it has started may work for other records, so it gets no fields. A
+    # thread, which has no event loop, keeps them: it still runs the same call after `timeout_s`.
     if current.has_ended and get_running_loop_or_none() is not None:
         return {}
     return current.describe(*current.arguments)
@@ -106,7 +111,7 @@ def wrap_logging() -> None:
     def with_fields(*args: Any, **kwargs: Any) -> logging.LogRecord:
         record = make_record(*args, **kwargs)
         if CURRENT.get() is not None:
-            add_log_fields(None, "", record.__dict__)
+            add_log_fields(_logger=None, _method="", event=record.__dict__)
         return record
 
     @functools.wraps(format_record)
@@ -118,6 +123,7 @@ def wrap_logging() -> None:
             lacks_our_field = isinstance(cause, KeyError) and cause.args[0] in DEFAULT_FIELDS
             if not lacks_our_field:
                 raise
+        # The format names one of our fields, but the record is from outside a handler. Format a copy with defaults.
         filled = copy.copy(record)
         formatter_defaults = getattr(style, "_defaults", None) or {}
         filled.__dict__ = {**DEFAULT_FIELDS, **formatter_defaults, **record.__dict__}

@@ -15,7 +15,7 @@ from redbroker.base.background import await_shielded
 class Runner(ABC):
     """Runs a subscription, the worker of a queue, or all streams of an app. It runs once.
 
-    `member` is open while it runs: its consumer, if it has one.
+    `member` is the runner's consumer, if it has one. The runner enters it as a context manager for as long as it runs.
     """
 
     def __init__(self, member: AbstractAsyncContextManager[Any] | None = None) -> None:
@@ -25,10 +25,12 @@ class Runner(ABC):
         self.threads: Threads | None = None
 
     async def run(self) -> None:
-        """Work until cancelled, or until a task fails; then drain, and leave the group. Raises what stopped it.
+        """Work until cancelled or until a task fails. Then finish the work that has begun, and leave the group.
 
-        If it stops already, because something has failed, `cancel` does not interrupt that: otherwise finished work
-        would be repeated, and the group would keep the member until its session expires.
+        Raises the failure or the cancellation that has stopped the runner.
+
+        If the runner is already stopping after a failure, a cancellation waits for that instead of interrupting it.
+        Otherwise finished work would be repeated, and the group would keep the member until its session expires.
         """
         run_task = asyncio.create_task(self._run())
         try:
@@ -38,7 +40,7 @@ class Runner(ABC):
                 run_task.cancel()
             await asyncio.wait({run_task})
             if not run_task.cancelled():
-                run_task.result()
+                run_task.result()  # if the runner has failed, this raises the failure instead of the cancellation
             raise
 
     async def _run(self) -> None:
@@ -59,12 +61,12 @@ class Runner(ABC):
 
     @abstractmethod
     async def _drain(self) -> None:
-        """Stop these tasks, finish the work that has begun, and store what is done."""
+        """Stop the tasks that `_start_tasks` has started, finish the work that has begun, and store what is done."""
 
     @property
     @abstractmethod
     def failure_message(self) -> str:
-        """The start of the log line if `run` raises. The log adds for how long, and the error."""
+        """The start of the line that is logged if `run` raises. The caller appends until when, and the error."""
 
     @abstractmethod
     def health(self) -> dict[str, Any]:
@@ -77,7 +79,10 @@ class Runner(ABC):
         """Return whether all records or jobs that are due have been handled."""
 
     async def has_started_all(self) -> bool:
-        """Return whether no more calls can begin now. Only then may the test's clock move: time limits depend on it."""
+        """Return whether every call of a handler or job that can begin now has begun.
+
+        A test moves its clock only after that, because the time limit of a call is measured from its beginning.
+        """
         return True
 
     def get_activity_marker(self) -> object:
@@ -92,4 +97,4 @@ class Runner(ABC):
         return None
 
     async def pause(self, is_paused: bool) -> None:  # noqa: B027
-        """Begin no more jobs, or continue if `is_paused` is false. Only the runners of queues do that."""
+        """Stop starting jobs if `is_paused` is true, and otherwise resume. Only the runners of queues override this."""

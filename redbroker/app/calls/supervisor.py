@@ -22,7 +22,10 @@ class Supervisor:
         self._tasks: dict[asyncio.Task[None], None] = {}  # in the order of their start
 
     def start(self, work: Coroutine[Any, Any, None], *, stops: bool = True) -> asyncio.Task[None]:
-        """Run `work` in a new task. With `stops=False`, the caller stops it, and `stop` does not."""
+        """Run `work` in a new task, and return the task. If it raises, that is recorded as a failure.
+
+        By default, `Supervisor.stop` cancels the task. With `stops=False` it does not, and the caller must cancel it.
+        """
         task = asyncio.create_task(work)
         task.add_done_callback(self._on_task_done)
         if stops:
@@ -45,6 +48,7 @@ class Supervisor:
         await cancel_and_wait(*self._tasks)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
+        """Forget a task that has ended, and record its exception if it has one."""
         self._tasks.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None:
             self.fail(error)

@@ -38,9 +38,10 @@ class ContextExecutor(ThreadPoolExecutor):
 
 
 def install_context_executor(loop: asyncio.AbstractEventLoop) -> None:
-    """Let `run_in_executor(None, …)` keep the context, so that sends join the transaction of the handler.
+    """Make `loop.run_in_executor(None, …)` pass the caller's context variables to the thread.
 
-    An executor that the program has set stays.
+    What a handler sends from such a thread then joins the handler's transaction. If the program has set a default
+    executor of its own, that one is not replaced.
     """
     if lacks_executor(loop):
         loop.set_default_executor(ContextExecutor(thread_name_prefix="asyncio"))
@@ -100,7 +101,7 @@ class Threads:
         thread can surround a coroutine that runs in the event loop.
         """
         loop = asyncio.get_running_loop()
-        outcome = Future[Any]()  # of `finish`, for the thread
+        outcome = Future[Any]()  # the result or exception of `finish`, for which the thread waits
         request: asyncio.Future[Any] = loop.create_future()  # from the thread: the work, and its context
 
         def finish_in_loop(work: Any) -> Any:
@@ -117,14 +118,17 @@ class Threads:
                     outcome.set_result(await finish(work))
                 except BaseException as error:
                     outcome.set_exception(error)
-                    if isinstance(error, GeneratorExit):  # Python deletes the coroutine of a closed event loop
+                    if isinstance(error, GeneratorExit):  # the event loop is closed, so nothing can be awaited
                         raise
-                    if not isinstance(error, Exception):  # the thread would turn a cancellation into a failure
+                    if not isinstance(error, Exception):
+                        # Let the hooks in the thread end, but raise a cancellation from here: `thread_task` would
+                        # turn it into an ordinary exception.
                         await asyncio.gather(thread_task, return_exceptions=True)
                         raise
                 finally:
                     for token in tokens:
-                        with contextlib.suppress(ValueError):  # Python deletes a coroutine in any context
+                        # `reset` raises if Python garbage collects this coroutine in another context.
+                        with contextlib.suppress(ValueError):
                             token.var.reset(token)
             return await thread_task
         finally:
@@ -148,8 +152,8 @@ class Threads:
         if error is None:
             self._idle_count += 1
         else:
-            self._thread_count -= 1
-        if future.done():  # the task was cancelled
+            self._thread_count -= 1  # a thread ends after a failed call
+        if future.done():  # the waiting task was cancelled, and has counted this call as late
             self.late_call_count -= 1
         elif error is None:
             future.set_result(result)

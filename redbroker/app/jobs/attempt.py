@@ -64,9 +64,13 @@ class Attempt:
         )
 
     async def run(self, call: Awaitable[T], running_attempts: set[Attempt], *, can_stop: CanStop) -> T:
-        """Await the call of the job's function, and return its result. Meanwhile, this object is in `running_attempts`.
+        """Await `call`, the call of the job's function, and return its result.
 
-        If the job is cancelled, so is the current task, as soon as `can_stop` returns True for it.
+        While the call runs, this attempt is in the set `running_attempts`, so that its stored state is renewed together
+        with the locks.
+
+        If the call takes longer than `WATCH_AFTER_S`, a background task watches whether a user cancels the job. It then
+        cancels the current task, as soon as `can_stop(task)` says that this would really stop the function.
         """
         task = asyncio.current_task()
         timer = self._loop.call_later(WATCH_AFTER_S, lambda: self._tasks.start(self._watch_for_cancel(task, can_stop)))
@@ -81,9 +85,9 @@ class Attempt:
             self._tasks.cancel()
 
     async def store_returned(self) -> None:
-        """Store that the job does not run any more, because the app stops and leaves it to another process.
+        """Store that the job does not run any more, because the app stops and puts it back into the queue.
 
-        An error is ignored: then the job counts as running until its lock ends.
+        A KafkaError is ignored. The job's status then remains "running" until its lock expires.
         """
         with contextlib.suppress(KafkaError):
             await call_with_retries(lambda: self._store.note(self._state_id, lock_ms=NOT_RUNNING), RETURN_TIMEOUT_S)
@@ -97,19 +101,21 @@ class Attempt:
                 self._loop.call_soon_threadsafe(self._start_storing_progress)
 
     def _start_storing_progress(self) -> None:
+        """Start the task that stores progress, unless the function has ended since it reported the progress."""
         if self._is_running:
             self._tasks.start(self._store_progress())
 
     def start_renewal(self) -> None:
-        """Store in the background that the job counts as running for another lock duration.
+        """Start a background task that extends the job's stored status "running" by another lock duration.
 
-        The renewal of the lock itself must not wait for this call, which a quota can delay.
+        The caller renews the job's lock. It must not wait for this request, because a quota can delay it.
         """
         if self._is_running and not self._is_renewing:
             self._is_renewing = True
             self._tasks.start(self._renew())
 
     async def _renew(self) -> None:
+        """Store that the job counts as running for another lock duration. A KafkaError is ignored."""
         with contextlib.suppress(KafkaError):
             await call_with_retries(lambda: self._store.note(self._state_id, lock_ms=self._queue.lock_ms))
         self._is_renewing = False
@@ -117,11 +123,11 @@ class Attempt:
     async def store_failure(self, error: str, retry_delay_ms: int | None) -> bool:
         """Store the error and the last progress of this failed attempt. Return whether the job was cancelled.
 
-        `retry_delay_ms` is the time until the next attempt, or None if there is none. Then the job counts as running
-        until its result is stored.
+        `retry_delay_ms` is the time until the next attempt, or None if this was the last one. After its last attempt,
+        a job still counts as running until the caller has stored its result.
         """
         progress = self._unstored_progress
-        error = error[:ERROR_CHARACTERS].encode(errors="replace").decode()
+        error = error[:ERROR_CHARACTERS].encode(errors="replace").decode()  # replaces what UTF-8 cannot encode
         lock_ms = KEEP_LOCK if retry_delay_ms is None else NOT_RUNNING
         delay_ms = retry_delay_ms or 0
         self._stored_progress = self._progress
@@ -141,7 +147,10 @@ class Attempt:
         return self._progress
 
     async def _watch_for_cancel(self, task: asyncio.Task[object] | None, can_stop: CanStop) -> None:
-        """Wait until the job is cancelled. Then set `is_cancelled`, and cancel its task once that would stop it."""
+        """Wait until a user cancels the job. Then set `is_cancelled`, and cancel the `task` that runs the job.
+
+        The task is only cancelled once `can_stop(task)` is true: that would not stop a function that runs in a thread.
+        """
         await self._store.wait_for_cancel(self._state_id)
         self.is_cancelled = True
         if task is not None:
@@ -159,5 +168,6 @@ class Attempt:
             await asyncio.sleep(PROGRESS_INTERVAL_S)
             progress = self._progress
         self._is_storing_progress = False
-        if self._progress is not None and self._progress is not self._stored_progress:  # a thread has just reported
+        # If a thread reported between the end of the loop and the line above, `report` did not start a new task.
+        if self._progress is not None and self._progress is not self._stored_progress:
             self.report(self._progress)

@@ -25,7 +25,8 @@ TOPIC_DELETED_CODES = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode
 class AwaitedJob:
     """A job whose sender waits for the result.
 
-    `is_new` is false if a job with the same `unique` key was there already. That one may store no result.
+    `is_new` is false if `send` stored nothing, because an earlier job has the same `unique` key. The sender then waits
+    for that earlier job, which may have been sent without `result=`.
     """
 
     def __init__(self, sender: Sender, queue: str, location: RecordLocation, *, is_new: bool) -> None:
@@ -37,14 +38,14 @@ class AwaitedJob:
     async def find_error_if_gone(self) -> bytes | None:
         """Return an encoded error that says why no result can come any more, or None if one can. Raises KafkaError."""
         try:
-            reason = await get_queue_store(self._sender, self._queue).find(
-                *self._location, is_known=self._stores_result
-            )
+            store = get_queue_store(self._sender, self._queue)
+            # The reason is an empty string if a result can still come.
+            reason = await store.find(*self._location, is_known=self._stores_result)
         except KafkaError as error:
             if error.code not in TOPIC_DELETED_CODES:
                 raise
             reason = "lost"
         if reason:
             return encode_no_result(self._location.id, self._queue, reason)
-        self._stores_result = True  # the next call need not check that again
+        self._stores_result = True  # the job has `result=`, so the next call need not check for it
         return None

@@ -58,12 +58,15 @@ class DeadJobs:
         await self._tasks.stop()
 
     async def _bury(self, share: Share, ranges: Sequence[AcquiredRange]) -> None:
-        """Store the dead letters of each range, and then finish its jobs. A KafkaError is only logged."""
+        """Store a dead letter for each job in the ranges, and then mark these jobs as finished in the share group.
+
+        A KafkaError is only logged: when the locks on the ranges expire, a process tries again.
+        """
         topic, partition = share.topic_partition
         try:
             for dead_range in ranges:
                 await self._bury_range(share, dead_range)
-                exhausted = dead_range.owner == EXHAUSTED
+                exhausted = dead_range.owner == EXHAUSTED  # all attempts are used up; otherwise they were rejected
                 await self._store.copied(topic, partition, dead_range.first_offset, dead_range.last_offset, exhausted)
         except KafkaError as error:
             name = TopicPartition(topic.name, partition)
@@ -72,7 +75,7 @@ class DeadJobs:
     async def _bury_range(self, share: Share, dead_range: AcquiredRange) -> None:
         """Read the jobs of a range from the log, and store a dead letter for each. Stop if they were deleted."""
         topic, partition = share.topic_partition
-        was_rejected = dead_range.owner != EXHAUSTED
+        was_rejected = dead_range.owner != EXHAUSTED  # by a Kafka client; otherwise, no attempts are left
         offset = dead_range.first_offset
         while offset <= dead_range.last_offset:
             read = Read(topic, partition, offset, READ_BYTES, committed=True)
@@ -89,8 +92,8 @@ class DeadJobs:
     async def _read_batches(self, read: Read) -> ReadResult | None:
         """Read at least one batch from the log. Return None if the jobs are deleted.
 
-        A worker can return nothing for a while: for a quota, or while it waits for the bucket. Then this raises a
-        retriable KafkaError.
+        A broker can return no batches for a while although they exist: it enforces a quota, or waits for the bucket in
+        object storage. In that case, this raises a retriable KafkaError.
         """
         [result_or_error] = await self._log.read([read], max_bytes=READ_BYTES)
         if isinstance(result_or_error, KafkaError) and result_or_error.code is ErrorCode.OFFSET_OUT_OF_RANGE:

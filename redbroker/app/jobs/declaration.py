@@ -33,11 +33,19 @@ class DeclaringQueue(FunctionQueue, Protocol):
 
 
 class Unannotated:
-    """Only a parameter without a type accepts this. Type checkers would take such a parameter for the `Job`."""
+    """A marker for type checkers, to recognise a function whose first parameter has no annotation.
+
+    Only such a parameter accepts this class. Without an overload for it, type checkers would match the parameter with
+    `Job`, and leave it out of the parameters of `send`.
+    """
 
 
 class Decorator(Protocol):
-    """The parameters of `send` are those of the function, without a first one that is the `Job`."""
+    """The type of the decorator that `@queue.function(…)` returns if it is called with options.
+
+    The overloads give `JobFunction.send` the parameters of the decorated function, except a first one of the type
+    `Job`.
+    """
 
     @overload
     def __call__(self, function: Callable[Concatenate[Unannotated, P], Any], /) -> JobFunction[..., Any, Any]: ...

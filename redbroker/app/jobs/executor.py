@@ -94,7 +94,10 @@ class JobExecutor:
         return self._loop.time() - oldest_start_s
 
     def start_waiting_jobs(self) -> None:
-        """Start waiting jobs until `concurrency` is reached. If some remain, set the timer that returns them."""
+        """Start waiting jobs until `concurrency` of them run. Jobs whose lock was lost meanwhile are dropped.
+
+        If some still wait, set a timer that puts them back into the queue after `WAIT_S_MAX`, for other processes.
+        """
         waiting = self.jobs.waiting
         running = self.jobs.running
         create_task = self._loop.create_task
@@ -111,12 +114,13 @@ class JobExecutor:
     async def _run_job(self, job: LockedJob) -> None:
         """Process a job unless it was cancelled, and then start the next ones. An unexpected error stops the runner."""
         try:
+            # Only a job with a `unique` key can be cancelled here, and that key is in a header.
             if job.record.headers and await self._was_cancelled(job):
                 job.finish()
             else:
                 await self._chain.run_attempt(self._processor.process, job, job.record, job.attempt)
         except asyncio.CancelledError:
-            job.finish("return")  # it has no effect if the lock was lost
+            job.finish("return")  # put the job back into the queue; this does nothing if its lock was lost
         except KafkaError as error:
             job.abandon()
             log.error("%s: the dead letter cannot be stored, which is repeated later: %s", job.name, error)
@@ -132,10 +136,11 @@ class JobExecutor:
                 self.has_room.set()
 
     async def _was_cancelled(self, job: LockedJob) -> bool:
-        """Return whether `Queue.cancel` has cancelled a job that is about to start. Only unique jobs can be.
+        """Return whether `Queue.cancel` has cancelled a job that is about to start.
 
-        If not, the job is marked as begun in Redis, so that `Queue.cancel` cannot cancel it any more. If its topic was
-        deleted, the job is abandoned and counts as cancelled.
+        Only jobs with a `unique` key can be cancelled in that way. If such a job was not cancelled, this marks it as
+        begun in Redis, so that `Queue.cancel` cannot cancel it any more. If its topic was deleted, the job is abandoned
+        and counts as cancelled.
         """
         record = job.record
         if not is_unique(record):

@@ -59,7 +59,12 @@ class Prefetch:
         self._updated_s = now_s
 
     def update(self, ended_count: int, now_s: float) -> None:
-        """Estimate `size` again. `ended_count` is the number of all jobs that have ended in this process."""
+        """Estimate `size` again: how many jobs this process finishes in `SOON_S`, and so should lock in advance.
+
+        `ended_count` is the total number of jobs that have ended in this process. The result is the lower of two
+        estimates: one from the rate since `measured_since_s`, and one from a sum in which older jobs count
+        exponentially less.
+        """
         if now_s <= self.measured_since_s:
             return
         newly_ended = ended_count - self._last_ended_count
@@ -121,13 +126,16 @@ class JobFetcher:
             if not self._store.has_only_kafka_apis:
                 prefetch.update(executor.ended_count, self._now_s())
             capacity = executor.concurrency + prefetch.size
+            # Read again when half of the prefetch is used up, or without prefetch, when one slot is free.
             executor.refill_threshold = capacity - max(1, prefetch.size // 2)
             held_count = len(executor.jobs.running) + len(executor.jobs.waiting)
             if held_count > executor.refill_threshold or self._holds_suspect_job():
                 await self._wait_for_room()
                 continue
             async with self._read_lock:
-                may_have_more = not self._is_paused and await self._lock_jobs(capacity - held_count)
+                may_have_more = False
+                if not self._is_paused:
+                    may_have_more = await self._lock_jobs(max_jobs=capacity - held_count)
             if may_have_more:
                 prefetch.measured_since_s = self._now_s()
             elif self._is_paused:
@@ -155,7 +163,10 @@ class JobFetcher:
             self._partitions_by_level.append(topic_partitions)
 
     def _holds_suspect_job(self) -> bool:
-        """Return whether this process has an unfinished job that may kill it."""
+        """Return whether this process has an unfinished job that may kill it. Meanwhile, it locks no other jobs.
+
+        A job is suspect if its previous lock expired, as when its process dies, and this attempt can be its last.
+        """
         return self._suspect_job is not None and self._suspect_job.is_locked
 
     async def _wait_for_room(self) -> None:
@@ -171,15 +182,17 @@ class JobFetcher:
                     await self.reader.refresh_backlog(self._membership.partitions)
 
     async def _lock_jobs(self, max_jobs: int) -> bool:
-        """Lock up to `max_jobs` jobs, and start them. Return whether to read again: after jobs, or after an error.
+        """Lock up to `max_jobs` jobs, and start them. Return whether the caller should read again at once.
 
-        Raises KafkaError if no job was locked and a permission is missing.
+        It should if jobs were locked, and also after a failed read, for which this method sleeps first. Raises
+        KafkaError if no job was locked and a permission is missing.
         """
         locked_count = 0
         errors = list[KafkaError]()
         for locked_partition in self._locks.partitions.values():
             locked_partition.begin_read()
-        # Jobs that wait for another version of the app must use up neither the room for jobs in flight, nor all reads.
+        # Jobs whose function this process does not know are put back, and wait for another version of the app. They
+        # must not block other jobs. So the limit of jobs in flight is raised, and `_prepare_read` prefers new jobs.
         unknown_count = self._processor.unknown_job_count
         self._set_in_flight_max(self._locks.limits.in_flight_max + unknown_count)
         for level in self._priority_order.choose_order():
@@ -207,10 +220,13 @@ class JobFetcher:
             self._rules = self._rules._replace(limits=limits)
 
     def _prepare_read(self, level: int, *, has_unknown_jobs: bool) -> list[tuple[Topic, int]]:
-        """Count a read of one priority, and return its partitions, rotated so that each comes first in turn.
+        """Return the partitions of one priority `level` for the next read, and set whether that read prefers new jobs.
 
-        The first partition has an advantage. `has_unknown_jobs`: this process keeps returning jobs whose function it
-        does not know. Then every second read prefers new jobs, and each partition comes first in both kinds of read.
+        A read fills up from its first partition, so the list is rotated from one read to the next.
+
+        `has_unknown_jobs` says that this process keeps putting back jobs whose function it does not know. These are due
+        again and again, so every second read then prefers new jobs. The list rotates only every second read in that
+        case, so that each partition comes first in both kinds of read.
         """
         self._reads_by_level[level] += 1
         read_count = self._reads_by_level[level]

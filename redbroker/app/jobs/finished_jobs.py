@@ -33,7 +33,8 @@ class FinishedJobs:
     async def run(self) -> None:
         """Delete old finished jobs in all partitions regularly, until cancelled.
 
-        The interval is a tenth of `keep_ms`, so that each round deletes few jobs.
+        The interval is a tenth of `keep_ms`, so that each round deletes few jobs, but at least `INTERVAL_S_MIN`. The
+        first delay is random, so that processes that start together do not all delete at once.
         """
         interval_s = random.uniform(0, INTERVAL_S_MIN)
         delete = self._store.delete_finished

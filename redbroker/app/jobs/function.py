@@ -139,9 +139,10 @@ class JobFunction(FunctionSender[P, R], Generic[P, R, T]):
         by_position, by_name = self.signature.bind(arguments, Job(record, attempt=1, function=self.name))
         return function(*by_position, **by_name)
 
-    if not TYPE_CHECKING:  # type checkers would accept each name
+    if not TYPE_CHECKING:  # if type checkers saw `__getattr__`, they would accept every attribute name
 
         def __getattr__(self, name: str) -> Any:
+            """Raise AttributeError. If `name` is how Celery or RQ send a job, the message says what to use instead."""
             fix = " Fix: `.blocking.send(…)`, or `await ….send(…)`." if name in FOREIGN_SEND_METHODS else ""
             raise AttributeError(f"A job function has no attribute {name!r}.{fix}")
 

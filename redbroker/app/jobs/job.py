@@ -44,7 +44,8 @@ class Job:
         self.record = record
         self.attempt = attempt
         self.function = function
-        self.followed: StoredAttempt | None = None  # only a job with `result=` has one
+        self.followed: StoredAttempt | None = None
+        """Stores the progress of this attempt, and knows whether it was cancelled. None without `result=`."""
 
     @property
     def id(self) -> str:
@@ -115,8 +116,9 @@ class TryAgain(Exception):
 
 
 def parse_result_keep_ms(result: bool | Duration) -> int:
-    """Return for how long a result is stored, by the argument `result=`. Raises ValueError for a wrong duration.
+    """Convert the argument `result=` to the milliseconds for which the job's result is kept.
 
-    True selects the default. So does 1, as in earlier versions.
+    `True` selects the default, `TTL_MS`. So does the number 1, which equals `True`, for compatibility with earlier
+    versions. Raises ValueError for a wrong duration.
     """
     return TTL_MS if result == 1 else to_ms("result", result, min_ms=1_000)

@@ -73,7 +73,7 @@ class UnfinishedJob(Exception):
 
 
 class Callee(NamedTuple):
-    """A `Target` that is ready for calls."""
+    """A job function with all that `JobProcessor` needs to call it, to encode its result, and to count its attempts."""
 
     name: str
     handler: Handler
@@ -135,10 +135,11 @@ class JobProcessor:
 
     @property
     def unknown_job_count(self) -> int:
-        """How often this process has lately put a job back into the queue because it does not know the job's call.
+        """How many times this process has lately put a job back because it lacks the function, or the arguments differ.
 
-        Such jobs wait for another version of the app. The fetcher allows that many more jobs in flight, so that they
-        do not block the others. Reading this resets it to 0 if there was none for twice `UNKNOWN_DELAY_MS_MAX`.
+        Such jobs wait for another version of the app. The fetcher allows that many more jobs in flight, so that they do
+        not block the others. Reading this property resets the count to 0 if no job was put back for twice
+        `UNKNOWN_DELAY_MS_MAX`.
         """
         if self._unknown_job_count:
             quiet_ms = self._sender.clock.now_ms() - self._last_unknown_job_ms
@@ -149,8 +150,9 @@ class JobProcessor:
     async def process(self, job: LockedJob, span: Any) -> None:
         """Decode a job, call its function, and finish the job: as succeeded, for a retry, or as a dead letter.
 
-        When this returns, the acknowledgement is on its way. `span` is the tracing span of the attempt, or None. Raises
-        KafkaError if the dead letter or the state cannot be stored, and TemplateError if no child can be started.
+        This does not wait for the job's acknowledgement, which is sent in the background. `span` is the tracing span of
+        the attempt, or None. Raises KafkaError if the dead letter or the state cannot be stored, and TemplateError if
+        no child process can be started for `own_process=True`.
         """
         # This runs for each job, so the usual path stays in one function.
         record = job.record
@@ -168,7 +170,8 @@ class JobProcessor:
         if attempt is not None and not await attempt.begin(min(job.attempt, callee.retry.attempts)):
             job.finish()  # it was cancelled
             return
-        if job.attempt > callee.retry.attempts:  # its last attempt has ended without a result
+        if job.attempt > callee.retry.attempts:
+            # The lock of the last allowed attempt has expired, for example because its process died.
             await self.bury(record, job.attempt - 1, UnfinishedJob(job.attempt - 1))
             job.finish()
             return
@@ -183,11 +186,12 @@ class JobProcessor:
             else:
                 result = await attempt.run(handler.run(value, context), self.running_attempts, can_stop=callee.can_stop)
         except asyncio.CancelledError:
-            if attempt is not None and job.is_locked:  # otherwise it may run in another process
+            # If the lock is lost, another process may run the job by now, and the stored state is that process's.
+            if attempt is not None and job.is_locked:
                 await attempt.store_returned()
             raise
         except TemplateError:
-            job.finish("return")
+            job.finish("return")  # the function has not begun, so the job goes back without losing an attempt
             raise
         except Exception as error:
             callee.stats.add(self._now_s() - began_s, failed=True)
@@ -196,7 +200,7 @@ class JobProcessor:
             return
         callee.stats.add(self._now_s() - began_s)
         if job.attempt > 1:
-            self._reporter.note_error(job, NO_ERROR)
+            self._reporter.note_error(job, NO_ERROR)  # delete the error of the previous attempt
         if attempt is not None:
             await attempt.store_result(callee.encode_result(result))
         self._counts.handled += 1
@@ -213,7 +217,9 @@ class JobProcessor:
         if self._single_callee is not None:
             return self._single_callee, self._queue.topic.decode(record).value
         value = record.value or b""
-        prefix = value[: value.find(b",")]  # for jobs from this SDK, it names the function without parsing JSON
+        # This SDK writes `{"function":"resize",…`, so the bytes before the first comma identify the function. Only
+        # if they match no function is the JSON parsed.
+        prefix = value[: value.find(b",")]
         callee = self._callees_by_prefix.get(prefix) or self._callees.get(parse_function_name(value))
         if callee is None or callee.signature is None:
             raise UnknownCall(
@@ -222,9 +228,10 @@ class JobProcessor:
         return callee, callee.signature.decode(value)
 
     async def _handle_undecodable(self, job: LockedJob, attempt: Attempt | None, error: Exception) -> None:
-        """Return a job with an unknown call to the queue, or else treat the decoding error as a failed attempt.
+        """Handle a job that cannot be decoded: put it back for another version of the app, or count a failed attempt.
 
-        During a deployment, other processes may already know the type or the function, or may still know it.
+        The job is put back if this process lacks its function or the arguments do not fit (`UnknownCall`). During a
+        deployment, other processes run a newer or older version, which may be able to call it.
         """
         if (
             isinstance(error, UnknownCall)
@@ -236,24 +243,31 @@ class JobProcessor:
         if attempt is not None and not await attempt.begin(job.attempt):
             job.finish()  # it was cancelled
             return
-        with contextlib.suppress(ValueError, KeyError, TypeError):  # without its function, only the queue counts it
+        # Add the failure to the statistics of the job's function, if the value names one that this process has.
+        with contextlib.suppress(ValueError, KeyError, TypeError):
             callee = self._single_callee or self._callees[parse_function_name(job.record.value)]
             callee.stats.add(duration_s=0.0, failed=True)
         await self._handle_failure(job, attempt, self._queue.retry, error)
 
     def _return_unknown_job(self, job: LockedJob, reason: str) -> None:
-        """Return a job to the queue for another version of the app, after a delay. It loses no attempt."""
+        """Put a job that this process cannot call back into the queue, with a delay. The job loses no attempt.
+
+        The delay grows by a second for each thousand such jobs, so that very many of them leave time for the others.
+        """
         self._unknown_job_count += 1
         self._last_unknown_job_ms = self._sender.clock.now_ms()
-        # The delay grows in whole seconds, because neighbouring jobs with the same delay are stored together.
+        # Round down to whole seconds, because neighbouring jobs with the same delay are stored together.
         extra_delay_ms = self._unknown_job_count // 1000 * 1000
         self._reporter.note_error(job, reason)
         job.finish("return", min(UNKNOWN_DELAY_MS + extra_delay_ms, UNKNOWN_DELAY_MS_MAX))
 
     def _may_be_known_soon(self, job: LockedJob, reason: str) -> bool:
-        """Return whether a job with an unknown call should wait for another version of the app. Log each new reason.
+        """Return whether a job that this process cannot call should wait for another version of the app.
 
-        It should if the job is younger than `DEPLOY_MS`, or the reason is: an old job can be due in a deployment, too.
+        `reason` is the error message that says why it cannot be called. Each new reason is logged once.
+
+        The job should wait if it was sent less than `DEPLOY_MS` ago, or if this process first saw the reason less than
+        `DEPLOY_MS` ago. The second rule is for old jobs, such as delayed ones, that become due during a deployment.
         """
         now_ms = self._sender.clock.now_ms()
         if reason not in self._unknown_since_ms and len(self._unknown_since_ms) < UNKNOWN_REASONS_MAX:
@@ -268,6 +282,7 @@ class JobProcessor:
         attempt_number = job.attempt
         record = job.record
         delay_ms = choose_retry_delay_ms(retry, attempt_number, error)
+        # Operators see the error while the job waits for a retry. Without a retry, its earlier error is deleted.
         reported_error = NO_ERROR if delay_ms is None else format_error(error) + format_error_location(error)
         self._reporter.note_error(job, reported_error)
         if attempt is not None:
@@ -309,9 +324,10 @@ class JobProcessor:
         self._chain.note_failure(record, error)
         history = parse_origin(record)
         if history.topic != record.topic:
-            # The sender has passed on the headers of another record. A redrive must not send the job to that topic.
+            # The job's sender has copied the headers of a record from another topic. Ignore the origin in them:
+            # otherwise a redrive would send this dead letter to that topic.
             history = parse_origin(record._replace(headers=()))
-        history = history._replace(attempts=attempts - 1)
+        history = history._replace(attempts=attempts - 1)  # the attempts before the one that has just failed
         if self._queue.dlq is not None:
             await send_to_dlq(self._sender, self._queue.dlq, record, error, group=self._queue.name, before=history)
         else:

@@ -18,6 +18,9 @@ from redbroker.streams.values.serdes import Serde
 
 __all__ = ["JobError", "decode_result", "encode_error", "encode_result", "find_result_type", "has_succeeded"]
 
+VALUE_PREFIX = b"="
+ERROR_PREFIX = b"!"
+"""The first byte of a stored result says whether a value in JSON or an error message follows."""
 BYTES_MAX = 1 << 20
 SUCCEEDED_BUT = "The job has succeeded, but"
 UNTYPED = (type(None), Any, inspect.Signature.empty)
@@ -49,7 +52,7 @@ def get_result_serializer(result_type: Any) -> Serde:
 def encode_result(value: Any, result_type: Any) -> bytes:
     """Return a result in its stored form. If it is too large or cannot be encoded, return an error that says why."""
     if value is None:
-        return b"="
+        return VALUE_PREFIX
     try:
         encoded = get_result_serializer(value.__class__ if result_type is Any else result_type).encode(value)
     except Exception as error:
@@ -59,24 +62,29 @@ def encode_result(value: Any, result_type: Any) -> bytes:
         return encode_error(
             f"{SUCCEEDED_BUT} its result has {len(encoded):,} bytes, and at most {BYTES_MAX:,} are stored."
         )
-    return b"=" + encoded
+    return VALUE_PREFIX + encoded
 
 
 def encode_error(error: BaseException | str) -> bytes:
     """Return an exception or a message in the stored form of a failed job's result."""
     message = error if isinstance(error, str) else format_error(error)
-    return b"!" + message.encode(errors="replace")[:BYTES_MAX]
+    return ERROR_PREFIX + message.encode(errors="replace")[:BYTES_MAX]
 
 
 def has_succeeded(stored: bytes) -> bool:
     """Return whether a stored result says that the function has returned, also if its value could not be stored."""
-    return not stored.startswith(b"!") or stored.startswith(SUCCEEDED_BUT.encode(), 1)
+    if not stored.startswith(ERROR_PREFIX):
+        return True
+    # If the function has returned a value that cannot be stored, the error message begins with `SUCCEEDED_BUT`.
+    return stored.startswith(ERROR_PREFIX + SUCCEEDED_BUT.encode())
 
 
 def decode_result(stored: bytes, result_type: Any) -> Any:
     """Return the value of a stored result. Raises JobError if it is an error, or has an unknown format."""
-    if stored.startswith(b"!"):
+    if stored.startswith(ERROR_PREFIX):
         raise JobError(stored[1:].decode(errors="replace"))
-    if not stored.startswith(b"="):
+    if not stored.startswith(VALUE_PREFIX):
         raise JobError(f"{SUCCEEDED_BUT} only a later version of RedBroker can read its result")
-    return get_result_serializer(result_type).decode(stored[1:]) if len(stored) > 1 else None
+    if stored == VALUE_PREFIX:  # the function has returned None
+        return None
+    return get_result_serializer(result_type).decode(stored[1:])

@@ -22,9 +22,11 @@ class PriorityOrder:
         self._credits = [0] * level_count
 
     def choose_order(self) -> Sequence[int]:
-        """Return all levels in the order of the next read: the one whose turn it is, then the others, highest first.
+        """Return the priority levels in the order for the next read: one chosen level, then the others, highest first.
 
-        In each call, every level earns its weight in credits. The one with the most comes first, and pays for all.
+        The first level is chosen by smooth weighted round robin. In each call, every level earns its weight in credits.
+        The level with the most credits is chosen, and loses the sum of all weights. So each level comes first in
+        proportion to its weight.
         """
         credits = self._credits
         if len(credits) == 1:

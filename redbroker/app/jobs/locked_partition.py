@@ -54,9 +54,10 @@ RENEWED = Outcome("renew")
 
 
 class LockedJob:
-    """A job that this process has locked. `task` runs the worker's function; before that, the job waits.
+    """A job that this process has locked in the share group. It first waits in memory, and then runs.
 
-    `since_s`: when it began to wait, or to run.
+    `task` is the task that runs the job, or None while it waits. `since_s` is the time of the event loop at which the
+    job began to wait; once it runs, it is the time at which it began to run.
     """
 
     __slots__ = ("attempt", "partition", "record", "since_s", "task")
@@ -81,13 +82,14 @@ class LockedJob:
     def finish(self, ending: Ending = "accept", delay_ms: int = 0) -> None:
         """Acknowledge the job in the background, unless its lock was lost.
 
-        `delay_ms` is the time after which a released or returned job can be locked again.
+        `ending` is "accept" if the job is done, "release" if its attempt has failed, or "return" to put it back without
+        losing an attempt. `delay_ms` is the time after which a released or returned job can be locked again.
         """
         if self.is_locked:
             self.partition.finish(self.record.offset, ending, delay_ms)
 
     def abandon(self) -> None:
-        """Stop renewing the lock, without an acknowledgement. When it has ended, a process locks the job again."""
+        """Forget the job without acknowledging it. Its lock then expires, and a process locks the job again."""
         if self.is_locked:
             del self.partition.jobs[self.record.offset]
 
@@ -115,7 +117,7 @@ class LockedPartition:
         self._read_count = 0
         self._send_task: asyncio.Task[None] | None = None
         self._next_send_s = 0.0  # when the next call for acknowledgements may begin
-        self._renewed_s = 0.0  # all locks began then, or later
+        self._renewed_s = 0.0  # all current locks were taken or renewed at this time, or later
 
     @property
     def is_idle(self) -> bool:
@@ -123,29 +125,32 @@ class LockedPartition:
         return not self.jobs and self._send_task is None
 
     def begin_read(self) -> None:
-        """Note that a read begins. Call this before jobs are locked, and then `add_job` for each of them.
+        """Prepare for a read that locks jobs. Call this before the read, and afterwards `add_job` for each locked job.
 
-        The read may return a job whose acknowledgement is on its way. So `add_job` needs to know those that are sent
+        A read can run at the same time as an acknowledgement, and so return a job that this process has just finished.
+        To let `add_job` recognise such jobs, `_acknowledged_since_read` collects the acknowledgements that are sent
         from now on.
         """
         self._read_count += 1
         self._acknowledged_since_read.clear()
 
     def add_job(self, record: ConsumerRecord, attempt: int, since_s: float, *, expired: bool) -> LockedJob | None:
-        """Add a job that a read has just locked, and return it. Return None if it is here already, or is finished.
+        """Add a job that a read has just locked, and return it. Return None if the job must not be started.
 
-        A read can return a job that this process has finished. If `expired`, its last lock had ended, for example
-        because Redis was unreachable, but no other process had the job: so its outcome still counts. Otherwise it was
-        released or returned, although the reply may be missing. Then this is a new lock, and the old outcome must not
-        be sent again.
+        It must not be started if it waits or runs here already, or if this process has just finished it and that
+        outcome still counts. `expired` says that the job's previous lock ran out before Redis got an acknowledgement.
         """
         offset = record.offset
         if offset in self.jobs:
             self.jobs[offset].attempt = attempt
             return None
         if outcome := self._unacknowledged.get(offset) or self._acknowledged_since_read.get(offset):
+            # This process has finished the job. An accepted job never runs again. If the lock expired, for example
+            # because Redis was unreachable, no other process has had the job meanwhile, so the outcome still counts.
             if expired or outcome is ACCEPTED:
                 return None
+            # Redis has released or returned the job, even if its reply is still missing. So this is a new lock, and
+            # the old outcome must not be sent for it.
             self._unacknowledged.pop(offset, None)
         if not self.jobs:
             self._renewed_s = self._clock.now_s()
@@ -166,7 +171,7 @@ class LockedPartition:
             await asyncio.wait({self._send_task})
 
     async def close(self) -> None:
-        """Stop repeating acknowledgements. Locks that remain end by themselves."""
+        """Forget all jobs, and stop sending acknowledgements. The remaining locks expire in Redis by themselves."""
         self.jobs.clear()
         await cancel_and_wait(self._send_task)
 
@@ -198,7 +203,7 @@ class LockedPartition:
                 delay_s = self._next_send_s - now_s()
                 if delay_s > 0:
                     await asyncio.sleep(delay_s)
-                    continue  # a job may be locked again now
+                    continue  # check again: during the sleep, `add_job` may have removed outcomes
                 self._next_send_s = now_s() + SEND_INTERVAL_S
                 outcomes = self._unacknowledged.copy()
                 read_count_before = self._read_count
@@ -218,10 +223,12 @@ class LockedPartition:
                         )
                     self._next_send_s = now_s() + backoff.next_delay_s()
                     continue
-                if read_count_before == self._read_count:  # otherwise, Redis has run this call before the read
+                # The current read may still return these jobs, so `add_job` must know their outcomes. That does not
+                # apply to a read that began during the call: Redis has run the call before that read.
+                if read_count_before == self._read_count:
                     self._acknowledged_since_read |= outcomes
                 for offset, outcome in outcomes.items():
-                    if self._unacknowledged.get(offset) is outcome:  # otherwise, it was locked again
+                    if self._unacknowledged.get(offset) is outcome:  # otherwise, the job was locked again meanwhile
                         del self._unacknowledged[offset]
         finally:
             self._send_task = None
@@ -229,7 +236,8 @@ class LockedPartition:
     async def _acknowledge(self, acknowledgements: list[Acknowledgement], *, is_retry: bool) -> None:
         """Send acknowledgements in one call. If a lock had expired before, report that to `on_lock_lost`."""
         lost_indexes = await self.share.acknowledge(self._member_id, self._limits, acknowledgements)
-        if not lost_indexes or is_retry:  # if the call was sent twice, the second one finds nothing to acknowledge
+        # In a retry, jobs also seem to be lost if the first call has acknowledged them, and only its reply was lost.
+        if not lost_indexes or is_retry:
             return
         unrenewed_s = self._clock.now_s() - self._renewed_s
         if unrenewed_s > self._limits.lock_ms / 1000:

@@ -97,14 +97,15 @@ class JobLocks:
             await partition.flush()
 
     async def close(self) -> None:
-        """Stop repeating acknowledgements. Locks that remain end by themselves."""
+        """Forget all jobs, and stop sending acknowledgements. The remaining locks expire in Redis by themselves."""
         for partition in self.partitions.values():
             await partition.close()
 
     def _handle_lost_lock(self, job_name: str, task: asyncio.Task[None] | None, renewed_s: float) -> None:
-        """Cancel the task of a job that another process can have now. Log a warning, but only for the first such job.
+        """Cancel the `task` of a job whose lock is lost, because another process may run the job now.
 
-        `renewed_s` is when the lock was last renewed. It shows whether this process was too slow.
+        `task` is None if the job does not run. Only the first lost lock is logged. `renewed_s` is when the lock was
+        last renewed: the warning uses it to say whether this process was too slow, or the lock was lost in Redis.
         """
         if task is not None:
             self._cancel_task(task)

@@ -37,7 +37,10 @@ PERMISSION_DENIED_CODES = frozenset({ErrorCode.GROUP_AUTHORIZATION_FAILED, Error
 
 
 class ShareMembership:
-    """One member of a share group. `on_partitions_changed` is called when `partitions` is another list."""
+    """Keeps this process a member of a queue's share group, and tracks the partitions of the queue's topics.
+
+    `on_partitions_changed` is called whenever `partitions` has changed.
+    """
 
     def __init__(
         self,

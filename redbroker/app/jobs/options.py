@@ -62,7 +62,7 @@ class QueueOptions:
 
     @property
     def retry_topics(self) -> tuple[str, ...]:
-        """No topics, unlike for a subscription: a failed job waits in its own topic."""
+        """Always empty: a queue has no retry topics, unlike a subscription. A failed job waits in its own topic."""
         return ()
 
     def has_work_in(self, name: str) -> bool:
@@ -70,7 +70,11 @@ class QueueOptions:
         return name in self.topics
 
     def build_share_limits(self, attempts_max: int, alone_from: int) -> ShareLimits:
-        """Return the limits with which a worker locks jobs. `alone_from` is the first attempt that can be the last."""
+        """Return the limits with which a worker locks jobs in the share group.
+
+        `attempts_max` is how many attempts Redis allows a job. `alone_from` is the lowest attempt number that can be a
+        job's last. From then on, a job whose lock has expired is handed out alone, in case it kills its process.
+        """
         return ShareLimits(
             lock_ms=self.lock_ms,
             attempts_max=attempts_max,
@@ -84,8 +88,11 @@ class QueueOptions:
     def group_configs(self) -> dict[str, str]:
         """The configs of the share group, for workers that use Kafka's clients.
 
-        Their deliveries must not end before the attempts of this SDK. If the dead-letter topic has another name than
-        the default, Kafka's rules for such topics apply, so only commands learn its name.
+        The delivery limit is high, so that those workers do not give up on a job before this SDK would.
+
+        Only a dead-letter topic with the default name is stored in Kafka's config, because Kafka's rules for such
+        topics would apply to any other name. Another name is stored in RedBroker's own config `DLQ`, which only serves
+        to find that topic, as the commands do.
         """
         configs = {
             "share.auto.offset.reset": "earliest",

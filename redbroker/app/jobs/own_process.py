@@ -32,7 +32,10 @@ if TYPE_CHECKING:
 
 
 class ChildAttempt:
-    """Stands in for the `Attempt` of a `Job` in a child. A cancellation kills the child, so it never sees one."""
+    """Replaces the `Attempt` of a `Job` in a child process: it passes progress on to the app.
+
+    `is_cancelled` is always false, because cancelling a job kills its child process.
+    """
 
     is_cancelled = False
 
@@ -74,8 +77,9 @@ class ChildFunction:
     async def run(self, child: Child, job: Job) -> Any:
         """Let a child run a job, and return the encoded result. Call this in the app.
 
-        Raises the function's exception, or ProcessDiedError. The latter replaces a TemplateError, which would say that
-        the job has not begun.
+        Raises the function's exception, or ProcessDiedError if the child dies. If the template process, which forks
+        the children, dies during the job, this also raises ProcessDiedError: callers take a TemplateError to mean that
+        the job has not begun, and would not count the attempt.
         """
         on_progress = None if job.followed is None else job.followed.report
         changed_variables = None if self.variables is None else self.variables.collect_changes()
@@ -99,7 +103,8 @@ class OwnProcesses:
     async def fork_template(self, workers: Iterable[tuple[QueueOptions, Worker]]) -> AsyncIterator[None]:
         """Fork the template process if a function has `own_process=True`, and end it after the block.
 
-        Blocks can be nested: an inner one does nothing.
+        The template is a copy of the app from before its start, from which the child processes are forked. Blocks can
+        be nested: an inner one does nothing.
         """
         forking_workers = []
         for queue, worker in workers:

@@ -30,8 +30,8 @@ async def prepare_kafka_group(
 ) -> None:
     """Set the configs of the share group on brokers that have only Kafka's APIs.
 
-    This must happen before a member joins: by default, it would skip all earlier jobs. Raises ValueError if the queue
-    has schedules or results, or if the brokers reject a config.
+    Call this before a member joins the group: with Kafka's defaults, the group would skip all jobs that were sent
+    earlier. Raises ValueError if the queue has schedules or results, or if the brokers reject a config.
     """
     targets: list[Target] = []
     for worker in workers:

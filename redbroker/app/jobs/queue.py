@@ -100,7 +100,10 @@ class WorkerMethod(Protocol):
 
 
 def checks_values(method: Callable[..., Any]) -> WorkerMethod:
-    """Let type checkers compare the function of a worker with the values of its queue."""
+    """Return `Queue.worker` unchanged, but typed as a `WorkerMethod`.
+
+    With that type, type checkers verify that the decorated function accepts the values of its queue.
+    """
     return cast("WorkerMethod", method)
 
 
@@ -136,7 +139,7 @@ class Queue(Generic[V]):
             DRAIN_S if drain_s is None else to_seconds("drain_s", drain_s),
         )
         self._has_function_options = concurrency is not None or drain_s is not None
-        self._stores_calls = False  # Django's backend sets it, to store the value of each job with its state
+        self._stores_calls = False  # Django's backend sets this, to store the value of each job with its state
         self._waiting_jobs = WaitingJobs(sender, options)
         self.name = options.name
         self.workers: list[Worker] = []
@@ -319,9 +322,10 @@ class Queue(Generic[V]):
         unique: str | None,
         result: bool | Duration,
     ) -> SentJob:
-        """Send a job that needs an id before it has an offset: it is delayed, unique, has a result, or is buffered.
+        """Send a job with a generated id in its headers, because its offset cannot serve as the id.
 
-        A handler with `exactly_once` buffers all that it sends, and stores it when the handler has returned.
+        That applies to a job that is delayed, is unique, has `result=`, or is sent by a handler with `exactly_once`.
+        Such a handler collects all that it sends in a buffer, which is stored when the handler has returned.
         """
         buffer = self.sender.results
         job_id = new_id() if buffer is None else buffer.new_job_id()
@@ -329,13 +333,14 @@ class Queue(Generic[V]):
         origin = None
         if result:
             origin = self._build_origin(value, start, result)
-            job_headers.append((RESULT_HEADER, "" if origin.keep_ms == TTL_MS else str(origin.keep_ms)))
+            keep_header = "" if origin.keep_ms == TTL_MS else str(origin.keep_ms)  # empty stands for the default
+            job_headers.append((RESULT_HEADER, keep_header))
         if unique:
             job_headers.append((UNIQUE_HEADER, unique))
         headers = (*headers, *job_headers)
 
         location = None  # it stays unknown if the job is buffered, and with acks=0
-        if start.is_later or unique:
+        if start.is_later or unique:  # the job first waits in Redis, outside of the topic
             record = await self.sender.encode(topic, value, key=key, headers=headers)
             store_job = functools.partial(
                 self._waiting_jobs.add,
@@ -350,7 +355,7 @@ class Queue(Generic[V]):
                 location = await store_job()
             else:
                 buffer.add_delayed_job(DelayedJob(record.nbytes, store_job))
-        else:
+        else:  # the job is appended to the topic; with `result=`, its first state is stored separately
             sent = await self._append_job(topic, value, key, headers)
             if sent.offset >= 0:
                 location = RecordLocation(self.sender.engine.topics.all()[topic], sent.partition, job_id, sent.offset)
@@ -360,7 +365,8 @@ class Queue(Generic[V]):
                 store_state = functools.partial(self._waiting_jobs.register, job_id, origin, location=None)
                 buffer.add_delayed_job(DelayedJob(0, store_state))  # it adds no bytes to the buffer
 
-        stored_id = job_id if location is None else location.id  # that of an earlier job, if that has the same `unique`
+        # If an unfinished job has the same `unique` key, nothing was stored, and `location` describes that job.
+        stored_id = job_id if location is None else location.id
         is_new = stored_id == job_id
         if origin is None:
             return SentJob(stored_id, is_new=is_new)
@@ -368,7 +374,10 @@ class Queue(Generic[V]):
         return SentJob(stored_id, self.sender, self.name, origin.function, is_new=is_new, awaited=awaited)
 
     def _build_origin(self, value: V, start: StartTime, result: bool | Duration) -> Origin:
-        """Return what the sender stores about a job with `result=`. Raises ValueError if `result` is wrong."""
+        """Return the data that is stored with the state of a job with `result=`, such as its function and due time.
+
+        Raises ValueError if `result` is a wrong duration.
+        """
         keep_ms = parse_result_keep_ms(result)
         due_ms = start.due_ms
         if start.delay_ms:
@@ -444,10 +453,13 @@ class Queue(Generic[V]):
         return BlockingQueue(self, self.sender)
 
     async def create(self) -> None:
-        """Create the share group of this queue, and store `keep` in its configs, where `redbroker worker` reads it.
+        """Create the share group of this queue, and store in its configs for how long finished jobs are kept (`keep=`).
 
-        Only a process with a worker replaces a stored `keep`. With Apache Kafka, this sets the configs of the group
-        instead, and raises ValueError if the queue needs more than Kafka has.
+        `redbroker worker` reads that config. If another value is stored already, only a process that runs the jobs of
+        this queue replaces it; one that only sends does not.
+
+        With Apache Kafka, this only sets Kafka's configs of the group. It raises ValueError if the queue uses features
+        that Kafka lacks.
         """
         store = self._waiting_jobs.store
         keep = str(self.options.keep_ms)
@@ -531,9 +543,10 @@ class Queue(Generic[V]):
                 )
 
     async def _warn_of_old_schedules(self) -> None:
-        """Log a warning for each stored schedule whose function has lost `every=`, or is not in this process.
+        """Log a warning for each stored schedule that this version of the app seems to have left behind.
 
-        Such a schedule is not deleted: during a deployment, another version of the app may need it.
+        That is a schedule whose function is now declared without `every=`, or is not in this process at all. It is not
+        deleted: during a deployment, another version of the app may need it.
         """
         functions = self._functions_worker.targets
         if not functions:
@@ -577,9 +590,10 @@ class Queue(Generic[V]):
         return await self.sender.store(topic, value_bytes, key_bytes, headers, self._choose_partition(topic, key))
 
     def _choose_partition(self, topic_name: str, key: bytes | None) -> int | None:
-        """Return the next partition in turn for a job without a key, or None to let the producer choose.
+        """Choose the partition for a job without a key, by round robin. Otherwise return None: the producer chooses.
 
-        A producer would use one partition for a while, but each of Kafka's clients reads only some of them.
+        The producer would send jobs without a key to the same partition for a while. But a worker that uses a Kafka
+        client reads only some of the partitions, so the other such workers would be idle.
         """
         topic = self.sender.engine.topics.get(topic_name)
         if key is not None or topic is None or topic.partitions == 1:
@@ -599,7 +613,8 @@ class Queue(Generic[V]):
 
     def _find_function_name(self, value: Any) -> str:
         """Return the name of the function that a job with this value calls; empty if the queue has one worker."""
-        return parse_function_name(value) if self._functions_worker.targets or self._stores_calls else ONLY
+        value_names_function = self._functions_worker.targets or self._stores_calls
+        return parse_function_name(value) if value_names_function else ONLY
 
 
 def check_unique(unique: object) -> None:
@@ -611,7 +626,7 @@ def check_unique(unique: object) -> None:
 def check_user_headers(headers: Any) -> Any:
     """Return the user's headers of a job as pairs. Raises ValueError for one that RedBroker uses for the job itself."""
     if isinstance(headers, str | bytes) or not isinstance(headers, Iterable):
-        return headers  # the producer says what is wrong
+        return headers  # the type is wrong, for which the producer raises a clear error later
     pairs = tuple(headers.items() if isinstance(headers, Mapping) else headers)
     for pair in pairs:
         if isinstance(pair, tuple | list) and pair and pair[0] in RESERVED_HEADERS:

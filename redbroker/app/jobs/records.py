@@ -36,7 +36,7 @@ class BatchDecoder:
         """
         topic_partition = TopicPartition(topic, partition)
         ranges = delivery.ranges
-        first_index = 0  # of the first range that does not end before the current batch
+        first_index = 0  # the index of the first range that does not end before the current batch
         for batch in delivery.batches:
             base_offset = batch.base_offset
             end_offset = batch.next_offset
@@ -69,6 +69,7 @@ class BatchDecoder:
                 return cached_records
         records: list[ConsumerRecord] | BrokenBatchError
         try:
+            # The class of the records, their fields before the offset, and their fields after the headers.
             shape = (ConsumerRecord, tuple(partition), (stored.leader_epoch,))
             records = decode_batch(
                 stored.batch, read_header(stored.batch), stored.base_offset, shape, bytes_max=self._bytes_max

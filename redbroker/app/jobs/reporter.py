@@ -118,7 +118,10 @@ class Reporter:
         ]
 
     def note_error(self, job: LockedJob, error: str) -> None:
-        """Note for the next report why a job is not finished. `NO_ERROR` deletes its earlier error."""
+        """Remember why a job is not finished, so that the next report shows it to operators.
+
+        With `NO_ERROR`, the next report deletes the job's earlier error. At most `ERRORS_MAX` errors are remembered.
+        """
         if len(self._errors) < ERRORS_MAX:
             self._errors[build_job_key(job)] = error[:ERROR_CHARACTERS].encode(errors="replace")
 
@@ -141,7 +144,7 @@ class Reporter:
             await self._store_functions()
             if errors := self._errors.copy():
                 await self._store.report("errors", errors)
-                # Keep those that were noted during the call.
+                # Forget the errors that are stored now, and keep those that were noted during the `await`.
                 self._errors = {key: error for key, error in self._errors.items() if errors.get(key) is not error}
         except KafkaError as error:
             log.debug("Queue %s: its activity will be stored later: %s", self._queue, error)
@@ -156,7 +159,7 @@ class Reporter:
         needs_refresh = bool(current_jobs) and now_s - self._reported_s > REFRESH_INTERVAL_S
         if current_jobs == self._reported_jobs and not needs_refresh:
             return
-        report = b""  # this deletes the last one
+        report = b""  # an empty report deletes the previous one
         if current_jobs:
             durations_ms = {key: round((now_s - since_s) * 1000) for key, since_s in current_jobs}
             report = orjson.dumps({"process": f"{socket.gethostname()}:{os.getpid()}", "jobs": durations_ms})
@@ -165,7 +168,10 @@ class Reporter:
         self._reported_s = now_s
 
     async def _store_functions(self) -> None:
-        """Add the new attempts to the current period. If there are any, store the periods of the last hour."""
+        """Add the attempts that have ended since the last call to the statistics, and store these if they have changed.
+
+        The statistics have one `Period` for each function and interval of `PERIOD_MS`, and cover the last hour.
+        """
         now_ms = self._clock.now_ms()
         period_start_ms = now_ms - now_ms % PERIOD_MS
         for name, stats in self.stats_by_function.items():

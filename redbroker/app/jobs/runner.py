@@ -173,6 +173,7 @@ class QueueRunner(Runner):
         await super().run()
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:
+        """Start the tasks that fetch jobs, renew locks, report activity and do background work, and return them."""
         start = self._supervisor.start
         self._fetch_task = start(self._fetcher.run(is_stopping=lambda: self.is_stopping))
         renew_task = start(self._locks.renew_regularly())
@@ -184,7 +185,7 @@ class QueueRunner(Runner):
         return [self._fetch_task, renew_task, report_task, *self._background_tasks]
 
     def _use_new_partitions(self) -> None:
-        """Read the partitions that the queue has now. This process keeps the jobs that it has locked."""
+        """Make the fetcher and the schedulers use the queue's current partitions. Jobs that are locked stay locked."""
         self._fetcher.use_new_partitions()
         for scheduler in self._schedulers:
             scheduler.notify_topic_changed()
@@ -197,7 +198,7 @@ class QueueRunner(Runner):
     # --- for tests without a server ------------------------------------------------------------------------------
 
     async def pause(self, is_paused: bool) -> None:
-        """Lock no more jobs, or continue if `is_paused` is false."""
+        """Stop locking new jobs if `is_paused` is true, and otherwise resume it."""
         await self._fetcher.set_paused(is_paused)
 
     async def find_next_due_ms(self) -> int | None:
@@ -215,9 +216,10 @@ class QueueRunner(Runner):
         if engine.shares.is_paused(self.queue.name):
             return None
         due_times_ms = list[int]()
-        # Look at schedules, delayed jobs and the log in the order in which a job moves, so that none is missed.
+        # A job moves from its schedule or from the delayed jobs into the log. Look at the log last, so that a job that
+        # moves during this loop is not missed.
         for topic, partition in membership.partitions:
-            if partition == 0:  # it has the schedules
+            if partition == 0:  # the schedules of a topic are stored in partition 0
                 schedules = await engine.delayed.load_schedules(topic)
                 due_times_ms += [schedule.next_ms for schedule in schedules.values()]
             share = engine.shares.of(topic, partition, self.queue.name)
@@ -226,8 +228,9 @@ class QueueRunner(Runner):
             [bounds] = await engine.log.bounds([(topic, partition)])
             if isinstance(bounds, KafkaError) or state.next_offset < bounds.last_stable_offset:
                 return ALREADY_DUE
+            # The times until the next retry or expired lock, and until the next delayed job.
             for wait_ms in (state.wait_ms, state.delayed_ms):
-                if wait_ms >= 0:  # otherwise, there is no such job
+                if wait_ms >= 0:  # -1 means that no such job waits
                     due_times_ms.append(self._clock.now_ms() + wait_ms)
         return min(due_times_ms, default=None)
 
@@ -246,17 +249,19 @@ class QueueRunner(Runner):
         # The check has awaited, so it counts only if no job has begun or ended meanwhile.
         if self._jobs.running or self._executor.ended_count != ended_before:
             return False
-        return not self._dead_jobs and not self._finished_jobs.is_deleting and self._locks.is_idle
+        is_storing_dead_letters = len(self._dead_jobs) > 0
+        return not is_storing_dead_letters and not self._finished_jobs.is_deleting and self._locks.is_idle
 
     # --- stopping ------------------------------------------------------------------------------------------------
 
     async def _drain(self) -> None:
-        """Lock no more jobs, and finish those that run. Their locks are renewed until the end."""
+        """Stop locking jobs, let the running ones finish, and close all parts. Locks are renewed until the jobs end."""
         for task in self._background_tasks:
             task.cancel()
+        # End both of the fetcher's waits, so that it sees `is_stopping`.
         self._executor.has_room.set()
         self._fetcher.wake()
-        # The fetcher may be locking jobs right now. If it can finish, they are returned below.
+        # The fetcher may be locking jobs right now. Let it finish, so that `_finish_jobs` can put these jobs back.
         await asyncio.wait({self._fetch_task, *self._background_tasks}, timeout=LAST_CALLS_S)
         await cancel_and_wait(self._fetch_task)
         await self._finish_jobs()

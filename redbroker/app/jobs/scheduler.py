@@ -68,10 +68,11 @@ class Scheduler:
             await run_until_first_ends(*waits)
 
     async def _send_due(self, topic: Topic) -> int | None:
-        """Send the jobs that are due. Return the milliseconds until the next one is, or None if there is no schedule.
+        """Send the jobs of due schedules. Return the milliseconds until the next is due, or None without schedules.
 
-        One call sends at most one job of a schedule. So there is always a delay before the next one, also if another
-        version or a clock that was changed has stored a time that has passed.
+        The store sends only some of the due schedules per request, so this repeats it. If only schedules that were just
+        sent are due again, this returns `DUE_AGAIN_DELAY_MS` instead. That prevents a busy loop if another version, or
+        a changed clock, has stored a next time that is in the past.
         """
         sent_names = list[str]()
         while True:

@@ -196,14 +196,19 @@ class SentJob(Generic[R]):
 
     @property
     def _has_valid_id(self) -> bool:
-        """Whether the id has the form of those that `send` creates. Ids come from URLs; others need no request."""
+        """Whether the id has the format of the ids that `send` generates.
+
+        An id may come from a URL, and so be any string. One with another format is unknown without asking Redis.
+        """
         return GENERATED_ID.fullmatch(self.id) is not None
 
     async def _load(self) -> LoadedJob | None:
         """Load the state of the job and find out where it is. Return None if nothing is stored.
 
-        This also updates what this object knows of the job: its queue, function, call and position. If the job can
-        get no result any more, because it was cancelled or its topic is gone, the state has that error as its value.
+        This also updates what this object knows of the job: its queue, function, value and position.
+
+        `state.value` is the encoded result, or None while there is none. If the job was cancelled or its topic is
+        gone, no result can come any more, so the returned state has an encoded error there instead.
         """
         engine = self._get_sender().engine
         state = await self._store.read(self.id)
@@ -214,11 +219,12 @@ class SentJob(Generic[R]):
         self._queue = self._queue or state.queue
         self._function = self._function or origin.function
         if state.cancel and state.value is None and not state.is_running:
-            # Its process has stopped, and no other one begins it.
+            # The job was cancelled and no process runs it, so none will ever store a result for it.
             state = state._replace(value=encode_no_result(self.id, self._queue, "cancelled"))
         if state.sent:
-            self._awaited = None  # after a redrive, it has another position
-        # A cancelled job needs its position even after its end, because `_cancel` may have to be finished.
+            self._awaited = None  # forget the position: after a redrive, the stored one is another
+        # An ended job needs no position, unless it was cancelled: that cancellation may have been done only in part,
+        # and `_cancel` needs the position to complete it.
         has_ended_by_itself = state.value is not None and not state.cancel
         if not origin.topic or has_ended_by_itself:
             return LoadedJob(state, origin, location=None)
@@ -260,7 +266,7 @@ class SentJob(Generic[R]):
         state = job.state
         gone_error = await self._find_error_if_gone(state)
         if gone_error is not None:
-            state = await self._store.read(self.id) or state  # it may have ended meanwhile
+            state = await self._store.read(self.id) or state  # the job may have left its queue by ending just now
             is_cancelled = state.value is None and gone_error == encode_no_result(self.id, state.queue, "cancelled")
             state = state._replace(value=state.value or gone_error, cancel=state.cancel or is_cancelled)
         return self._build_status(state, job.origin)
@@ -283,7 +289,8 @@ class SentJob(Generic[R]):
                 return status_with(final_state, error=None if final_state == "cancelled" else str(error))
         if state.is_running:
             return status_with("running", error=state.error)
-        # A process that returns a job sets `until` to 0. Otherwise its lock has expired, which uses up the attempt.
+        # The job does not run now. `until` is the time until which its last attempt counted as running. A process that
+        # puts the job back sets it to 0. Any other value means that the lock has expired, which uses up the attempt.
         has_lost_lock = state.attempt > 0 and state.until != b"0"
         if state.attempt > 1 or state.error or has_lost_lock:
             return status_with("retrying", error=state.error)
@@ -295,9 +302,12 @@ class SentJob(Generic[R]):
         if job is None:
             return False
         state = job.state
-        if not state.cancel and (state.value or await self._find_error_if_gone(state)):
-            return False
-        topic, partition, job_id, offset, unique = job.location or (None, 0, self.id, NO_OFFSET, "")
+        if not state.cancel:
+            has_ended = state.value or await self._find_error_if_gone(state)
+            if has_ended:
+                return False
+        unknown_location = (None, 0, self.id, NO_OFFSET, "")  # without a topic, the store knows only the id
+        topic, partition, job_id, offset, unique = job.location or unknown_location
         store = get_queue_store(self._get_sender(), state.queue)
         return await store.cancel(topic, partition, job_id, offset=offset, unique=unique, keep_ms=job.origin.keep_ms)
 
@@ -307,7 +317,7 @@ class SentJob(Generic[R]):
         try:
             return decode_result(stored, Any if queue is None else queue.result_type(self._function))
         except ValueError as error:
-            if self._function:  # another version of it has returned this
+            if self._function:  # another version of the function, with another return type, has run the job
                 raise JobError(
                     f"The job has succeeded, but its result has another type: {describe_error(error)}"
                 ) from None

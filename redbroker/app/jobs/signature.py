@@ -99,11 +99,9 @@ class Signature:
             raise TypeError(f"{self._name}(): {error}") from None
         if self._var_keyword is not None:
             extra_keywords = arguments.pop(self._var_keyword, {})
-            if conflicts := extra_keywords.keys() & {
-                self._job_parameter,
-                self._var_positional,
-                *self._positional_names,
-            }:
+            # The items of **kwargs go into the same dict, so they must not have the name of a parameter.
+            taken_names = {self._job_parameter, self._var_positional, *self._positional_names}
+            if conflicts := extra_keywords.keys() & taken_names:
                 raise TypeError(
                     f"{self._name}(): {min(conflicts)!r} is the name of a parameter. Fix: use another name."
                 )
@@ -123,7 +121,7 @@ class Signature:
         call = {"function": self._name, "arguments": arguments}
         serializer = self._adapter.serializer
         first_problem = None
-        # Some models survive the round trip only with other options of the serializer.
+        # Some models decode to an equal value only with other options of the serializer, so try three combinations.
         for by_alias, round_trip in (True, False), (True, True), (False, True):
             try:
                 value = serializer.to_json(call, by_alias=by_alias, warnings=False, round_trip=round_trip)
@@ -211,7 +209,7 @@ class Signature:
     def _build_parameter_schema(self, parameter: Parameter, annotation: Any, handler: Any) -> Any:
         """Return pydantic's schema for one parameter. Raises TypeError if JSON cannot store its type.
 
-        If a `functools.partial` has bound such a parameter, no job needs to pass it, and the result is None.
+        Return None instead of raising if a `functools.partial` has bound the parameter: no job needs to pass it.
         """
         if annotation is Parameter.empty or isinstance(annotation, str):
             annotation = Any
@@ -228,7 +226,9 @@ class Signature:
 
 def is_job_annotation(annotation: Any) -> bool:
     """Return whether an annotation is `Job` or `Job | None`."""
-    if isinstance(annotation, str):  # imported for type checkers only
+    if isinstance(annotation, str):
+        # `Job` is imported only for type checkers. Match `Job`, `Job | None` or `Optional[Job]`, also with a module
+        # name before it, or in quotes.
         return re.fullmatch(r"'?(\w+\.)*(Optional\[)?(\w+\.)*Job(\]| \| None)?'?", annotation) is not None
     return annotation is Job or (get_origin(annotation) in (Union, UnionType) and Job in get_args(annotation))
 

@@ -15,7 +15,11 @@ if TYPE_CHECKING:
 
 
 def get_queue_store(sender: Sender, queue: str) -> QueueStore:
-    """Return the store of a queue in the running app. Do not keep it: after a restart, it is another one."""
+    """Return the store of a queue in the running app.
+
+    Call this for each use instead of keeping the result: the store belongs to the app's engine, and the app gets a new
+    engine when it is started again.
+    """
     engine = sender.engine
     timeout_s = get_store_timeout_s(sender)
     if isinstance(engine, Engine):

@@ -48,18 +48,19 @@ class WaitingJobs:
     async def add(
         self, record: EncodedRecord, due_ms: int, delay_ms: int, id: str, unique: str, origin: Origin | None
     ) -> RecordLocation:
-        """Store a job beside the log until it is due, and return where it is. Raises DeliveryError.
+        """Store a job outside of its topic until it is due, and return where it is. Raises DeliveryError.
 
         due_ms, delay_ms   the job can start at `due_ms`, or if that is 0, after `delay_ms` by the clock of Redis
         unique             if an unfinished job has this key, nothing is stored, and the result describes that job
-        origin             for a job with `result=`: it is stored, too, so that `app.job(id)` finds the job
+        origin             the first state of a job with `result=`, or None. With it, `app.job(id)` finds the job
         """
         due_by_app_ms = due_ms or self._sender.clock.now_ms() + delay_ms
         batch = build_job_batch(record, due_by_app_ms)
 
         async def store_job() -> RecordLocation:
             topic = await self._sender.ensure_topic(record.topic)
-            key = id.encode() if record.key is None else record.key  # a repeated id leads to the same partition
+            # Without a key, the id chooses the partition, so that a retry of this call goes to the same one.
+            key = id.encode() if record.key is None else record.key
             partition = UNIQUE_PARTITION if unique else choose_partition_for_key(key, topic.partitions)
             stored_id = await self.store.add(
                 topic,
@@ -80,7 +81,8 @@ class WaitingJobs:
                 record.topic, record.value, record.key, record.headers, partition=None, timestamp_ms=due_by_app_ms
             )
             raise DeliveryError(error.code, error.message, failed_record) from error
-        if origin is not None and location.id == id:
+        is_new = location.id == id  # otherwise, an earlier job has the same `unique` key
+        if origin is not None and is_new:
             await self.register(id, origin, location)
         return location
 
@@ -89,7 +91,8 @@ class WaitingJobs:
 
         `location` is None if it is unknown. The job itself is stored already, so an error is only logged.
         """
-        topic, partition, stored_id, offset, unique = location or (None, 0, job_id, NO_OFFSET, "")
+        unknown_location = (None, 0, job_id, NO_OFFSET, "")  # without a topic, the store knows only the id
+        topic, partition, stored_id, offset, unique = location or unknown_location
         delay_ms = max(0, origin.due_ms - self._sender.clock.now_ms())
         store_state = partial(
             self.store.register,
@@ -122,7 +125,8 @@ class WaitingJobs:
             return await store.schedule(topic, unique, timetable, batch)
 
         while not await call_with_retries(store_schedule, self._timeout_s):  # noqa: ASYNC110
-            # Another process may store it, too, with its own priority.
+            # False means that another process may have changed the schedule meanwhile, for example to another
+            # priority. Try again after a random delay, so that the two do not collide again.
             await asyncio.sleep(random.uniform(0, BACKOFF_S))
 
     async def cancel(self, unique: str) -> bool:

@@ -69,9 +69,13 @@ class Worker:
 
     @property
     def attempt_limits(self) -> tuple[int, int]:
-        """The number of attempts that Redis allows a job, and the first attempt that can be the last. See acquire.lua.
+        """Two limits for Redis: the most attempts of any job, and the lowest attempt number that can be a job's last.
 
-        Functions count their attempts themselves: another version of the app may have one with more.
+        With the one function of `@queue.worker`, both are the attempts of its `Retry`.
+
+        With `@queue.function`, Redis allows `ATTEMPTS_MAX`, and each process enforces the attempts of each function
+        itself, because another version of the app may allow more. Redis uses the second limit to hand out a job alone
+        in its last attempt. It does that only for a limit above 2 (see acquire.lua), so lower ones are left out.
         """
         attempt_counts = [target.retry.attempts for target in self.targets.values()]
         if ONLY in self.targets:

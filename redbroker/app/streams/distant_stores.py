@@ -20,7 +20,7 @@ class DistantStores:
     async def call(self, *arguments: Any) -> Any:
         """Send a Redis command in the app's event loop, and return the reply.
 
-        The first argument is the key that it uses.
+        The first argument is the Redis key that the command uses. The command and its arguments follow.
         """
 
         async def call() -> Any:

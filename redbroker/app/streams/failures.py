@@ -65,11 +65,15 @@ def check_failures(topic: str, on_failure: OnFailure | None, dlq: str | None) ->
 
 
 def suggest_string_values(source: Source, record: ConsumerRecord, error: Exception) -> str:
-    """Return a hint for an error message if a function has failed because a line such as `42` was read as JSON.
+    """Return a hint to append to an error message if a function expected a string but got JSON. Otherwise return "".
 
-    That is so if the topic has no type, and the function has used a method of `str` on the value. Otherwise return "".
+    In a topic without a declared type, a line of text such as `42` is decoded as JSON. The function then fails with an
+    AttributeError when it calls a method of `str` on that value.
     """
-    if source.value is not ANY or not isinstance(error, AttributeError) or not hasattr(str, error.name or ""):
+    if source.value is not ANY or not isinstance(error, AttributeError):
+        return ""
+    is_string_method = hasattr(str, error.name or "")
+    if not is_string_method:
         return ""
     value = decode_value(ANY, record.value, record.headers)
     if isinstance(value, str) or value != error.obj:
@@ -90,11 +94,11 @@ class StreamFailures(Failures):
     def find_upstream(self, node: Node) -> dict[Node, Source | None]:
         """Return a node and all nodes that lead to it, also through internal topics.
 
-        The value is the node's source if it reads a topic of the app, and otherwise None.
+        The dict maps a node that reads one of the app's own, not internal, topics to its `Source`, and others to None.
         """
         upstream: dict[Node, Source | None] = {}
         queue = [node]
-        for current in queue:  # grows
+        for current in queue:  # the loop appends the nodes that it has yet to visit
             if current in upstream:
                 continue
             upstream[current] = None
@@ -110,10 +114,11 @@ class StreamFailures(Failures):
         return upstream
 
     def may_repeat_effects(self, source: Source) -> bool:
-        """Return whether a record may have had other effects before it reached the internal topic `source`.
+        """Return whether sending a record's original again could repeat effects that it had before it reached `source`.
 
-        That is so after an operation that counts or multiplies records, or whose results go several ways. Rows of
-        tables do not count, because they can be set again.
+        `source` reads an internal topic. Effects can repeat if an operation before that topic counts or multiplies
+        records, or passes its results to several operations. They cannot if all records come from tables, because
+        setting a row again changes nothing.
         """
         upstream = self.find_upstream(source.node)
         del upstream[source.node]
@@ -130,9 +135,11 @@ class StreamFailures(Failures):
     ) -> DeadLetter | None:
         """Log a failed record, and return its dead letter, or None to skip it. Raises INVALID_RECORD to stop the app.
 
-        If it can have come from several `origins`, the strictest one decides. `name` is what messages call the record.
+        `origins` are the sources from which the record can have come. The strictest `on_failure` among them decides:
+        "raise" before "dead-letter" before "skip". `name` is what messages call the record; by default its position.
         """
         name = name or format_record_position(record.topic, record.partition, record.offset)
+        # This is empty if the record is from an internal topic.
         own_sources = [source for source in origins if source.topic == record.topic]
         hint = suggest_string_values(own_sources[0], record, error) if own_sources else ""
         reason = f"{format_error(error)}{format_error_location(error)}{hint}"

@@ -35,8 +35,8 @@ SAMPLES = 100
 async def check_topic_is_drained(engine: Engine, previous: Application, name: str, needs_stop: bool) -> None:
     """Raise STREAMS_INVALID_TOPOLOGY if records wait in the internal topic `name`, which the new version does not read.
 
-    If processes of the `previous` version run, they get a few seconds to process the records. With `needs_stop`, it
-    raises if they run at all, because they can send more.
+    If processes of the `previous` version still run, they get a few seconds to process the records. With `needs_stop`,
+    this raises as soon as such processes run, because they could send more records to the topic.
     """
     problem = f"its internal topic {name} is removed or gets other records"
     is_running = await _has_running_processes(engine, previous.id)
@@ -55,6 +55,7 @@ async def check_topic_is_drained(engine: Engine, previous: Application, name: st
             readers = _list_task_keys(engine, previous, part)
     unsent_count = 0 if is_running else await _count_unsent(engine, previous, name)
     for _ in range(POLLS if is_running else 1):
+        # The field `in <topic>` of a task's hash has the offset up to which the task has processed the topic.
         offsets = await asyncio.gather(*(call(reader.task, "HGET", reader.task, f"in {name}") for reader in readers))
         waiting_count = unsent_count
         for bounds, offset in zip(all_bounds, offsets, strict=False):
@@ -113,7 +114,7 @@ async def check_samples(engine: Engine, topology: Topology, previous: Applicatio
     for node in topology.nodes:
         if node.joined_key is None:
             store_format = node.format
-            names = node.stores[:1]
+            names = node.stores[:1]  # the format describes the first store
         else:  # a join of streams: only the keys of its two sides are checked
             store_format = StoreFormat(node.joined_key, BYTES, "windows")
             names = node.stores[1:]
@@ -131,6 +132,7 @@ async def check_samples(engine: Engine, topology: Topology, previous: Applicatio
                 tasks=_list_task_keys(engine, current, part),
             )
             sample_count = 0
+            # Reading the entries decodes them, which raises if they do not fit.
             async for _ in Query(partial(SingleStore, engine.storage.call, location), name).items():
                 sample_count += 1
                 if sample_count == SAMPLES:
@@ -138,10 +140,11 @@ async def check_samples(engine: Engine, topology: Topology, previous: Applicatio
 
 
 def _make_key_checker(keys: Serde, store: str) -> Serde:
-    """Return a serde whose `decode` only checks a stored key, and raises ChangedClass if it would not be found.
+    """Return a serde whose `decode` returns nothing, and only checks that a stored key can still be looked up.
 
-    That is so if its class encodes it in another way now. Only JSON objects and arrays are checked, because the store
-    of a join also has fields that are no keys.
+    It raises ChangedClass if decoding and encoding the key gives other bytes: the key's class has changed, so lookups
+    would miss the entry. Only JSON objects and arrays are checked, because the store of a join also has fields that are
+    not keys.
     """
 
     def decode(data: bytes | None) -> None:

@@ -92,7 +92,7 @@ class StreamRunner(Runner, RebalanceListener):
         self._clock = clock
         self._topology = topology
         self._create_topics = create_topics
-        self._creating = asyncio.Lock()
+        self._create_topics_lock = asyncio.Lock()
         subtopologies = topology.subtopologies()
         self._subtopologies: dict[str, Subtopology] = {}  # by the topics that they read
         for subtopology in subtopologies:
@@ -153,7 +153,7 @@ class StreamRunner(Runner, RebalanceListener):
         tasks = list(self.tasks.values())
         times_ms: dict[str, int] = {}
         for task in tasks:
-            if task.time.seen_ms >= 0:
+            if task.time.seen_ms >= 0:  # otherwise, the task has no stream time yet
                 name = task.subtopology.name
                 times_ms[name] = min(task.time.seen_ms, times_ms.get(name, task.time.seen_ms))
         operations = {}
@@ -190,7 +190,7 @@ class StreamRunner(Runner, RebalanceListener):
             raise
 
     async def _is_settled(self) -> bool:
-        """Return whether this process runs all tasks, these have read and processed everything, and none can go on."""
+        """Return whether this process runs all tasks, they have processed all records, and none has work left."""
         self._supervisor.raise_if_failed()
         topics = [self._engine.topics.get(name) for name in self._subtopologies]
         partitions: set[TopicPartition] = set()
@@ -198,15 +198,16 @@ class StreamRunner(Runner, RebalanceListener):
             partitions.update(TopicPartition(topic.name, partition) for partition in range(topic.partitions))
         commit_numbers = self._list_idle_commit_numbers()
         task_names = {(subtopology.name, partition) for subtopology, partition in self._find_tasks(partitions)}
-        if None in topics or None in commit_numbers:
+        if None in topics or None in commit_numbers:  # a topic is missing, or a task is busy or not open
             return False
         if not task_names <= self._running.keys() or not partitions <= self.consumer.assignment():
             return False
         for partition, end in (await self.consumer.end_offsets(*partitions)).items():
-            if end != await self.consumer.position(partition):  # after a failover, it can be smaller
+            if end != await self.consumer.position(partition):  # after a failover, `end` can also be the smaller one
                 return False
         if commit_numbers != self._list_idle_commit_numbers():  # one task may have sent records to another
             return False
+        # A task that waits for the tasks upstream may be able to continue once it learns how far they are.
         can_go_on = await self._upstream.refresh([task for task in self.tasks.values() if task.awaited_topics])
         return not can_go_on
 
@@ -235,9 +236,11 @@ class StreamRunner(Runner, RebalanceListener):
                 self.consumer.pause(TopicPartition(topic, partition), keep=True)
 
     async def _postpone_for_schemas(self, task: Task, records: Sequence[ConsumerRecord]) -> bool:
-        """Postpone records whose times are in values with a schema that is not loaded. Return whether it has.
+        """Postpone `records` if their timestamps cannot be read yet. Return whether they were postponed.
 
-        They have no order yet. So their partition is paused and rewound, and resumed once the schema is loaded.
+        A task orders its records by time. If the source takes that time from the value, and the schema of the values is
+        not loaded yet, the order is unknown. So this pauses and rewinds the partition, and starts a background task
+        that loads the schema and then resumes it.
         """
         first = records[0]
         source = task.inputs.by_topic[records[0].topic].source
@@ -274,9 +277,11 @@ class StreamRunner(Runner, RebalanceListener):
             task.add_broken(record, broken)
 
     async def _follow_upstream(self) -> None:
-        """Keep refreshing the limits of tasks that wait for others: at once if one is blocked, else after a moment.
+        """Keep checking how far the tasks upstream are, and wake the tasks that can continue. Runs until cancelled.
 
-        Every `UPSTREAM_IDLE_S`, all tasks are refreshed, also those that have been blocked for long.
+        A task that reads an internal topic must not pass, in stream time, the upstream tasks that write to it. A check
+        begins when a task becomes blocked by that, or else after `UPSTREAM_S`. It covers the tasks that wait for
+        others, except those that have been blocked for long. Every `UPSTREAM_IDLE_S`, a check covers all tasks.
         """
         loop = asyncio.get_running_loop()
         next_full_refresh_s = 0.0
@@ -289,7 +294,7 @@ class StreamRunner(Runner, RebalanceListener):
             tasks = list(self.tasks.values())
             if not is_full_refresh:
                 tasks = [task for task in tasks if task.backoff_s < UPSTREAM_IDLE_S and task.waits_for_others]
-            with contextlib.suppress(KafkaError):  # the next attempt follows
+            with contextlib.suppress(KafkaError):  # the next round tries again
                 await self._upstream.refresh(tasks)
             await asyncio.sleep(max(BLOCKED_MIN_DELAY_S, DELAY_PER_TASK_S * self._upstream.task_count))
             with contextlib.suppress(TimeoutError):
@@ -297,7 +302,11 @@ class StreamRunner(Runner, RebalanceListener):
                     await self._blocked.wait()
 
     async def _commit_regularly(self) -> None:
-        """Every `COMMIT_S`, wake the tasks that have read past their last commit, and commit offsets to the group."""
+        """Commit the offsets of all tasks to the consumer group every `COMMIT_S`, until cancelled.
+
+        Before that, wake each task that has read past its last commit. If it has only read transaction markers, no
+        record wakes it, but it must still store its new position.
+        """
         while True:
             await asyncio.sleep(COMMIT_S)
             for task in self.tasks.values():
@@ -326,9 +335,10 @@ class StreamRunner(Runner, RebalanceListener):
                     log.error("%s", self._problem)
 
     async def _keep_topics(self) -> None:
-        """Create deleted topics again, until cancelled.
+        """Check regularly whether topics of the streams were deleted, and create them again. Runs until cancelled.
 
-        This is also needed if the process has no task: without topics, there are no partitions.
+        A task also does this when it starts. But once the topics are gone, no partitions are assigned, so no task
+        starts.
         """
         while True:
             await asyncio.sleep(COMMIT_S)
@@ -339,9 +349,10 @@ class StreamRunner(Runner, RebalanceListener):
                     raise
 
     async def _commit_offsets(self, tasks: Iterable[Task]) -> None:
-        """Commit to the group the offsets that these tasks have stored.
+        """Commit the offsets that these tasks have stored to the consumer group.
 
-        Only its lag depends on this, so errors are ignored.
+        Tasks continue from the offsets that they store themselves. The group's offsets only serve to show the lag, so a
+        KafkaError is not raised.
         """
         offsets: dict[TopicPartition, OffsetAndMetadata] = {}
         for task in tasks:
@@ -350,17 +361,20 @@ class StreamRunner(Runner, RebalanceListener):
         if offsets:
             try:
                 await self.consumer.commit(offsets, timeout_ms=COMMIT_TIMEOUT_MS)
-            except KafkaError:  # producers may have failed, too, and still have records: the input is not idle
+            except KafkaError:
+                # Producers may be unable to reach Redis, too, and still hold records. So restart the wait after which
+                # the tasks consider their input idle.
                 for task in self.tasks.values():
                     task.time.note_arrival(self._clock.now_ms())
 
     # --- tasks ---------------------------------------------------------------------------------------------------
 
     async def _run_task(self, subtopology: Subtopology, partition: int) -> None:
-        """Run a task until cancelled. Raises what only a person can solve.
+        """Run the stream task of one partition until cancelled, and open it again after errors that can pass.
 
-        If another process has taken the task, or a failover has lost its commits, it is taken again. But first the
-        group confirms that it still belongs to this process.
+        Those are retriable errors, and the loss of the task: another process has taken it over, or a failover has lost
+        its commits. Before the task is opened again, a heartbeat of the group confirms that it still belongs to this
+        process. All other errors need a person, and are raised.
         """
         name = subtopology.name, partition
         while True:
@@ -379,7 +393,9 @@ class StreamRunner(Runner, RebalanceListener):
             try:
                 await self._recreate_missing_topics()
                 await self._open_task(task)
-                await task.run(partial(self._resume, partition), self._blocked.set)
+                resume_topic = partial(self._resume, partition)
+                notify_blocked = self._blocked.set
+                await task.run(resume_topic, notify_blocked)
             except KafkaError as error:
                 if not error.retriable and error.code not in LOST:
                     raise
@@ -397,14 +413,17 @@ class StreamRunner(Runner, RebalanceListener):
         topic_names = {node.topic for node in self._topology.nodes} | {
             source.dlq for source in self._topology.sources.values()
         }
-        async with self._creating:
+        async with self._create_topics_lock:
             missing = sorted(name for name in topic_names if name and topics.get(name) is None)
             if missing:
                 log.warning("Topics of the streams were deleted, and are created again: %s", ", ".join(missing))
                 await self._create_topics()
 
     async def _open_task(self, task: Task) -> None:
-        """Take a task, and read its topics from where its last commit ends, whatever the group has committed."""
+        """Make this process the owner of a task in Redis, and start reading the task's partitions.
+
+        Reading continues at the offsets that the task stored with its last commit, not at those of the consumer group.
+        """
         consumer = self.consumer
         partition = task.partition
 
@@ -490,8 +509,9 @@ class StreamRunner(Runner, RebalanceListener):
     async def on_revoked(self, partitions: Iterable[TopicPartition]) -> None:
         """Store what the tasks have processed, and stop them. If that takes too long, the next owner repeats it."""
         tasks = await self._stop_tasks(partitions)
-        # Tasks process internal topics by time, so they may have skipped over records. After a rollback, the next owner
-        # can be an earlier version that reads in log order. For it, `close` first processes the skipped records.
+        # Tasks process internal topics in the order of time, so they may have skipped over records. After a rollback,
+        # the next owner can be an earlier version of RedBroker, which reads in log order and cannot handle such gaps.
+        # With `for_earlier_version`, `Task.close` first processes the skipped records.
         for_earlier_version = False
         if any(task.awaited_topics for task in tasks):
             with contextlib.suppress(KafkaError):
@@ -539,6 +559,9 @@ def _describe_problem(error: KafkaError, application_id: str) -> str:
 
 
 def _log_close_error(closing: asyncio.Task[None]) -> None:
-    """Log why a task could not store what it has processed, if so. That can be after the time for it has ended."""
+    """Log the exception of `closing`, the asyncio task that ran `Task.close`, if it has one.
+
+    This is a done callback, so that it also logs an error that occurs after `on_revoked` has stopped waiting.
+    """
     if not closing.cancelled() and (error := closing.exception()):
         log.info("A task was not closed, so its next owner repeats some work: %s", error)

@@ -39,9 +39,13 @@ class StreamSpans:
 
     @contextlib.contextmanager
     def trace_batch(self, runs: Sequence[Run]) -> Iterator[Sequence[Run]]:
-        """Run a block in the span of a batch. It gives the records with the headers that their results must have.
+        """Run a block within the tracing span of a batch. `runs` has the batch, as pairs of an input and its records.
 
-        If a batch of several records fails, its chunks are processed again. Its spans do not end, so none is exported.
+        Each record of a sampled trace also gets a span of its own. This yields a copy of `runs` in which these records
+        have the headers of their new span, so that their results continue the trace.
+
+        If the block fails for several records, or with `TooManyResults`, the task processes them again in smaller
+        parts. The spans are then never ended, so that only those of the later attempts are exported.
         """
         api = self._api
         spans = list[Any]()
@@ -55,7 +59,7 @@ class StreamSpans:
         count = sum(len(records) for _, records in runs)
         _, first_records = runs[0]
         first_record = first_records[0]
-        if count > 1 or not spans:
+        if count > 1 or not spans:  # a single record with a span of its own needs no extra span for the batch
             links = [api.trace.Link(span.get_span_context()) for span in spans[:LINKS_MAX]]
             spans.append(self._start_span(first_record, api.context.Context(), links, count))
         token = api.context.attach(api.trace.set_span_in_context(spans[-1]))
@@ -80,7 +84,8 @@ class StreamSpans:
         """
         api = self._api
         carrier = tracing.make_carrier([header for header in record.headers if header[0] in trace_headers])
-        if not carrier or carrier.get("traceparent", "").endswith("-00"):  # not sampled: `extract` takes 10 µs
+        # The flags "00" mean that the trace is not sampled. Checking that here saves the 10 µs of `extract`.
+        if not carrier or carrier.get("traceparent", "").endswith("-00"):
             return record
         context = api.propagate.extract(carrier, api.context.Context())
         if not api.trace.get_current_span(context).get_span_context().trace_flags.sampled:

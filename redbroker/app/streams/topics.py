@@ -61,6 +61,10 @@ async def prepare(engine: Engine, application_id: str, topology: Topology) -> No
     tables = sorted(name for name, source in topology.sources.items() if source.is_table and not source.is_read_twice)
 
     async def adopt_stored(stored: bytes | None) -> bytes:
+        """Check the topology against the `stored` description, adopt its names, and return the description to store.
+
+        This is called again if another process changes the description meanwhile.
+        """
         previous = Application(id=application_id) if stored is None else read_application(application_id, stored)
         topology.names = {}
         internal_topics, must_be_empty = adopt_topics(previous, topology.describe(application_id))
@@ -75,8 +79,9 @@ async def prepare(engine: Engine, application_id: str, topology: Topology) -> No
         topology.stored = current
         topology.stored.is_sorted = True
         topology.stored.tables = tables
+        # Tables are read from their beginning, so drop the start offsets that a reset has stored for them.
         topology.stored.starts |= {name: [] for name in tables if name in topology.stored.starts}
-        return topology.stored.stored()
+        return topology.stored.stored()  # the description, encoded as bytes
 
     applications = Applications(engine.storage, engine.durability, engine.settings.key_prefix)
     await applications.change(application_id, adopt_stored)
@@ -109,9 +114,10 @@ async def _create_topics(engine: Engine, topology: Topology, partition_counts: M
 
 
 async def has_earlier_version(engine: Engine, application_id: str) -> bool:
-    """Return whether the process that started last has a version that does not sort internal topics.
+    """Return whether the app was last started by an earlier version of RedBroker, as after a rollback.
 
-    That is so after a return to such a version.
+    Such a version reads internal topics in log order instead of sorting their records by time. It removes `is_sorted`
+    from the stored description.
     """
     stored = await Applications(engine.storage, engine.durability, engine.settings.key_prefix).read(application_id)
     return stored is not None and not read_application(application_id, stored).is_sorted
@@ -145,8 +151,9 @@ async def _plan_partition_counts(engine: Engine, topology: Topology) -> dict[str
     A new internal topic gets as many as the topics that are joined with it, or as the largest source of its records.
     """
     partition_counts: dict[str, int] = {}
-    flexible_topics: set[str] = set()  # whose number can still change
-    # Parents come before their children, and a sink before the source of its topic.
+    flexible_topics: set[str] = set()  # new internal topics, whose number of partitions can still be adapted
+    # For each node, the most partitions of any topic that leads to it. One pass is enough, because parents come before
+    # their children, and a sink comes before the source of its topic.
     largest_source: dict[Node, int] = {}
     for node in topology.nodes:
         if node.parents:
@@ -165,6 +172,7 @@ async def _plan_partition_counts(engine: Engine, topology: Topology) -> dict[str
             else:  # None, or a node whose records must be in the same partitions
                 partition_counts[node.topic] = largest_source[declared or node]
                 flexible_topics.add(node.topic)
+    # Topics that one subtopology reads are joined, so its flexible topics get the same number as its fixed ones.
     for subtopology in topology.subtopologies():
         topics = {source.topic for source in subtopology.sources}
         fixed_topics = topics - flexible_topics

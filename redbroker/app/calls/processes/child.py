@@ -41,7 +41,10 @@ class ProcessDiedError(RuntimeError):
 
 
 class Child:
-    """One child process. Creating this object asks the template for the process at once."""
+    """The app's handle for one child process, which runs one call at a time.
+
+    Creating this object at once asks the template process, a copy of the app from before its start, to fork the child.
+    """
 
     def __init__(self, template: Template) -> None:
         self.pid = 0
@@ -63,7 +66,7 @@ class Child:
         return self._is_idle and not self._has_ended
 
     async def start(self) -> None:
-        """Wait until the hooks at the start of the child have run. Raises their exception."""
+        """Wait until the child has started its `around_process` hooks. Raises their exception, or TimeoutError."""
         try:
             async with timeout(START_S) as limit:
                 await self._wait_for_outcome()
@@ -85,6 +88,7 @@ class Child:
         trace = {}
         if api:
             trace = {name: (value or b"").decode() for name, value in make_trace_headers(api)}
+        # The function existed before the fork, so the child knows it by the same `id`.
         self._send("call", id(function), args, trace, log_fields())
         self._is_idle = False
         self._on_progress = on_progress
@@ -109,7 +113,10 @@ class Child:
             self._writer.write(encode(*message))
 
     async def _wait_for_outcome(self) -> Any:
-        """Return the next result of the child, or raise its exception or that of its death. A cancellation kills it."""
+        """Wait for the child's next response, and return the result in it, or raise the exception in it.
+
+        If the child ends without a response, raise the error that says why. If this wait is cancelled, kill the child.
+        """
         try:
             response_or_end: list[asyncio.Future[Any]] = [self._response, self.lifetime]
             await asyncio.wait(response_or_end, return_when=asyncio.FIRST_COMPLETED)
@@ -121,13 +128,16 @@ class Child:
         if not self._response.done():
             raise self.lifetime.result()
         kind, value, is_last = self._response.result()
-        self._is_idle = not is_last
+        self._is_idle = not is_last  # with `is_last`, the child asks to be ended, and takes no more calls
         if kind == "raised":
             raise rebuild(value)
         return value
 
     async def _kill(self) -> None:
-        """Kill the child, and wait for its end. Further cancellations are raised only after that."""
+        """Kill the child, and wait up to `KILL_S` for its end.
+
+        A cancellation does not interrupt this wait. It is remembered, and raised afterwards.
+        """
         self._kill_requested.set()
         loop = asyncio.get_running_loop()
         cancellation = None
@@ -143,7 +153,11 @@ class Child:
             raise cancellation
 
     async def _run_lifetime(self) -> Exception:
-        """Start the process and wait for its end. Return the error for a call that has not ended by then."""
+        """Start the child process, and wait for its end.
+
+        Return, and do not raise, the error that says why it has ended. A call that still waits for a response raises
+        it.
+        """
         try:
             async with contextlib.AsyncExitStack() as stack:
                 return await self._start_and_watch(stack)
@@ -168,7 +182,7 @@ class Child:
                 status_reader, status_writer, status_socket = await _connect(stack, passed_sockets)
                 self._template.request_child(calls_socket, status_socket)
             pid = await _read_status_number(status_reader)
-            if pid < 0:
+            if pid < 0:  # the fork has failed, and the template reports the negated errno instead
                 errno = -pid
                 raise OSError(errno, os.strerror(errno))
         self.pid = pid
@@ -177,6 +191,7 @@ class Child:
         stack.push_async_callback(cancel_and_wait, read_task, kill_task)
         exit_code = await _read_status_number(status_reader)
         self._has_ended = True
+        # Read the child's last messages. The socket may never close, if a daemon that the child has started holds it.
         await asyncio.wait([read_task], timeout=LAST_MESSAGE_S)
         if self._is_logging:
             done, _ = await asyncio.wait([read_task], timeout=LAST_LOGS_S)
@@ -194,13 +209,13 @@ class Child:
                 handler_id, fields, failure, line = content
                 handler = self._template.log_handlers[handler_id]
                 self._is_logging = True
-                # A handler may block, and may look for the span of the call.
+                # Use a thread, because a log handler may block, and the call's context, because it may read the span.
                 await asyncio.to_thread(self._context.run, emit_in_app, handler, fields, failure, line)
                 self._is_logging = False
             elif kind == "progress":
                 if self._on_progress is not None:
                     self._on_progress(content[0])
-            else:
+            else:  # "returned" or "raised"
                 self._response.set_result(message)
         self._has_ended = True
 
@@ -226,7 +241,10 @@ async def _connect(
 
 
 async def _read_status_number(status: asyncio.StreamReader) -> int:
-    """Read the next number that the template reports: a process id or an exit code. Raises TemplateError at its end."""
+    """Read the next number that the template process reports about a child: its process id, or later its exit code.
+
+    A failed fork is reported as a negated errno. Raises TemplateError if the template has closed the stream.
+    """
     try:
         return int(await status.readline())
     except (ValueError, OSError):

@@ -50,6 +50,7 @@ def serve(
             except BaseException as error:
                 _respond(calls, "raised", describe(to_ordinary_exception(error)), is_last=True)
                 return
+            # The app waits for the start as it waits for a call, so report it as a call that has returned.
             _respond(calls, "returned", value=None, is_last=False)
             _run_calls(functions, calls)
     except Exception:
@@ -64,14 +65,17 @@ def _respond(calls: socket.socket, kind: str, value: Any, *, is_last: bool) -> N
 
 
 def _run_calls(functions: Mapping[int, Callable[..., Any]], calls: socket.socket) -> None:
-    """Run one call after the other, until the app sends "end" or dies. Ask for the end if memory has grown too much."""
+    """Run the calls that arrive on the socket `calls`, one after the other, until the app sends "end" or dies.
+
+    If this process has grown too much since its first call, the response asks the app to end and replace it.
+    """
     stream = calls.makefile("rb")
     pid = os.getpid()
     memory_limit = None
     while message := read(stream):
         if message[0] != "call":
             return
-        _, function_id, *call = message
+        _, function_id, *call = message  # `call` has the arguments, the trace context and the log fields
         function = functions[function_id]
         progress = Progress(calls)
         try:
@@ -104,7 +108,7 @@ def _call(
     """Call a function in the trace and with the log fields that the app has sent, and return its result."""
     if api := load_opentelemetry():
         api.context.attach(api.propagate.extract(trace, api.context.Context()))
-    with LogFields(dict, fields):
+    with LogFields(dict, fields):  # `dict(fields)` produces the fields whenever something is logged
         return function(progress.report, *arguments)
 
 
@@ -122,7 +126,11 @@ def _measure_memory_bytes() -> int:
 
 
 def _finish() -> None:
-    """Do what the end of a program does. Functions of `atexit` run only if this process has registered them."""
+    """Clean up as a normal exit would: run exit functions, close clients, and flush traces and logs.
+
+    A child ends with `os._exit`, which skips all this. Only the `atexit` functions that the child itself has registered
+    run, not those of the app.
+    """
     run_exit_functions()
     close_all()
     if api := load_opentelemetry():

@@ -87,9 +87,11 @@ def rebuild(failure: Failure) -> BaseException:
     if error is None:
         error = _build_substitute(failure)
     if failure.cause is not None:
-        BaseException.__setattr__(error, "__cause__", rebuild(failure.cause))  # also of a frozen dataclass
+        BaseException.__setattr__(error, "__cause__", rebuild(failure.cause))  # works for a frozen dataclass, too
     if failure.context is not None:
         BaseException.__setattr__(error, "__context__", rebuild(failure.context))
+    # Python cannot create frames directly. So for each one, create a generator from a copy of `_no_code` that has the
+    # right file, name and line, and take its frame. A traceback is built from the innermost frame outwards.
     trace = None
     for file, line, function in reversed(failure.frames):
         code = _no_code.__code__.replace(co_filename=file, co_name=function, co_firstlineno=line)
@@ -145,7 +147,7 @@ def _unpickle(failure: Failure) -> BaseException | None:
 def _build_substitute(failure: Failure) -> BaseException:
     """Return an exception with the name, message and primitive attributes of one that cannot be unpickled.
 
-    It inherits from as many of the original's classes as this process knows and can subclass.
+    The substitute inherits from as many of the original's classes as this process knows and can subclass.
     """
     original_class = failure.classes[0]
     local_classes = [_find_class(name) for name in failure.classes]
@@ -153,6 +155,7 @@ def _build_substitute(failure: Failure) -> BaseException:
     arguments: tuple[Any, ...] = ()
     if failure.members:
         arguments = (failure.text, [rebuild(member) for member in failure.members])
+    # Try all base classes first. If that fails, leave out more and more of the most specific ones.
     for skipped_count in range(len(bases)):
         with contextlib.suppress(Exception):  # a class may forbid subclasses, or need arguments
             error_class = _create_subclass(original_class.module, original_class.name, bases[skipped_count:])
@@ -165,7 +168,11 @@ def _build_substitute(failure: Failure) -> BaseException:
 
 @functools.lru_cache(maxsize=256)
 def _create_subclass(module: str, qualified_name: str, bases: tuple[type[BaseException], ...]) -> type[BaseException]:
-    """Create an exception class with this name. It ignores how its bases format themselves and set attributes."""
+    """Create an exception class with this name and these bases, as a substitute for one that cannot be unpickled.
+
+    The class uses `__str__`, `__repr__` and `__setattr__` of `BaseException`, because those of its bases may need
+    attributes that are missing, or forbid changes. `_is_substitute` makes `_find_class` skip it.
+    """
     namespace = {method: getattr(BaseException, method) for method in ("__str__", "__repr__", "__setattr__")}
     namespace |= {"__module__": module, "__qualname__": qualified_name, "_is_substitute": True}
     _, _, name = qualified_name.rpartition(".")
@@ -174,9 +181,10 @@ def _create_subclass(module: str, qualified_name: str, bases: tuple[type[BaseExc
 
 @functools.lru_cache(maxsize=1024)
 def _find_class(name: ClassName) -> type[BaseException] | None:
-    """Return the exception class of this process with a name, also if it is defined in a function; or None.
+    """Return the exception class of this process that has this module and name, or None.
 
-    If several have the name, that with the same address is preferred.
+    This searches all subclasses of `BaseException`, so it also finds classes that are defined in functions. If several
+    match, the one with the same `id` is preferred: a class from before the fork has it in both processes.
     """
     classes: list[type[BaseException]] = [BaseException]
     for base in classes:  # the list grows, until it has all subclasses

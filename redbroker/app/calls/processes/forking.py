@@ -16,9 +16,14 @@ from redbroker.base.stop_signals import DEFAULT_STOP_HANDLERS, ignore_stop_signa
 
 
 def fork(main: Callable[[], None]) -> int:
-    """Run `main` in a new process, and return the id of the process. Raises OSError."""
-    flush_output()  # both processes would write it
+    """Run `main` in a new process with its own session, and return the id of that process. Raises OSError.
+
+    Only the parent returns from this function. The new process ignores the signals that stop an app, and exits when
+    `main` has ended.
+    """
+    flush_output()  # otherwise both processes would write what is buffered
     parent_pid = os.getpid()
+    # Block the stop signals during the fork, so that none reaches the new process before it ignores them.
     previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, DEFAULT_STOP_HANDLERS)
     try:
         if pid := os.fork():
@@ -26,10 +31,11 @@ def fork(main: Callable[[], None]) -> int:
     finally:
         if os.getpid() == parent_pid:
             signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+    # Only the new process gets here.
     exit_code = 1
     try:
         os.setsid()
-        signal.set_wakeup_fd(-1)  # it would pass signals to the event loop of the parent
+        signal.set_wakeup_fd(-1)  # disable it: it would pass signals to the event loop of the parent
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         ignore_stop_signals()
         main()

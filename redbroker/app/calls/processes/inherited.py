@@ -25,9 +25,10 @@ STANDARD_STREAMS = (0, 1, 2)
 def leave_app(control: socket.socket) -> None:
     """Detach this process from the app's event loop, exit functions and connections. Only `control` stays connected.
 
-    Call this first in the template.
+    Call this first in the template process, the fork of the app from which the children are forked.
     """
-    gc.freeze()  # no object of the app is deleted here, and the processes continue to share its memory
+    # Hide the app's objects from the garbage collector, so that it neither finalizes them nor copies their memory.
+    gc.freeze()
     forget_running_loop()
     asyncio.set_event_loop(None)
     sys.set_asyncgen_hooks(None, None)
@@ -47,18 +48,21 @@ def flush_output() -> None:
 
 
 def _disconnect(control: socket.socket) -> None:
-    """Replace each connection and listening socket with one that the other side has closed.
+    """Cut this forked process off from the connections and listening sockets that it has inherited from the app.
 
-    So the number of the descriptor stays in use, and a library that finds the socket connects again. Files, pipes and
-    datagram sockets stay: logs use them. Standard output can be a socket, too, for example with systemd.
+    Each such descriptor is replaced with a socket whose other end is closed. Its number thus stays in use, and a
+    library that still has it sees a lost connection and connects again.
+
+    `control`, files, pipes and datagram sockets are kept: logs use the last three. So are the standard streams, which
+    can be sockets, for example with systemd.
     """
     kept_ids = {_get_socket_id(descriptor) for descriptor in (*STANDARD_STREAMS, control.fileno())}
-    kept_ids.add(None)  # all that is no socket
+    kept_ids.add(None)  # the id of every descriptor that is not a socket
     folder = "/proc/self/fd" if os.path.exists("/proc/self/fd") else "/dev/fd"
     descriptors = map(int, os.listdir(folder))
     inherited = [descriptor for descriptor in descriptors if _get_socket_id(descriptor) not in kept_ids]
     timeout_s = socket.getdefaulttimeout()
-    socket.setdefaulttimeout(None)  # with a timeout, a new socket object changes the mode of the app's socket
+    socket.setdefaulttimeout(None)  # with a default timeout, wrapping a socket makes it non-blocking for the app, too
     dead_end, peer = socket.socketpair()
     with dead_end, peer:
         for descriptor in inherited:

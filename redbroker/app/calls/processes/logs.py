@@ -34,13 +34,14 @@ def forward_to_app(handlers: dict[int, logging.Handler], calls: socket.socket) -
 
     def emit(handler: logging.Handler, record: logging.LogRecord) -> None:
         try:
-            if os.getpid() != pid:  # the function has forked
+            if os.getpid() != pid:  # the job has forked again; that process uses the handler's original `emit`
                 return type(handler).emit(handler, record)
             line = None
             if handler.formatter is not None:  # format in the child, which has the objects and context variables
                 with contextlib.suppress(Exception):  # if it fails, the app formats the record
                     line = handler.format(record)
-            message = record.msg if isinstance(record.msg, dict) and not record.args else record.getMessage()
+            is_structured = isinstance(record.msg, dict) and not record.args  # such a message stays a dict
+            message = record.msg if is_structured else record.getMessage()
             error = record.exc_info[1] if record.exc_info else None
             fields = _to_json_types(vars(record) | {"msg": message, "args": None, "exc_info": None})
             failure = None if error is None else describe(error)
@@ -73,9 +74,10 @@ def emit_in_app(handler: logging.Handler, fields: dict[str, Any], failure: Failu
 
 
 def _to_json_types(value: Any, *container_ids: int) -> Any:
-    """Return a copy of a value in which all that JSON does not have is a string, as is all that is nested too deeply.
+    """Return a copy of `value` that has only the types of JSON. Other objects are converted to strings.
 
-    `container_ids` are the ids of the containers around the value. They reveal cycles.
+    So are containers that are nested more than `DEPTH_MAX` deep. `container_ids` are the ids of the containers around
+    `value`: if `value` is one of them, that is a cycle, which becomes "...".
     """
     if id(value) in container_ids:
         return "..."

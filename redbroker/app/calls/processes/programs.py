@@ -31,8 +31,8 @@ def kill_with_programs(child_pid: int) -> None:
 
     The child itself may have ended before.
     """
-    _try_to_signal(os.killpg, child_pid, signal.SIGSTOP)  # so it starts no program during the search
-    sessions = {child_pid}
+    _try_to_signal(os.killpg, child_pid, signal.SIGSTOP)  # stop it, so that it starts no program during the search
+    sessions = {child_pid}  # a child leads its own session and process group, so both have its id
     end_s = time.monotonic() + WAIT_S
     while True:
         pids = _find_session_members(sessions)
@@ -51,7 +51,10 @@ def _try_to_signal(send: Callable[[int, int], None], pid: int, signal_number: in
 
 
 def _find_session_members(sessions: set[int]) -> set[int]:
-    """Return the ids of the processes in these sessions. Sessions that they have started are added to `sessions`."""
+    """Return the ids of all processes in these sessions, and in the sessions that those processes have started.
+
+    The ids of such further sessions are added to the set `sessions`, so that the caller's next search includes them.
+    """
     processes = list(_iter_processes())
     while True:
         pids = {process.pid for process in processes if process.session in sessions}

@@ -28,8 +28,11 @@ class Progress:
         self._is_closed = False
 
     def report(self, value: Any) -> None:
-        """Send a value now or soon. It does not wait for an app that reads nothing."""
-        if os.getpid() != self._pid:  # the function has forked
+        """Send a progress value to the app: now, or from a timer if one was just sent or the socket is full.
+
+        A newer value replaces one that is not sent yet. This does not wait for the app to read from the socket.
+        """
+        if os.getpid() != self._pid:  # the job has forked again, and only the child itself may use the socket
             return
         with self._lock:
             if not self._is_closed:

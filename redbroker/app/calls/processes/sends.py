@@ -30,7 +30,7 @@ class ChildCall(HandlerCall):
         """Start the app's event loop in a thread if it does not run yet, and add a send to this call."""
         self._calls = calls
         if calls.loop is None:
-            calls.run(lambda: asyncio.sleep(0))
+            calls.run(lambda: asyncio.sleep(0))  # running anything starts the event loop
         return super().add(calls, send)
 
     def wait(self) -> None:

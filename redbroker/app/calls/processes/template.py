@@ -22,7 +22,7 @@ POLL_S = 0.002
 
 
 class TemplateError(RuntimeError):
-    """The template has died, so the app must stop. No job is the reason."""
+    """The template process, which forks the children, has died. The app must stop; no job is to blame."""
 
     def __init__(self, ending: str = "has ended") -> None:
         super().__init__(
@@ -31,10 +31,12 @@ class TemplateError(RuntimeError):
 
 
 class Template:
-    """Forks the template at once. Create it before the app connects and starts threads.
+    """The app's handle for the template process: a copy of the app, from which the child processes are forked.
+
+    Creating this object forks the template. So create it before the app connects and starts threads.
 
     functions   what children can call. The first argument of each is a function that reports progress
-    around      a context in which each child runs
+    around      returns a context manager within which each child runs
     """
 
     def __init__(self, functions: Iterable[Callable[..., Any]], around: Around = contextlib.nullcontext) -> None:
@@ -54,7 +56,7 @@ class Template:
             on_error.pop_all()
         self._control.setblocking(False)
         self.fork_lock = asyncio.Lock()
-        """Hold it from a request until its response, so that `_control` always has room."""
+        """Hold this lock from `request_child` until the response, so that requests never fill the control socket."""
         self._exit_task = asyncio.create_task(self._wait_for_exit())
 
     def request_child(self, calls: socket.socket, status: socket.socket) -> None:
@@ -63,6 +65,7 @@ class Template:
         The child gets the socket `calls`. Through `status`, the template reports its process id and its exit code.
         """
         try:
+            # Descriptors can only be sent together with some data. The template ignores which byte it is.
             socket.send_fds(self._control, [b"+"], [calls.fileno(), status.fileno()])
         except ConnectionError:
             raise TemplateError from None
@@ -87,7 +90,7 @@ class Template:
     async def _wait_for_exit(self) -> str:
         """Wait until the template has ended, and return a phrase that says how."""
         with contextlib.suppress(OSError):
-            await asyncio.get_running_loop().sock_recv(self._control, 1)  # the template never writes
+            await asyncio.get_running_loop().sock_recv(self._control, 1)  # it never writes, so this waits for EOF
         with contextlib.suppress(ChildProcessError):  # other code of this process has waited for it
             while True:
                 ended_pid, wait_status = os.waitpid(self.pid, os.WNOHANG)  # noqa: ASYNC222

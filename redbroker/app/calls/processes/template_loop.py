@@ -31,7 +31,11 @@ ANY_CHILD = -1
 
 
 class Forked(NamedTuple):
-    """What the template keeps of a child. `pipe`: when this descriptor closes, Linux kills the child."""
+    """What the template keeps of a child.
+
+    `status` is the socket on which it reports to the app about this child. `pipe` is the write end of a pipe: when it
+    closes, as it does if the template dies, Linux kills the child.
+    """
 
     status: socket.socket
     pipe: int
@@ -66,9 +70,10 @@ class TemplateLoop:
                     if key.fileobj is self._signal_reader:
                         self._signal_reader.recv(4096)  # SIGCHLD only wakes this loop
                     elif key.fileobj is self._control:
-                        if not self._fork():
+                        is_app_alive = self._fork()
+                        if not is_app_alive:
                             return
-                    else:  # the app has ended the status stream of a child
+                    else:  # the app has closed the status socket of a child, which asks to kill that child
                         self._selector.unregister(key.fileobj)
                         _kill(child_pid=key.data)
                 self._reap()
@@ -86,13 +91,14 @@ class TemplateLoop:
         with calls, contextlib.ExitStack() as after_fork, contextlib.ExitStack() as on_error:
             on_error.enter_context(status)
             try:
+                # The child watches the read end, and is killed when the template's write end closes.
                 watched_pipe, pipe = os.pipe()
                 after_fork.callback(os.close, watched_pipe)
                 on_error.callback(os.close, pipe)
                 forked = Forked(status, pipe)
                 pid = fork(lambda: self._run_child(calls, forked, watched_pipe))
             except OSError as error:
-                _report(status, -(error.errno or 1))
+                _report(status, -(error.errno or 1))  # a negative number instead of the id means that it has failed
                 return True
             on_error.pop_all()
         self._children[pid] = forked
@@ -101,7 +107,7 @@ class TemplateLoop:
         return True
 
     def _run_child(self, calls: socket.socket, this_child: Forked, watched_pipe: int) -> None:
-        """Close all in a new child that belongs to the template or to other children, and then serve calls."""
+        """Run in a new child: close the descriptors of the template and of other children, and then serve calls."""
         _die_when_closed(watched_pipe)
         for child in (this_child, *self._children.values()):
             child.status.close()
@@ -138,7 +144,7 @@ class TemplateLoop:
 def _kill(child_pid: int) -> None:
     """Kill a child and the programs that it has started."""
     kill_with_programs(child_pid)
-    os.kill(child_pid, signal.SIGKILL)  # it may be too new to have its session
+    os.kill(child_pid, signal.SIGKILL)  # a new child may not have its own session yet, and was missed above
 
 
 def _report(status: socket.socket, number: int) -> None:
@@ -148,7 +154,10 @@ def _report(status: socket.socket, number: int) -> None:
 
 
 def _adopt_orphans() -> None:
-    """Become the parent of programs whose child has ended. In a container, they would otherwise stay zombies."""
+    """Make Linux give this process the programs that a child leaves behind when it ends, so that it can reap them.
+
+    In a container without an init process, they would otherwise stay zombies.
+    """
     if sys.platform == "linux":
         with contextlib.suppress(ImportError, OSError, AttributeError):
             import ctypes
@@ -157,11 +166,14 @@ def _adopt_orphans() -> None:
 
 
 def _die_when_closed(pipe: int) -> None:
-    """Let Linux send SIGKILL to this process group when the other end of a pipe closes. That needs no Python code."""
+    """Make Linux send SIGKILL to this process group when the other end of `pipe` closes.
+
+    The kernel does this by itself, so it also works while the process runs no Python code.
+    """
     if sys.platform == "linux":
         import fcntl
 
         with contextlib.suppress(OSError):  # some sandboxes do not have it
-            fcntl.fcntl(pipe, fcntl.F_SETOWN, -os.getpid())
+            fcntl.fcntl(pipe, fcntl.F_SETOWN, -os.getpid())  # a negative id addresses the process group
             fcntl.fcntl(pipe, fcntl.F_SETSIG, signal.SIGKILL)
             fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC)

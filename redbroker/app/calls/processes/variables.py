@@ -17,10 +17,14 @@ SKIPPED_PREFIXES = ("redbroker", "current_context")
 
 
 class Variables:
-    """Copies context variables from the app to a child. Create it before the fork, which keeps their ids."""
+    """Copies context variables from the app to a child process.
+
+    Create this object before the fork: a variable that exists by then has the same `id` in both processes.
+    """
 
     def __init__(self) -> None:
-        # Python has no list of context variables, so search all objects. `get_objects` lacks those that are frozen.
+        # Python has no list of context variables, so search what all objects refer to. `gc.get_objects` omits objects
+        # after `gc.freeze`, so the globals of all modules are searched, too.
         containers = [*gc.get_objects(), *gc.get_referents(*sys.modules.values())]
         self._variables_by_id: dict[int, ContextVar[Any]] = {}
         for container in containers:
