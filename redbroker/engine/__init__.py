@@ -125,7 +125,8 @@ class Engine:
     async def hidden_retries(self, topic: str, group: str) -> list[str]:
         """Return a message for each retry topic that has waiting records, but that this process may not read.
 
-        On Redis there is never one. Only an engine that uses the Kafka port can lack the permission.
+        This engine uses Redis directly, where Kafka's ACLs do not apply, so the list is always empty. The method exists
+        because the engine that uses the Kafka port can lack the permission.
         """
         return []
 
@@ -145,7 +146,7 @@ class Engine:
     async def connect(cls, settings: Settings) -> AsyncIterator[RedisStorage]:
         """Connect to the masters for the time of the `async with` block, without building an engine.
 
-        This also works if their data is unusable or they reject writes.
+        Unlike `open`, this also succeeds if the data in Redis is unusable, or if the masters reject writes.
         """
         from redbroker.engine.startup import connect
 

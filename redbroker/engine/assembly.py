@@ -76,14 +76,17 @@ NEVER_MS = 10**10
 async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifetime) -> Engine:
     """Check the permissions, count the replicas, check the servers' settings, and build the engine.
 
-    The metadata is read in two round trips, and the checks run concurrently with them: permissions and replicas with
-    the first, settings with the second. What the checks find is stored in `Engine.findings`; findings about permissions
-    are logged. Background tasks run until `lifetime` ends. Raises `StorageError` if Redis cannot be used.
+    To start faster, the checks run while the metadata is read, which takes two round trips. Permissions and replicas
+    are checked during the first round trip, and the servers' settings during the second. Findings about permissions are
+    logged, and the others are stored in `Engine.findings`.
+
+    Background tasks run until `lifetime` ends. Raises `StorageError` if Redis cannot be used.
     """
     durability = Durability(settings, storage.replicas, storage.source)
     embedded = is_embedded(settings.storage_url)
     logger = logging.getLogger(check_permissions.__module__)  # users filter these warnings by that name
     replica_counts = None
+    # With voters (`keeps_in_sync`), the number of copies comes from their state. Otherwise the replicas are counted.
     if not storage.keeps_in_sync and not embedded:
         replica_counts = ReplicaCounts(storage, MetaKeys(settings.key_prefix), settings, durability)
     if storage.keeps_in_sync:
@@ -104,7 +107,7 @@ async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifet
         if settings.strict:
             if not storage.config_access.can_read:
                 logger.warning(UNCHECKED_CONFIG_WARNING)
-            reject_risks(settings_findings)  # `strict` accepts a shared database
+            reject_risks(settings_findings)  # without `sharing_findings`: `strict` accepts a shared database
 
     notifications = RedisNotifications(storage, settings)
     lifetime.at_end(notifications.close)
@@ -171,13 +174,14 @@ async def assemble(
 ) -> Engine:
     """Build all parts over an open storage, read the metadata, and start the background tasks.
 
-    `tier_problem` returns why topics cannot become tiered. By default, the workers decide.
+    `tier_problem` returns why topics cannot become tiered, or None if they can. The default is `Workers.tier_problem`.
 
     The metadata is read in two steps. `first_checks` run concurrently with the first step, and `second_checks` with the
     second. If both a check and its step fail, the error of the check is raised.
     """
     keys = MetaKeys(settings.key_prefix)
-    settings = settings.model_copy(update={})  # `Configs` writes the rules of the cluster into them
+    # Use a copy, because `Configs` later overwrites settings with the values that are stored for the whole cluster.
+    settings = settings.model_copy(update={})
 
     # The topics and the log need each other. These two functions look up `log` only when they are called.
     async def open_partitions(topic: Topic, first_partition: int) -> None:
@@ -272,7 +276,10 @@ async def assemble(
     lifetime.at_end(dead_letters.close)
 
     def pass_on_change(message: bytes) -> None:
-        """Notify the parts whose data another process has changed. After an empty message, that can be any part."""
+        """Notify the parts of the engine whose data another process has changed.
+
+        `message` names the data. It is empty if messages may have been missed: then all parts are notified.
+        """
         parts_by_message = (
             (b"topics", topics),
             (b"workers", workers),
@@ -284,7 +291,8 @@ async def assemble(
             if message in (name, b""):
                 part.changed()
 
-    # First the topics: the others need the rules of the cluster, and a Redis that has lost its data gets no new id.
+    # The topics are loaded first, for two reasons. The other parts need the cluster-wide settings that are loaded with
+    # them. And if Redis has lost its data, this must be noticed before a new cluster id is stored.
     await run_all(
         *(check() for check in first_checks),
         notifications.listen(keys.changes, pass_on_change),
@@ -358,14 +366,19 @@ async def _load_or_create_cluster_id(storage: Storage, keys: MetaKeys, settings:
     if settings.cluster_id:
         return settings.cluster_id
     new_id = new_cluster_id()
-    stored_id = await storage.call(keys.cluster, "GET", keys.cluster)  # a server without free memory rejects SET
+    # Try GET first, because a server without free memory rejects SET even if the id exists.
+    stored_id = await storage.call(keys.cluster, "GET", keys.cluster)
     if stored_id is None:
+        # The reply is None if the new id was stored, or else the id that another process has stored meanwhile.
         stored_id = await storage.call(keys.cluster, "SET", keys.cluster, new_id, "NX", "GET")
     return new_id if stored_id is None else str(stored_id.decode())
 
 
 def new_cluster_id() -> str:
-    """Return a new id like Kafka's: 22 characters of URL-safe base64. It does not begin with `-`, like an option."""
+    """Return a new cluster id in Kafka's format: 22 characters of URL-safe base64.
+
+    The id never begins with `-`, because a command line would take it for an option.
+    """
     while True:
         cluster_id = base64.urlsafe_b64encode(uuid.uuid4().bytes).decode().rstrip("=")
         if not cluster_id.startswith("-"):

@@ -33,7 +33,11 @@ if TYPE_CHECKING:
 
 
 class ClientTopics(Protocol):
-    """The topics. `refused` has the errors of those that this process has asked for, and may not see."""
+    """The topics, as the SDK uses them.
+
+    `refused` has the error for each topic that this process has asked for, but may not see. `losses` counts how often
+    the storage was found to have lost its data.
+    """
 
     losses: int
     refused: dict[str, KafkaError]
@@ -57,7 +61,10 @@ class ClientTopics(Protocol):
 
 
 class Fetches(Protocol):
-    """The reads of one consumer. A result is None while it is on its way: `wait`, and read again."""
+    """Reads records for one consumer.
+
+    `read` returns None for each read whose response has not arrived yet. The caller then calls `wait`, and reads again.
+    """
 
     async def read(self, reads: Sequence[Read], max_bytes: int) -> Sequence[ReadResult | KafkaError | None]: ...
     async def wait(self, reads: Sequence[tuple[Read, ReadResult | None]], timeout_s: float) -> None: ...
@@ -87,7 +94,10 @@ class ClientProducerIds(Protocol):
     """Ids of idempotent producers."""
 
     def take(self, topic: Topic, partition: int) -> int | None:
-        """Return an id that no other producer uses in this partition. After None, await `renew`."""
+        """Return a producer id that no other producer uses in this partition.
+
+        Return None if an id must be requested first. The caller then awaits `renew`, and calls this again.
+        """
 
     async def renew(self, topic: Topic, partition: int) -> None: ...
 

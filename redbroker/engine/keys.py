@@ -310,7 +310,7 @@ class PartitionKeys:
 
     @property
     def tier(self) -> tuple[bytes, bytes]:
-        """The keys about the bucket."""
+        """The keys that list the partition's objects in the bucket of tiered storage, and those to delete there."""
         return self.objects, self.waste
 
     @property
@@ -361,7 +361,10 @@ class GroupKeys:
         self.pending_offsets = f"{stem}pending_offsets".encode()
 
     def activity(self, *parts: str) -> tuple[bytes, ...]:
-        """Return two keys for each part of a queue's activity: that of its entries, and that of their times."""
+        """Return the keys that store the given parts of a job queue's activity, as one flat tuple.
+
+        Each part has two keys: the hash with its entries, followed by the sorted set with their times.
+        """
         stem = self.head.removesuffix(b"head")
         keys = []
         for part in parts:
@@ -371,9 +374,13 @@ class GroupKeys:
 
     @property
     def earlier_state(self) -> tuple[bytes, ...]:
-        """The key under which earlier versions stored the state, if the group's name is a number. Otherwise empty."""
-        stem, _, name = self.state.rpartition(b":")
-        return () if name == b"state" else (stem + b":state",)
+        """The key under which earlier versions stored the group's state, if it differs from the present key.
+
+        It differs only if the group's name is a number. The result is a tuple with this one key, or an empty tuple, so
+        that the caller can unpack it into the keys of a script.
+        """
+        stem, _, suffix = self.state.rpartition(b":")
+        return () if suffix == b"state" else (stem + b":state",)
 
 
 class TransactionKeys:
@@ -395,7 +402,11 @@ class ResultKeys:
 
 
 class _StoreNames:
-    """Holds the one attribute of `TaskKeys` that is no key, because the slots of the other classes here are keys."""
+    """Declares the attribute `_stored_name_of` for `TaskKeys`.
+
+    In the other classes of this module, `__slots__` lists only Redis keys. This attribute is a function, so it is
+    declared in a base class.
+    """
 
     __slots__ = ("_stored_name_of",)
 
@@ -416,7 +427,8 @@ class TaskKeys(_StoreNames):
         partition: int,
         stored_as: dict[str, str] | None = None,
     ) -> None:
-        self._stored_name_of = (stored_as or {}).get  # called with the name twice: it is also the default
+        # `_stored_name_of(name, name)` returns a store's name in Redis. The second argument is the default of `get`.
+        self._stored_name_of = (stored_as or {}).get
         self.stem = f"{prefix}:{{s:{application_id}:{subtopology}:{partition}}}:".encode()
         self.task = self.stem + b"task"
         self.outbox = self.stem + b"outbox"
@@ -569,11 +581,13 @@ class SecurityKeys:
 
 @lru_cache(SLOTS)
 def copies_key(slot: int | None = None) -> bytes:
-    """Return the key of a master's copy list, which names the copies that must have a write (`name_copies.lua`).
+    """Return the key of a master's copy list: the hash that names the replicas which acks=all must wait for.
 
-    In a Redis Cluster the key must be in one of the master's slots: pass it as `slot`.
+    The voters write the list (`name_copies.lua`). Its key does not depend on `key_prefix`, because the list applies to
+    the whole server.
 
-    It does not depend on `key_prefix`, because the list applies to the whole server.
+    In a Redis Cluster the key must be in one of the master's slots: pass this slot as `slot`. Numbers are then tried as
+    the hash tag until one maps to it.
     """
     if slot is None:
         return b"rb-copies"

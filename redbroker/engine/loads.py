@@ -13,7 +13,10 @@ T = TypeVar("T")
 
 @dataclass
 class Loads:
-    """What a task has loaded so far, with the tasks that it has started."""
+    """Counts the bytes that a task has loaded from Redis, including the loads of the tasks that it has started.
+
+    `check` raises KafkaError if the request must not load more. It is None if there is no limit.
+    """
 
     check: Callable[[], None] | None
     nbytes: int = 0
@@ -24,9 +27,10 @@ LOADS: ContextVar[Loads | None] = ContextVar("redbroker_loads", default=None)
 
 @contextmanager
 def counting_loads(check: Callable[[], None] | None = None) -> Iterator[Loads]:
-    """Count the bytes that the block loads from Redis. An outer block counts them, too.
+    """Count the bytes that the `with` block loads from Redis, and yield the counter.
 
-    `check_loads` calls `check`, which raises KafkaError if the request must not load more.
+    If blocks are nested, the count of the inner one is added to the outer one at its end. `check` is a function that
+    raises KafkaError if the request must not load more. Code in the block runs it by calling `check_loads`.
     """
     loads = Loads(check)
     token = LOADS.set(loads)

@@ -37,10 +37,11 @@ caller's last read. An older one is part of that read, or void because a failove
 
 
 class Waiter:
-    """One call of `wait`.
+    """A reader that waits for notifications on some channels.
 
-    `known` has the counter that the caller has last seen on each channel. The wait ends when the counters together have
-    grown by `missing`. `gained` is how much each has grown so far.
+    Each notification carries a counter that grows, such as the bytes ever appended to a partition. `seen_counters` has
+    the counter that the reader last saw on each channel, and `gained` how much each has grown since. The wait ends when
+    they have grown by `required_growth` in total.
     """
 
     __slots__ = ("gained", "required_growth", "seen_counters")
@@ -53,7 +54,7 @@ class Waiter:
     def note_counter(self, channel: bytes, counter: int) -> None:
         """Note the new counter of a channel, and end the wait if the counters have grown enough.
 
-        A counter that went back ends the wait, too: the log is another one then.
+        A counter that has decreased ends the wait, too, because the log was then truncated or replaced.
         """
         gain = counter - self.seen_counters[channel]
         self.gained[channel] = gain
@@ -84,7 +85,11 @@ class WaitingTask(Waiter):
 
 
 class Channel:
-    """One channel: its waiters and listeners, and the last notification with its time."""
+    """The state of one pub/sub channel in this process: its last notification, and who is interested in it.
+
+    `waiters` wait for the channel's counter to grow. `listeners` are called with each whole message, and `readers` with
+    the part of a notification before its counter.
+    """
 
     __slots__ = (
         "counter",
@@ -111,7 +116,7 @@ class Channel:
 
     def wake_all(self) -> None:
         """End every wait, because notifications may have been missed: the callers read again."""
-        self.notified_s = float("-inf")
+        self.notified_s = float("-inf")  # new waiters must not use the last notification either
         for waiter in list(self.waiters):
             waiter.wake(True)
 
@@ -131,12 +136,13 @@ class Notifications:
     # --- for readers ---------------------------------------------------------------------------------------------
 
     async def wait(self, seen_counters: Mapping[bytes, int], required_growth: int, timeout_s: float) -> bool:
-        """Wait until the counters together exceed `seen_counters` (by channel) by `required_growth`.
+        """Wait until the counters of some channels have grown by `required_growth` in total.
 
-        Return False at the timeout.
+        Each notification carries a counter, such as the bytes ever appended to a partition. `seen_counters` maps each
+        channel to the counter that the caller last saw.
 
-        True may come too early: when a subscription begins or breaks, notifications can be lost. So the caller reads
-        and, if necessary, waits again.
+        Return False at the timeout, and otherwise True. True may come too early: when a subscription begins or breaks,
+        notifications can be lost. So the caller reads and, if necessary, waits again.
         """
         waiter = WaitingTask(seen_counters, required_growth)
         timer = self._loop.call_later(timeout_s, waiter.wake, False)
@@ -149,6 +155,7 @@ class Notifications:
 
     def enter(self, waiter: Waiter) -> None:
         """Register a waiter on its channels. It is woken when its counters have grown enough, perhaps at once."""
+        # A notification may have arrived during the caller's last read. So the last one counts, if it is recent.
         oldest_valid_s = self._loop.time() - RETAINED_S
         for name in waiter.seen_counters:
             channel = self._ensure_channel(name)
@@ -164,7 +171,7 @@ class Notifications:
             channel.idle_since_s = self._loop.time()
 
     def watch(self, channel: bytes) -> None:
-        """Subscribe to a channel, so that `counter` notices notifications before the first `wait`."""
+        """Subscribe to a channel, so that `get_counter` reflects its notifications even before the first `wait`."""
         self._ensure_channel(channel)
 
     @contextlib.contextmanager
@@ -201,23 +208,30 @@ class Notifications:
         return state is not None and state.counter > counter
 
     def get_subscription(self, channel: bytes) -> int:
-        """Return the number of the channel's active subscription, which receives every append; 0 without one.
+        """Return the number of the channel's active subscription, or 0 if it has none.
 
-        If the number is the same before a read and now, the notification of every append since that read has arrived,
-        or it is on the way and will end the wait.
+        Each new subscription gets a new number. So if the number is the same before a read and now, no notification
+        since that read was lost: each has arrived, or is on the way and will end the wait.
         """
         state = self._channels.get(channel)
         return 0 if state is None else state.subscription_number
 
     def is_unchanged(self, channel: bytes, end: int, subscription: int) -> bool:
-        """Return whether `subscription` is still active, and has reported no log end offset greater than `end`."""
+        """Return whether, according to the notifications, a partition has had no append since the caller read it.
+
+        `end` is the log end offset of that read, and `subscription` is what `get_subscription` returned before it. The
+        result is False if there was no subscription (0), or if it has broken since: notifications may then be missing.
+        """
         state = self._channels.get(channel)
         if state is None or subscription <= 0:
             return False
         return subscription == state.subscription_number and state.end <= end
 
     async def listen(self, channel: bytes, callback: Callable[[bytes], None]) -> None:
-        """Call `callback` with every message of `channel` until this is closed; b"" means that some may be missing."""
+        """Call `callback` with every message of `channel`, until `close` is called.
+
+        The callback gets an empty message whenever messages may have been missed.
+        """
         self._ensure_channel(channel).listeners.append(callback)
 
     async def close(self) -> None:
@@ -239,7 +253,11 @@ class Notifications:
             self._record_and_wake(state, end, counter)
 
     def advance(self, channel: bytes, end: int, counter: int) -> None:
-        """Wake the waiters for a notification that `gate` held back: the high watermark has reached its `end`."""
+        """Wake the waiters of a partition for an append whose notification was postponed.
+
+        With replicas, readers must not see records before the high watermark has reached them, so `gate` postpones the
+        notification. Call this when the high watermark has reached `end`, the log end offset after that append.
+        """
         state = self._channels.get(channel)
         if state is not None:
             self._record_and_wake(state, end, counter)
@@ -247,7 +265,11 @@ class Notifications:
     # --- for subclasses ------------------------------------------------------------------------------------------
 
     def received(self, channel: bytes, message: bytes) -> None:
-        """Handle a message: pass it to the channel's listeners, and wake its waiters if it is a notification."""
+        """Handle a message: pass it to the channel's listeners, and wake its waiters if it is a notification.
+
+        A notification has the form `<prefix> <counter>`. For a partition, the prefix is the log end offset. Waiters are
+        not woken yet if `gate` says that the high watermark must reach this offset first.
+        """
         state = self._channels.get(channel)
         if state is None:
             return
@@ -258,8 +280,8 @@ class Notifications:
                 end = int(prefix) if prefix.isdigit() else NO_END
                 counter = int(digits)
                 if counter == 0 and state.subscription_number:
-                    # The partition or group was deleted. If it was empty, no counter shows that. A new subscription
-                    # number keeps readers from using the state that they have read before.
+                    # The counter 0 means that the partition or group was deleted. If it was empty, its counter was 0
+                    # before, so readers would see no change. A new subscription number makes them read it again.
                     self._mark_subscribed(state)
                     state.wake_all()
                 for reader in state.readers:
@@ -270,13 +292,13 @@ class Notifications:
             callback(message)
 
     def _is_from_own_database(self, counter: bytes) -> bool:
-        """Return whether the counter of a notification belongs to this database.
+        """Return whether a notification was published in the Redis database that this process uses.
 
-        Its leading zeros are one more than the number of its database (lib/announce.lua). Older versions write none,
-        and their notifications are accepted.
+        All databases of a server share its channels. So scripts put zeros before the counter: one for database 0, two
+        for database 1, and so on (lib/announce.lua). Older versions write none, and their notifications are accepted.
         """
-        zeros = len(counter) - len(b"%d" % int(counter))
-        return not zeros or zeros == self.database + 1
+        leading_zero_count = len(counter) - len(b"%d" % int(counter))
+        return not leading_zero_count or leading_zero_count == self.database + 1
 
     def _ensure_channel(self, name: bytes) -> Channel:
         """Return the state of a channel. At its first use, create the state and subscribe to the channel."""

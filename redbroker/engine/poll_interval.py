@@ -23,5 +23,5 @@ def compute_interval_multiplier(workers: int) -> float:
 
 
 def get_default_multiplier() -> float:
-    """Return 1: the multiplier for poll intervals of a part that does not know the number of workers."""
+    """Return 1, which leaves poll intervals unchanged. It is the default until the number of workers is known."""
     return 1.0

@@ -31,7 +31,10 @@ LUA = Path(__file__).with_name("lua")
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """A Lua script: its name, its source, and its SHA-1. A function has no source, and its name in Redis as `sha`."""
+    """A Lua script: its name, its source, and the SHA-1 by which EVALSHA calls it.
+
+    It can also stand for a Redis function, which FCALL calls. Then `source` is empty, and `sha` is the function's name.
+    """
 
     name: str
     source: bytes
@@ -72,7 +75,10 @@ def script(name: str) -> Script:
 
 
 def _declare_variables(header: dict[str, list[str]]) -> list[str]:
-    """Return lines of Lua that declare a local variable for each key and argument that a script's header names."""
+    """Return lines of Lua that declare a local variable for each key and argument that a script's header names.
+
+    If the header has the label REST, the variable `REST` is the position in ARGV of the first further argument.
+    """
     keys = (*header.get("KEYS", ()), *header.get("OPTIONAL", ()))
     lines = [f"local {key} = KEYS[{position}]" for position, key in enumerate(keys, start=1)]
     arguments = header.get("ARGV", [])
@@ -88,7 +94,11 @@ def _declare_variables(header: dict[str, list[str]]) -> list[str]:
 
 
 def for_database(script: Script, database: int) -> Script:
-    """Return a copy of a script whose notifications name this database, by leading zeros (lib/announce.lua)."""
+    """Return a copy of a script whose notifications show that they come from this Redis database.
+
+    All databases of a server share its pub/sub channels. So a script puts zeros before each counter that it publishes:
+    one more than the number of its database (lib/announce.lua). This replaces the zeros in the script's source.
+    """
     zeros = b"0" * (database + 1)
     source = script.source.replace(b"local ZEROS = '0'", b"local ZEROS = '%b'" % zeros)
     return replace(script, source=source, sha=hashlib.sha1(source).hexdigest().encode())

@@ -13,10 +13,13 @@ SLOTS = 16_384
 
 
 def key_slot(key: bytes) -> int:
-    """Return the hash slot of a key, as Redis Cluster computes it."""
-    tag_start = key.find(b"{") + 1
+    """Return the hash slot of a key, as Redis Cluster computes it.
+
+    If the key has a hash tag, which is a non-empty part between the first `{` and the next `}`, only the tag is hashed.
+    """
+    tag_start = key.find(b"{") + 1  # 0 if there is no brace
     if tag_start:
         tag_end = key.find(b"}", tag_start)
         if tag_end > tag_start:
             key = key[tag_start:tag_end]
-    return crc_hqx(key, 0) & (SLOTS - 1)
+    return crc_hqx(key, 0) & (SLOTS - 1)  # CRC16 modulo the number of slots

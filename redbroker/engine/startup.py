@@ -29,7 +29,10 @@ T = TypeVar("T")
 
 
 def preload(settings: Settings) -> None:
-    """Import what an engine needs. Later, a slow disk would use up a timeout, and the server would get the blame."""
+    """Import the modules that an engine needs, before any connection is opened.
+
+    If they were imported while a timeout runs, a slow disk could use it up, and the error would blame the server.
+    """
     import_module("redbroker.engine.assembly")
     import_module("redbroker.engine.redis.storage")
     if is_embedded(settings.storage_url):
@@ -45,7 +48,7 @@ async def connect(settings: Settings, lifetime: Lifetime) -> RedisStorage:
     if is_kafka(settings.storage_url):
         raise SettingsError("This needs Redis, but storage_url begins with kafka://; fix: use the URL of Redis.")
     preload(settings)
-    await anyio.lowlevel.checkpoint()  # anyio imports its code for asyncio at its first use
+    await anyio.lowlevel.checkpoint()  # makes anyio import its asyncio backend now, before any timeout runs
     if is_embedded(settings.storage_url):
         url = await _start_embedded(settings, lifetime)
         no_login = dict.fromkeys(("storage_username", "storage_password_file", "credential_provider"))
@@ -69,12 +72,12 @@ async def _start_embedded(settings: Settings, lifetime: Lifetime) -> str:
 
 
 async def wait_for_storage(settings: Settings, attempt: Callable[[], Awaitable[T]]) -> T:
-    """Return what `attempt` returns. After the first failure, repeat it for up to `storage_start_ms`.
+    """Call `attempt` and return its result. After a temporary error, retry for up to `storage_start_ms`.
 
-    Containers start in any order, and a failover may be under way. An embedded server is not waited for: this process
-    starts it and knows why it does not run.
+    Redis may not be ready yet, because containers start in any order, or because a failover is under way. With the
+    embedded server there is no retry: this process starts that server itself, so waiting would not help.
     """
-    deadline_s = None  # the first attempt also imports most modules, which is not counted
+    deadline_s = None  # set after the first attempt, so that the time for its imports does not count
     while True:
         try:
             return await attempt()

@@ -95,9 +95,9 @@ class Storage(Protocol):
         """
 
     def flush(self, slot: int) -> None:
-        """Send what `run` has submitted to the master of a hash slot now, not in the next iteration of the event loop.
+        """Send the commands that were submitted for the master of a hash slot now.
 
-        Everything is sent without it, too, but a little later.
+        Without this call they are sent a little later, in the next iteration of the event loop.
         """
 
     def run_acked(
@@ -112,8 +112,9 @@ class Storage(Protocol):
     ) -> PendingReply:
         """Run a script, then wait up to `timeout_ms` until `replicas` replicas have its writes.
 
-        Returns the reply and the number of replicas that have acknowledged, which may be too small. With voters, it is
-        at least 1 if all in-sync copies have the writes, and these are as many as required.
+        The result is a pair: the script's reply, and the number of replicas that have acknowledged. The caller must
+        check this number, because it may be too small. With voters, it is at least 1 if all in-sync copies have the
+        writes and there are enough of them, even if the master is the only one.
         """
 
     def each_master(self, *command: Argument, fail_fast: bool = False) -> dict[str, asyncio.Future[Any]]:
@@ -128,7 +129,8 @@ class Storage(Protocol):
     def non_replicas(self, slot: int) -> bytes:
         """Return the clients that replicate from the master of a slot but are no replicas, such as migration tools.
 
-        They are written as in INFO, for scripts that count replicas. Usually empty.
+        Scripts that count the replicas in INFO use this to leave them out. So each is written as in INFO,
+        `:ip=HOST,port=PORT,`, with spaces between them. The result is usually empty.
         """
 
     def replication_clients(self, server: str, info: bytes) -> tuple[list[Address], list[Address]]:

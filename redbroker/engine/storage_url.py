@@ -38,7 +38,8 @@ def is_kafka(url: str) -> bool:
 def embedded_directory(url: str) -> Path:
     """Return the data folder that `embedded:[DIR]` names, or the default one.
 
-    If DIR does not exist as it is written, it is cleaned up: systemd leaves `$HOME` in it, and YAML a space or quotes.
+    If DIR does not exist as it is written, spaces and quotes around it are removed, and its variables are expanded.
+    This corrects common mistakes: systemd does not expand `$HOME`, and YAML can leave spaces or quotes in a value.
     """
     path = url.removeprefix(EMBEDDED).removeprefix("//")
     if not path:
@@ -81,7 +82,7 @@ def normalize_url(url: str) -> str:
 def _merge_urls(urls: list[str]) -> str | None:
     """Merge the URLs of Celery's `sentinel://a;sentinel://b`, without their schemes, into one with several hosts.
 
-    Returns None if a later URL has another login or database than the first one. It may omit them.
+    Returns None if a later URL has another login or database than the first one. A later URL may omit both.
     """
     parts = [URL_PARTS.findall(url)[0] for url in urls]
     logins, hosts, paths, options = zip(*parts, strict=True)
@@ -107,7 +108,8 @@ def redact_url(url: str) -> str:
         return "…"
     only_scheme = f"{scheme}{separator}…"
     credentials, at_sign, location = rest.rpartition("@")
-    if "?" in credentials:  # in a password, or an option contains "@"
+    # In each of the next three cases it is unclear which part is the password, so only the scheme is shown.
+    if "?" in credentials:  # a password contains "?", or an option contains "@"
         return only_scheme
     location, question_mark, options = location.partition("?")
     if OPTIONS_WITHOUT_QUESTION_MARK.match(location):
@@ -127,9 +129,10 @@ def redact_url(url: str) -> str:
 
 
 def url_with_voters(settings: Settings, voters: str) -> str:
-    """Return the storage URL for the flag `--voters`.
+    """Return the storage URL for the value of the flag `--voters`.
 
-    `voters` is a URL, which is returned as it is, or HOST:PORT,…, which gets the TLS, user and passwords of `settings`.
+    If `voters` is a URL, it is returned as it is. Otherwise it is a list, `HOST:PORT,…`. The result is then a
+    `redis+voters://` URL with these hosts, which keeps the TLS options, user and passwords of `settings.storage_url`.
     """
     if "://" in voters:
         return voters

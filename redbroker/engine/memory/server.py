@@ -60,10 +60,10 @@ NULL = object()
 
 
 class CachedReplies(NamedTuple):
-    """The replies to reads of one key."""
+    """The cached replies to the commands that have read one key."""
 
     item: object
-    """The entry of fakeredis for the key when they were read."""
+    """The object in which fakeredis stored the key. If it has another object now, or none, the replies are outdated."""
     by_command: dict[tuple[bytes, ...], Any]
 
 
@@ -74,6 +74,7 @@ class ClockedDatabase(type(fakeredis.FakeServer().dbs[0])):  # type: ignore[misc
         super().__init__(lock)
         self._now_ms = now_ms
 
+    # The getter returns the time of the test in seconds. The setter discards what fakeredis assigns.
     time = property(lambda self: self._now_ms() / 1000, lambda self, system_s: None)
 
 
@@ -101,6 +102,7 @@ class MemoryServer:
             self._connection.connect()
         self._lock = server.lock
         self._execute: Callable[..., Any] = self._send
+        # Use the faster private methods of fakeredis if a trial shows that they work.
         with contextlib.suppress(Exception):  # a later fakeredis may have other private methods
             if self._call_directly(b"SET", b"probe", b"") == b"OK" and self._call_directly(b"DEL", b"probe") == 1:
                 self._execute = self._call_directly
@@ -122,7 +124,11 @@ class MemoryServer:
         return _to_reply(result)
 
     def _run_command_words(self, *words: bytes) -> Any:
-        """Run an encoded command: by a stand-in if fakeredis lacks what it needs, otherwise by fakeredis."""
+        """Run a command whose words are bytes, and return its reply.
+
+        Frequent reads come from a cache. A few commands are implemented here, because fakeredis lacks them or a test
+        needs another behaviour. All others go to fakeredis.
+        """
         if words[0] in CACHED_COMMANDS:
             return self._read_cached(words)
         for word in words:  # any word can be a key that the command changes
@@ -141,17 +147,19 @@ class MemoryServer:
                     return None
                 return sum(map(len, self.command("HGETALL", key)))
             case [b"HRANDFIELD", key, count, b"WITHVALUES"]:
+                # Return the first fields, each followed by its value, so that a test can be repeated.
                 return self.command("HGETALL", key)[: 2 * int(count)]
             case [b"XADD" | b"ZADD" | b"RESTORE" as name, key, *_]:
                 if name == b"XADD":
                     self.appended_count += 1
-                self.on_entry_added(key)
+                self.on_entry_added(key)  # the command itself runs below
         return self._execute(*words)
 
     def _read_cached(self, words: tuple[bytes, ...]) -> Any:
-        """Run one of `CACHED_COMMANDS`, or return the reply that the same command had before.
+        """Return the reply to a command that reads one key, from the cache if the same command has run before.
 
-        Most reads repeat an earlier one. Its reply holds until another command names the key, or the key is gone.
+        Most reads repeat an earlier one. A cached reply stays valid until a command that is not cached names the key,
+        or the key expires.
         """
         key = words[1]
         item = self._database.get(key)
@@ -161,7 +169,7 @@ class MemoryServer:
                 self._cached_replies.clear()
             cached = CachedReplies(item, by_command={})
             self._cached_replies[key] = cached
-        reply = cached.by_command.get(words, NULL)
+        reply = cached.by_command.get(words, NULL)  # NULL means not cached, because None is a valid reply
         if reply is NULL:
             reply = self._execute(*words)
             cached.by_command[words] = reply
@@ -201,7 +209,11 @@ class MemoryServer:
         return self._to_lua(orjson.loads(json), null=NULL)
 
     def _to_lua(self, value: Any, null: object = False) -> Any:
-        """Convert a reply, or decoded JSON, to a Lua value. None becomes `null`: in a reply, that is false."""
+        """Convert a Redis reply, or decoded JSON, to a Lua value.
+
+        `null` is the value that replaces None. Its default is False, because Redis passes a nil reply to Lua as
+        `false`.
+        """
         if isinstance(value, list):
             items = [item if type(item) is bytes else self._to_lua(item, null) for item in value]
             return self._lua.table(*items)
@@ -241,7 +253,7 @@ def _to_reply(value: Any) -> Any:
     if error is not None:
         raise RuntimeError(error.decode(errors="replace"))
     items: list[Any] = []
-    while (item := value[len(items) + 1]) is not None:
+    while (item := value[len(items) + 1]) is not None:  # Lua's indexes begin with 1
         items.append(_to_reply(item))
     return items
 

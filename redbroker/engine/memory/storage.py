@@ -63,7 +63,8 @@ class MemoryStorage:
         once: bool = False,
     ) -> PendingReply:
         """Run a script; there are no replicas to wait for."""
-        return _run_and_reply_soon(lambda: (self.server.run(script, keys, args), 0))
+        acked_replicas = 0
+        return _run_and_reply_soon(lambda: (self.server.run(script, keys, args), acked_replicas))
 
     cluster = False
     keeps_in_sync = False
@@ -130,7 +131,10 @@ def _settle(future: asyncio.Future[Any], result: Any, error: KafkaError | None) 
 
 
 class MemoryDurability(Durability):
-    """Accepts any `min.insync.replicas`, as production may; one copy always satisfies it."""
+    """The durability rules for tests in memory, where one copy satisfies every write.
+
+    It accepts any `min.insync.replicas`, so that a test can use the same topic configs as production.
+    """
 
     __slots__ = ()
 
@@ -152,7 +156,9 @@ class MemoryNotifications(Notifications):
 
     def _publish(self, channel: bytes, message: bytes) -> None:
         """Deliver a message of a script in the next iteration of the event loop."""
-        if channel.endswith(b":free"):  # its counter is the time, which does not move by itself here
+        # A `:free` channel reports that a share group can acquire records again. Its counter is the server's time, and
+        # waiters wake only if it grows. The clock of a test stands still, so a running number replaces it.
+        if channel.endswith(b":free"):
             self._free_counter += 1
             message = b"0 %d" % self._free_counter
         self._loop.call_soon(self.received, channel, message)

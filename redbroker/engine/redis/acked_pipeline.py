@@ -65,16 +65,18 @@ class AckedCommand(Command):
     """How many replicas must acknowledge."""
     reply: Any
     waits: bool
-    """False: there is no replica to wait for."""
-    token: ControlCommand  # only in a `ServicePipeline`: reads the token of its shard before it runs
+    """Whether the script waits for replicas at all."""
+    token: ControlCommand
+    """Only in a `ServicePipeline`: the request, sent before the script, for the value that a failover changes."""
     acked: int = 0
+    """How many replicas have acknowledged. It is kept here while the pipeline checks that there was no failover."""
     waited_again: bool = False
-    """The WAIT of its own group was not enough."""
+    """Whether too few replicas had acknowledged at the first WAIT, so that the script needed a later one."""
 
     def receive(self, reply: Any) -> None:
         """Keep the script's reply until WAIT has returned. Without replicas to wait for, it is the result."""
         if not self.waits:
-            self.set_result((reply, 0))
+            self.set_result((reply, 0))  # 0 replicas have acknowledged
             return
         self.reply = reply
         self.pipeline.executed.append(self)
@@ -82,12 +84,15 @@ class AckedCommand(Command):
 
 @lru_cache(WAIT_SLICE_MS)
 def encode_wait(replicas: int, timeout_ms: int) -> Payload:
-    """Return an encoded WAIT. It is nearly always the same."""
+    """Return the encoded command WAIT. The result is cached, because the arguments are nearly always the same."""
     return encode(("WAIT", replicas, timeout_ms))
 
 
 class Wait(ControlCommand):
-    """The WAIT of a group. `with_role`: ROLE follows it."""
+    """The WAIT that follows a group of scripts: those that were submitted in one iteration of the event loop.
+
+    `with_role` is True if ROLE is sent after it, to find out which of the clients that WAIT counts are replicas.
+    """
 
     __slots__ = ("pipeline", "with_role")
 
@@ -97,7 +102,11 @@ class Wait(ControlCommand):
         self.with_role = pipeline.names is not None
 
     def receive(self, reply: Any) -> None:
-        """Pass the count on at once, in order with other replies. A callback would run one iteration later."""
+        """Pass the reply, the number of clients that have acknowledged, to the pipeline.
+
+        The pipeline is called directly, so that it sees all replies in order. A done callback would run one iteration
+        of the event loop later. If no ROLE follows, this reply is the last one for its group of scripts.
+        """
         super().receive(reply)
         self.pipeline.handle_wait_reply(reply, self._loop.time() - self.created_s)
         if not self.with_role:
@@ -105,7 +114,11 @@ class Wait(ControlCommand):
 
 
 class Role(ControlCommand):
-    """The ROLE that ends a group. A pipeline has one object and sends it again and again; it is never done."""
+    """The ROLE that is sent after a WAIT, to list the master's replication clients with their offsets.
+
+    A pipeline creates one such object and sends it again and again. So its future never gets a result: each reply is
+    passed to the pipeline instead.
+    """
 
     __slots__ = ("pipeline",)
 
@@ -160,28 +173,32 @@ class AckedPipeline(Pipeline):
         self._listed_client_count = 0  # replication clients in the last ROLE
         self._new_client_until_s = 0.0
         self._awaited_replicas = 0
-        self._pending_groups = 0  # groups whose WAIT has not returned
+        self._pending_group_count = 0  # groups whose WAIT has not returned
         self._send_scheduled = False
 
     # --- sending ---------------------------------------------------------------------------------------------
 
     @property
     def _is_starting(self) -> bool:
-        """Whether no connection has failed yet. Then commands wait for it, also after their retries have ended.
+        """Whether no connection has failed yet. While that is so, queued commands outlast their retry deadline.
 
-        The first script opens the connection. With TLS and a distant node, that takes longer than its retries.
+        This pipeline connects only when it gets its first script. With TLS and a distant node, connecting takes longer
+        than the deadline allows, so that script would fail although the node is healthy.
         """
         return self.error is None
 
     def _start_sending(self, connection: Connection) -> Callable[[Command], None]:
         """Read the node's replication id on a new connection, and return the function that submits commands."""
-        self._pending_groups = 0
+        self._pending_group_count = 0
         self.replication_id = ""
         connection.submit(ReplicationId(self))
         return self._add_to_next_group
 
     def _add_to_next_group(self, command: Command) -> None:
-        """Add a command to the group that is sent at the end of this event loop iteration. Fail it if that is full."""
+        """Add a command to the group that is sent together, with one WAIT, after this event loop iteration.
+
+        The command fails instead if the group already has `storage_pending_max` commands.
+        """
         if len(self._next_group) >= self._pending_max:
             command.fail_queue_full()
             return
@@ -197,10 +214,15 @@ class AckedPipeline(Pipeline):
             self._loop.call_soon(self._send_group)
 
     def _send_group(self) -> None:
-        """Send the next group of commands, and a WAIT that covers it and earlier unacknowledged scripts."""
+        """Send the commands that were collected since the last call, followed by one WAIT.
+
+        The WAIT also covers earlier scripts that too few replicas have acknowledged so far. Nothing is sent while
+        `GROUPS_MAX` earlier WAITs are pending: the next reply to one of them schedules this call again.
+        """
         self._send_scheduled = False
         connection = self.connection
-        if connection is None or self._pending_groups >= GROUPS_MAX or not (self._next_group or self._unacked):
+        has_work = self._next_group or self._unacked
+        if connection is None or self._pending_group_count >= GROUPS_MAX or not has_work:
             return
         group = self._next_group
         self._next_group = []
@@ -211,7 +233,7 @@ class AckedPipeline(Pipeline):
         if waiting:
             first_deadline_s = min(script.deadline_s for script in waiting)
             left_ms = int(1000 * (first_deadline_s - self._loop.time()))
-            self._pending_groups += 1
+            self._pending_group_count += 1
             client_count, timeout_ms_max = self._plan_wait(waiting)
             timeout_ms = max(1, min(timeout_ms_max, left_ms))  # with 0, WAIT would block forever
             wait = Wait(self, client_count, timeout_ms)
@@ -229,12 +251,17 @@ class AckedPipeline(Pipeline):
         client_count = self._awaited_replicas + self._non_replica_count
         fewest_needed = min(script.replicas for script in waiting)
         if self._needs_fewer_than_all(fewest_needed):
+            # Such a script also waits for all replicas that are in sync, as in Kafka.
             self._awaited_replicas = max(self._awaited_replicas, len(self.in_sync.members))
             client_count = max(client_count, self._awaited_replicas + self._unknown_client_count)
         return client_count, WAIT_SLICE_MS
 
     def _needs_fewer_than_all(self, replicas: int) -> bool:
-        """Return whether `replicas` is less than the node has. Such a script also waits for all that are in sync."""
+        """Return whether a script that needs `replicas` acknowledgements needs fewer than the node has replicas.
+
+        Such a script must also wait for all replicas that are in sync, because a failover can promote any of them. The
+        result is False if the node's replicas are unknown (`names` is None).
+        """
         return self.names is not None and replicas < max(len(self.names), len(self.in_sync.members))
 
     def _send_after_wait(self, connection: Connection) -> None:
@@ -250,13 +277,17 @@ class AckedPipeline(Pipeline):
     # --- acknowledgements ------------------------------------------------------------------------------------
 
     def handle_wait_reply(self, count: Any, took_s: float) -> None:
-        """Keep the reply to WAIT for `end_group`: so many clients have the writes of all scripts before it."""
+        """Keep the reply to WAIT, which `end_group` evaluates.
+
+        `count` is the number of replication clients that have the writes of all scripts before the WAIT, or an error. A
+        WAIT that took long is marked as late: the node may have lost writes meanwhile, which must then be checked.
+        """
         self._router.stats.waits.observe(took_s)
         self._wait_count = count
         self._wait_was_late = took_s > LATE_S
 
     def handle_role_reply(self, role: Any) -> None:
-        """End the oldest pending group, whose last command is ROLE."""
+        """Decide about the scripts that the last WAIT has covered. ROLE is the last reply that this needs."""
         self.end_group(role)
 
     def end_group(self, role: Any) -> None:
@@ -266,7 +297,7 @@ class AckedPipeline(Pipeline):
         """
         if self.connection is None:
             return  # `lost` handles the scripts
-        self._pending_groups -= 1
+        self._pending_group_count -= 1
         scripts = self.executed
         self.executed = []
         if self._unacked:
@@ -281,7 +312,7 @@ class AckedPipeline(Pipeline):
             if isinstance(role, hiredis.ReplyError) and str(role).startswith(FORBIDDEN_ERRORS):
                 self._router.masters.count_all_clients(f"{self.address} rejects ROLE ({role})")
             is_master = isinstance(role, list) and role[0] == b"master"
-            clients = role[2] if is_master else []
+            clients = role[2] if is_master else []  # a master replies [role, offset, replication clients]
             if self.names is not None and len(clients) < self._listed_client_count:
                 # WAIT may have counted a connection that has closed since. The next WAIT decides.
                 self._wait_count = 0
@@ -293,10 +324,12 @@ class AckedPipeline(Pipeline):
             self._send_group_soon()
 
     def _end_acked(self, scripts: list[AckedCommand], clients: Sequence[Sequence[bytes]]) -> None:
-        """End the scripts that enough replicas have acknowledged, and those that have timed out.
+        """Decide for each script, after a WAIT, whether it ends now or keeps waiting for replicas.
 
-        `clients` are the replication clients that ROLE has listed. The other scripts wait for the next WAIT. If time
-        may have passed between a script and its WAIT, it ends only after the replication id was verified.
+        `clients` are the replication clients that ROLE has listed. A script that too few replicas have acknowledged
+        waits for the next WAIT, or ends with that number if it has timed out. A script that enough have acknowledged
+        ends at once if its WAIT followed it directly. Otherwise the node may have followed another master in between
+        and lost the writes, so the script ends only after the replication id was found unchanged.
         """
         names = self.names
         acked = count_acked(clients, self._wait_count, names)
@@ -311,7 +344,7 @@ class AckedPipeline(Pipeline):
         for script in scripts:
             if script.done():
                 continue
-            if script.names is not names:
+            if script.names is not names:  # the node's replicas have changed since the script was sent
                 names = self._update_replica_names(script)
                 acked = count_acked(clients, self._wait_count, names)
             script_acks = acked
@@ -332,7 +365,10 @@ class AckedPipeline(Pipeline):
                 script.set_result((script.reply, script_acks))
 
     def _wait_again(self, script: AckedCommand) -> None:
-        """Let the next WAIT cover a script, too. If the node is no longer a master, run it again at the next one."""
+        """Keep a script that too few replicas have acknowledged for the next WAIT.
+
+        If this node is no longer a master, run the script again on the new master instead.
+        """
         if self.retired:
             self._run_again(script)
         else:
@@ -340,10 +376,11 @@ class AckedPipeline(Pipeline):
             self._unacked.append(script)
 
     def _update_replica_names(self, script: AckedCommand) -> tuple[Names, ...] | None:
-        """Return the replicas that can acknowledge a script, after the node's replicas have changed.
+        """Return the replicas that can acknowledge a script, and store them in `script.names`.
 
-        Usually these are the replicas from when it was sent, without any added since. If these are unknown or too few,
-        or if one of them is gone, the script gets the present replicas.
+        Call it if the node's replicas have changed since the script was sent. Usually the script keeps the replicas
+        that the node had then, so those added since do not count. It gets the present replicas instead if either list
+        is unknown, if its own list is too short, or if a replica in it is gone.
         """
         names_when_sent = script.names
         present_names = self.names
@@ -359,8 +396,8 @@ class AckedPipeline(Pipeline):
     def _note_non_replicas(self, clients: Sequence[Sequence[bytes]], names: tuple[Names, ...], acked: int) -> None:
         """Note the replication clients that are no known replicas, so that the next WAIT asks for that many more.
 
-        If they are new, or replicas are missing, one of them may be a replica after all. Then the topology is read
-        again.
+        If such a client has just appeared, or if too few replicas have acknowledged, the client may be a replica that
+        this process does not know yet. Then the topology is read again.
         """
         self._non_replica_count = max(0, self._wait_count - acked)
         acked_or_in_sync = count_acked(clients, self._wait_count, {*names, *self.in_sync.members})
@@ -374,12 +411,21 @@ class AckedPipeline(Pipeline):
             self._router.masters.refresh_soon()
 
     def _start_verification(self) -> None:
-        """Read the replication id again. If it is unchanged, the writes of the unverified scripts were not lost."""
+        """Request the replication id again, to check that the node has not lost acknowledged writes.
+
+        The id changes if the node has followed another master. `handle_replication_id` gets the reply, and ends the
+        scripts that wait for this check.
+        """
         if self.connection is not None:
             self.connection.submit(ReplicationId(self))
 
     def handle_replication_id(self, reply: Any) -> None:
-        """End the unverified scripts. If the id has changed, run all scripts again: their writes may be lost."""
+        """Compare the replication id in an INFO reply with the previous one, and end the scripts that wait for this.
+
+        Replicas have acknowledged these scripts (`_unverified`), but late. If the id is unchanged, they succeed. If it
+        has changed, the node has followed another master meanwhile and may have lost writes. Then all scripts that have
+        not ended run again.
+        """
         if self.connection is None:
             return
         new_id = parse_info(reply).get("master_replid", "") if isinstance(reply, bytes) else ""
@@ -387,7 +433,7 @@ class AckedPipeline(Pipeline):
         self.replication_id = new_id
         unverified = self._unverified
         self._unverified = []
-        if new_id == old_id or not old_id:
+        if new_id == old_id or not old_id:  # the first reply on a connection has nothing to be compared with
             for script in unverified:
                 if not script.done():
                     script.set_result((script.reply, script.acked))
@@ -408,9 +454,11 @@ class AckedPipeline(Pipeline):
     # --- errors ----------------------------------------------------------------------------------------------
 
     def rejected(self, command: Command, error: hiredis.ReplyError) -> None:
-        """Handle an error reply. If the command's slot may move, first run the slot's unacknowledged scripts again.
+        """Handle an error reply to a command.
 
-        The next master may not have them. It would reject a later batch of the same producer as out of order.
+        After an error such as MOVED, the command may be sent to another master. That master may lack the writes of
+        earlier scripts in the same slot that still wait for replicas. It would then reject a later batch of the same
+        producer as out of order. So these earlier scripts are sent again first.
         """
         if isinstance(command, AckedCommand) and code_of(str(error)) in REDIRECTING_ERRORS:
             for scripts in (self._unverified, self._unacked, self.executed):
@@ -422,7 +470,10 @@ class AckedPipeline(Pipeline):
         super().rejected(command, error)
 
     def _run_again(self, script: AckedCommand) -> None:
-        """Send a script that has run again. If it must not run twice, end it with no acknowledgements instead."""
+        """Send a script again that has already run, because its writes may be lost.
+
+        If it must not run twice, end it instead with its reply and 0 acknowledgements.
+        """
         if script.once:
             script.set_result((script.reply, 0))
         else:
@@ -451,7 +502,11 @@ class AckedPipeline(Pipeline):
         return super()._has_commands() or bool(self._next_group)
 
     def retire(self) -> None:
-        """Stop using a node that serves no slots. Its former replicas no longer leave the set of those in sync."""
+        """Stop using a node that serves no slots any more, and cancel the checks of its missing replicas.
+
+        Such a check would remove a replica from those that are in sync, and writes to the former master could then be
+        acknowledged without it.
+        """
         for task in self.in_sync.check_tasks.values():
             task.cancel()
         super().retire()

@@ -46,7 +46,10 @@ WRITES_STOP_WARNING = " (then writes stop while a copy is missing)"
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One fact about a server, what it can cost, and what fixes it."""
+    """One fact about a server, its consequence, and how to fix it.
+
+    `sentence` states the fact, and `loses` the consequence. Both names are keys in the JSON of `redbroker doctor`.
+    """
 
     level: Literal["risk", "note", "advice"]
     server: str
@@ -93,17 +96,18 @@ def check_version(server: str, info: Mapping[str, str]) -> None:
 
 
 def reword_without_config_set(finding: Finding, *, managed: bool, replicated: bool) -> Finding:
-    """Return a finding with a fix that does not need CONFIG SET, for a user who may not run it.
+    """Return a finding with a fix that does not need CONFIG SET, for a user who may not run that command.
 
-    `managed` means that no user may run it, and `replicated` that the masters have replicas.
+    `managed` means that no user may run it, as on a managed service. `replicated` means that the masters have replicas.
 
-    Some services have no append-only file. They replace a failed master by a replica, and do not restart it.
+    Some managed services have no append-only file. They do not restart a failed master, but replace it by a replica. So
+    with replicas, a missing append-only file is only a note there.
     """
     if managed and finding.sentence == "appendonly is no":
         fix = "turn on persistence in the provider's console, or have automatic failover to another zone"
         if replicated:
-            loses = "records are lost if all copies fail at once, or if a master restarts without a failover"
-            return replace(finding, level="note", loses=loses, fix=fix)
+            consequence = "records are lost if all copies fail at once, or if a master restarts without a failover"
+            return replace(finding, level="note", loses=consequence, fix=fix)
         return replace(finding, fix=fix)
     if "CONFIG SET" not in finding.fix:
         return finding
@@ -122,10 +126,11 @@ def check_server(
     voters: bool = False,
     rejects: str = "",
 ) -> list[Finding]:
-    """Check one master, risks first. `config` is None if the server does not allow CONFIG GET.
+    """Check the settings and the state of one master, and return the findings, risks first.
 
-    `replicas`: how many it should have; None: as many as are connected. With `voters`, see also `quorum_checks.py`.
-    `rejects`: why it rejects all writes, a key of `REJECTIONS`.
+    `config` is None if the server does not allow CONFIG GET. `replicas` is how many replicas the master should have;
+    None means as many as are connected. `rejects` is the reason why it rejects all writes: a key of `REJECTIONS`, or
+    empty. With `voters`, the replicas are not counted here, because `quorum_checks.py` does that.
     """
     known_config = _merge_config(info, config)
     findings = [
@@ -203,11 +208,11 @@ def _check_eviction(server: str, config: Mapping[str, str]) -> Iterable[Finding]
         sentence = f"maxmemory-policy is {policy}"
         fix = "CONFIG SET maxmemory-policy noeviction"
         if policy.startswith("allkeys"):
-            loses = "Redis may delete whole partitions to free memory"
-            yield Finding("risk", server, sentence, loses, fix)
+            consequence = "Redis may delete whole partitions to free memory"
+            yield Finding("risk", server, sentence, consequence, fix)
         else:
-            loses = "Redis may evict reports about jobs, and the results of jobs that RedBroker 0.7 has stored"
-            yield Finding("note", server, sentence, loses, "if no cache uses this server, choose noeviction")
+            consequence = "Redis may evict reports about jobs, and the results of jobs that RedBroker 0.7 has stored"
+            yield Finding("note", server, sentence, consequence, "if no cache uses this server, choose noeviction")
 
 
 def _check_persistence(
@@ -234,12 +239,14 @@ def _check_persistence(
         )
     elif fsync == "everysec":
         fix = "" if embedded else "CONFIG SET appendfsync always"
-        loses = "a power loss can cost about two seconds"
+        consequence = "a power loss can cost about two seconds"
         if voters:
-            loses = "if all copies lose power at once, the last two seconds are lost"
+            consequence = "if all copies lose power at once, the last two seconds are lost"
         elif info.get("connected_slaves", "0") != "0":
-            loses = "a master that is killed and restarts before a failover may lack records acknowledged with acks=all"
-        yield Finding("note", server, "appendfsync is everysec", loses, fix)
+            consequence = (
+                "a master that is killed and restarts before a failover may lack records acknowledged with acks=all"
+            )
+        yield Finding("note", server, "appendfsync is everysec", consequence, fix)
     if config.get("no-appendfsync-on-rewrite") == "yes":
         yield Finding(
             "risk",
@@ -257,12 +264,12 @@ def _check_persistence(
             REJECTIONS["append-only-file"].fix,
         )
     elif info.get("aof_last_bgrewrite_status", "ok") != "ok":
-        consequence = "exits" if fsync == "always" else "rejects all writes"
+        reaction = "exits" if fsync == "always" else "rejects all writes"
         yield Finding(
             "note",
             server,
             "the last rewrite of the append-only file has failed",
-            f"the file grows until the disk is full, and Redis then {consequence}",
+            f"the file grows until the disk is full, and Redis then {reaction}",
             "free as much space on its disk as Redis uses memory, then BGREWRITEAOF",
         )
 
@@ -292,7 +299,7 @@ def _check_cluster(
             "partitions in uncovered slots can be neither read nor written",
             "redis-cli --cluster check",
         )
-    if config.get("cluster-allow-replica-migration") == "yes" and not voters:  # they set it on each replica
+    if config.get("cluster-allow-replica-migration") == "yes" and not voters:  # voters set it on each replica
         yield Finding(
             "note",
             server,
@@ -402,7 +409,7 @@ def describe_missing_replicas(
     `rejecting` means that `min-replicas-to-write` rejects all writes.
     """
     how_to_forget = _explain_how_to_forget(settings, cluster=cluster)
-    if rejecting and "DEL " in how_to_forget:
+    if rejecting and "DEL " in how_to_forget:  # the master would reject that DEL, too
         how_to_forget = f"CONFIG SET min-replicas-to-write 0, {how_to_forget}"
     return Finding(
         "risk",
@@ -428,10 +435,13 @@ def _explain_how_to_forget(settings: Settings, *, cluster: bool) -> str:
 def check_topics(
     topics: Iterable[Topic], durability: Durability, broker_configs: Mapping[str, str] | None = None
 ) -> list[Finding]:
-    """Find numbers of copies for acks=all that do not fit, for example because replicas were removed or added.
+    """Return a risk for each `min.insync.replicas` of topics or brokers that does not fit the number of copies.
 
-    A topic may need fewer copies than there are. `check_server` checks the setting `min_insync_replicas`. With voters,
-    every number fits: all copies in sync have each record, and no topic needs more copies than there are.
+    That happens, for example, after replicas were removed or added. A value above the number of copies is always a
+    risk. A lower one is a risk only in the broker configs, because a topic may choose to need fewer copies. The setting
+    `min_insync_replicas` is checked by `check_server`.
+
+    With voters, every value fits: all copies in sync have each record, and no topic needs more copies than there are.
     """
     if durability.source == "voters":
         return []

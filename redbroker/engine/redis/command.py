@@ -42,21 +42,22 @@ class Command(PendingReply):
         """
         if not self.done():
             self.set_exception(KafkaError(code, message))
-            self.exception()
+            self.exception()  # marks it as retrieved
 
     def fail_queue_full(self) -> None:
         """End the command with an error because too many commands wait for Redis.
 
-        After REQUEST_TIMED_OUT, clients back off and try again. After NOT_LEADER_OR_FOLLOWER they would all request
-        metadata at once.
+        The error is REQUEST_TIMED_OUT, because Kafka clients then back off and try again. NOT_LEADER_OR_FOLLOWER would
+        make them all request metadata at once, which adds load.
         """
         self.fail(ErrorCode.REQUEST_TIMED_OUT, "Too many commands wait for Redis (storage_pending_max).")
 
     @property
     def ordered_by(self) -> bytes | None:
-        """The first key of a script, usually a partition's log. If one script fails, later ones for it must fail too.
+        """The key that ties this script to later ones: its first key, usually a partition's log.
 
-        None for other commands: each is independent.
+        If a script fails for good, later scripts with the same key must fail too, so that no batch is stored without
+        the one before it. It is None for a command that is no script, because others do not depend on it.
         """
         return self.prefix.keys[0] if self.prefix is not None else None
 
@@ -84,7 +85,7 @@ class ControlCommand(Command):
         super().__init__(loop=loop)
         self.payload = payload or encode(arguments)
         self.created_s = loop.time()
-        self.slot = -1
+        self.slot = -1  # it is never routed by a slot
         self.once = True
         self.prefix = None
 

@@ -52,10 +52,14 @@ class CommandRejected(Exception):
 
 
 class Owner:
-    """What a connection reports to. This class is enough for a connection that sends only control commands."""
+    """Receives the events of a connection: writes, error replies, and its loss.
+
+    Subclasses react to them. This base class is enough for a connection that sends only control commands, which are
+    never sent again and get errors as their results.
+    """
 
     def sending(self) -> None:
-        """Handle that commands are being written: their timeouts begin to matter."""
+        """Note that the connection writes commands now. A subclass starts to check their timeouts here."""
 
     def rejected(self, command: Command, error: hiredis.ReplyError) -> None:
         """Handle an error reply to `command`. It is not called for a control command, whose result is the error."""
@@ -76,7 +80,7 @@ class Connection(asyncio.BufferedProtocol):
         self.pending: deque[Command] = deque()
         self.last_reply_s = 0.0
         self.server_ids: frozenset[str] = frozenset()
-        """Identifies a master, see `read_master_ids`. Empty: unknown."""
+        """The replication id and the run id of the master when this connection was opened. Empty if unknown."""
         self.login: Login = ("", b"")
         self.first_replies: list[Any] = []
         """The replies to the commands that were sent with the login."""
@@ -109,7 +113,7 @@ class Connection(asyncio.BufferedProtocol):
         payload = command.payload
         if payload.__class__ is bytes:
             self._unsent.append(payload)
-        else:
+        else:  # a list of segments, which avoids copying large arguments
             self._unsent += payload  # type: ignore[arg-type]
             self._has_large_segments = True
         if not self._flush_scheduled:
@@ -140,7 +144,7 @@ class Connection(asyncio.BufferedProtocol):
                 self._transport.writelines(join_small(segments[start:end]))
                 start = end
                 chunk_bytes = 0
-                if self._writing_paused and end < len(segments):
+                if self._writing_paused and end < len(segments):  # the write above can call `pause_writing`
                     self._unsent = segments[end:]
                     self._has_large_segments = True
                     return
@@ -155,7 +159,10 @@ class Connection(asyncio.BufferedProtocol):
         self.flush()
 
     async def ask(self, *commands: Sequence[Argument]) -> list[Any]:
-        """Send control commands. Error replies and a lost connection are returned among the replies."""
+        """Send commands, and return their replies in the same order. They are never sent again.
+
+        Nothing is raised: an error reply, or the error of a lost connection, takes the position of the reply.
+        """
         sent = [ControlCommand(self._loop, *arguments) for arguments in commands]
         for command in sent:
             self.submit(command)
@@ -220,7 +227,7 @@ class Connection(asyncio.BufferedProtocol):
         reply_error = hiredis.ReplyError
         try:
             self._reader.feed(self._buffer, 0, nbytes)  # type: ignore[arg-type]
-            while (reply := gets()) is not False:
+            while (reply := gets()) is not False:  # False: the next reply is not complete yet
                 command = popleft()
                 if reply.__class__ is reply_error:
                     self._handle_error_reply(command, reply)
@@ -250,10 +257,11 @@ class Connection(asyncio.BufferedProtocol):
         self.owner.lost(self, self._abort_reason or exc or ConnectionError("closed by the server"))
 
     def abort(self, reason: Exception) -> None:
-        """Close at once, and report `reason` to the owner.
+        """Close the connection at once, and report `reason` to the owner.
 
-        After a timeout, discard what the server has not received. Otherwise the kernel would still send it. Old writes
-        could then run after those of the next connection, and replace them.
+        After a timeout, also discard the data that the server has not received yet. Otherwise the kernel would still
+        send it. These old commands could then run after the commands of the next connection, and overwrite their
+        writes.
         """
         self._abort_reason = self._abort_reason or reason
         if isinstance(reason, TimeoutError) and not self.closed.is_set():
@@ -277,10 +285,13 @@ async def open_connection(
     connection_class: type[Connection] = Connection,
     to_master: bool = False,
 ) -> Connection:
-    """Connect, log in, select the database, and send `commands`, whose error replies are ignored.
+    """Connect to a server, log in, select the database, and return the connection.
 
-    Raises `StorageError` if the credentials or the database are wrong, and OSError (also for a timeout) if another
-    attempt can succeed. With `to_master`, this includes that the address leads to a replica.
+    `commands` are sent with the login. Their replies, including errors, are stored in `first_replies`. With
+    `to_master`, the server must be a master, and its ids are stored in `server_ids`.
+
+    Raises `StorageError` if the credentials or the database are wrong. Raises OSError if another attempt can succeed:
+    after a timeout, for example, or with `to_master` if the address leads to a replica.
     """
     if to_master:
         commands = (*IDENTITY_COMMANDS, *commands)
@@ -297,9 +308,10 @@ async def open_connection(
             with contextlib.suppress(Exception):
                 connection.abort(ConnectionError("login failed"))
         if access.tls is not None and isinstance(error, TimeoutError | ConnectionResetError):
+            # Without a connection object, the TLS handshake has not finished: the port may have no TLS.
             raise TimeoutError(NO_HANDSHAKE_MESSAGE if connection is None else "") from None
         raise
-    if address.port:
+    if address.port:  # a unix socket has port 0
         connection.keep_alive()
     return connection
 
@@ -349,7 +361,11 @@ async def _open_socket(address: Address, access: Access, factory: Any) -> Any:
 
 
 async def _open_tls(address: Address, tls: StorageTls, factory: Any) -> Any:
-    """Connect, and check the certificate. Each name that it may be valid for needs a connection of its own."""
+    """Connect with TLS, and return the connection that `factory` has created.
+
+    The server's certificate may be valid for one of several names, but a handshake checks only one. So after a name
+    mismatch, this connects again with the next name. Raises the last error if no name is left.
+    """
     loop = asyncio.get_running_loop()
     context = tls.context()
     names = tls.list_valid_names(address.host)
@@ -368,7 +384,7 @@ async def _open_tls(address: Address, tls: StorageTls, factory: Any) -> Any:
 def _build_login_commands(access: Access, login: Login) -> list[tuple[Argument, ...]]:
     """Return the first commands of a connection: AUTH and SELECT if they are needed, and CLIENT SETNAME."""
     commands: list[tuple[Argument, ...]] = []
-    if any(login):
+    if any(login):  # a user or a password is set
         commands.append(build_auth_command(login))
     if access.database:
         commands.append(("SELECT", access.database))
@@ -397,7 +413,7 @@ def check_login(address: Address, access: Access, command: Argument, reply: Any)
     _check_loading(reply)
     error_message = str(reply)
     if command == "AUTH" and access.optional and "without any password configured" in error_message:
-        return
+        return  # the user has not configured this password, and the server needs none
     if command == "AUTH" or error_message.startswith("NOAUTH"):
         if access.credentials is not None:
             access.credentials.expire()
@@ -434,12 +450,12 @@ def _explain_login_error(address: Address, access: Access, error_message: str) -
 
 
 def read_master_ids(replication: Any, server: Any) -> frozenset[str]:
-    """Return the replication id and the run id of a master, from its replies to `IDENTITY_COMMANDS`.
+    """Return the replication id and the run id of a master, from its replies to INFO replication and INFO server.
 
-    Error replies are ignored.
+    If a reply is an error, its id is left out. Raises ConnectionError if the server is a replica.
 
-    Two sets without a common id are from different servers: a server can change its replication id, but not its run id.
-    Raises ConnectionError if the server is a replica.
+    Callers compare such sets to notice that an address leads to another server. A running server can change its
+    replication id, but not its run id. So two sets without a common id are from different servers.
     """
     replication_info = parse_info(replication) if isinstance(replication, bytes) else {}
     server_info = parse_info(server) if isinstance(server, bytes) else {}

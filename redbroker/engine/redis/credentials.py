@@ -37,7 +37,10 @@ Login = tuple[str, bytes]
 
 
 class Credentials:
-    """The present login. `provider` is an object, or the name of a function that returns one: `module:function`."""
+    """Gets the login for Redis from a credential provider of redis-py, and caches it for a short time.
+
+    `provider` is the provider itself, or the name of a function that returns one: `module:function`.
+    """
 
     def __init__(self, provider: Any) -> None:
         self.changed = asyncio.Event()
@@ -51,9 +54,9 @@ class Credentials:
         self._free_threads = threading.Semaphore(THREADS_MAX)
 
     async def login(self) -> Login:
-        """Return the present login, and ask the provider first if it is due. If that is slow, return the last one.
+        """Return the user and the password. If the cached ones are too old, ask the provider first.
 
-        Raises `StorageError` if the provider has not returned any yet.
+        If the provider fails or is slow, return the last login. Raises `StorageError` if it has never returned one.
         """
         loop = asyncio.get_running_loop()
         if loop.time() >= self._next_request_s:
@@ -76,7 +79,7 @@ class Credentials:
         try:
             async with timeout(HUNG_S):
                 result = await self._call_in_thread(self._provider.get_credentials)
-                if isinstance(result, NotImplementedError):
+                if isinstance(result, NotImplementedError):  # the provider has only the asynchronous method
                     result = await self._provider.get_credentials_async()
             if isinstance(result, BaseException):
                 self._note_problem(f"failed with {type(result).__name__}")
@@ -91,14 +94,16 @@ class Credentials:
             slow_timer.cancel()
 
     async def _call_in_thread(self, call: Callable[[], Any]) -> Any:
-        """Return the result of a function that can block forever, or its exception, which may also be SystemExit.
+        """Run a function that can block forever in a thread of its own, and return its result.
 
-        Its thread does not keep the process alive. If too many of them hang, raises TimeoutError.
+        An exception of the function is returned, not raised, because it may be SystemExit. The thread does not keep the
+        process alive. Raises TimeoutError if `THREADS_MAX` earlier calls still hang.
         """
         if not self._free_threads.acquire(blocking=False):
             raise TimeoutError
         future: Future[Any] = Future()
-        future.set_running_or_notify_cancel()  # it can end after HUNG_S
+        # A running future cannot be cancelled. So the thread can still set its result after the caller has timed out.
+        future.set_running_or_notify_cancel()
 
         def run() -> None:
             try:
@@ -169,7 +174,7 @@ def _import_provider(name: str) -> Any:
     try:
         try:
             pkgutil.resolve_name(name)
-        except ImportError:  # only then are modules taken from the current folder
+        except ImportError:  # the module is not installed, so look for it in the current folder, too
             if os.getcwd() not in sys.path:
                 sys.path.append(os.getcwd())
         provider = pkgutil.resolve_name(name)()

@@ -60,6 +60,7 @@ async def discover(target: Target, known_masters: Iterable[Address] = (), *, tim
         requests = [_ask_sentinel(seed, target, timeout_s) for seed in target.seeds]
         return await _select_newest(target.seeds, requests, timeout_s)
     if target.voters:
+        # A process that knows the masters already asks a single voter first, to keep the load of the voters low.
         first_voter = _pick_follower(target.seeds) if known_masters else None
         return await _ask_voters(target, first_voter, timeout_s)
     addresses = list(dict.fromkeys((*target.seeds, *known_masters)))
@@ -105,6 +106,7 @@ async def _select_newest(
                 break
             collect(done)
         if pending and topologies and not has_enough():
+            # Without a cluster, Sentinel or voters, wait longer: a second master must not be overlooked.
             grace_s = OTHER_MASTERS_S if topologies[0].follows_address else OTHER_REPLIES_S
             done, pending = await asyncio.wait(pending, timeout=grace_s)
             collect(done)
@@ -118,7 +120,10 @@ async def _select_newest(
 
 
 def _reject_second_master(topologies: Iterable[Topology]) -> None:
-    """Raise `StorageError` if there are two masters without a cluster. One server can have several addresses."""
+    """Raise `StorageError` if the topologies show two different masters that are not a cluster.
+
+    Masters are compared by their replication ids, because one server can have several addresses.
+    """
     masters = {
         topology.replication_id: topology.masters[0].address for topology in topologies if topology.replication_id
     }
@@ -153,15 +158,16 @@ async def find_replicas(info: bytes, access: Access) -> tuple[Replica, ...]:
     verdicts = await asyncio.gather(*(is_replica(address, access, replication_id) for address in addresses))
     replicas = []
     for address, (name, offset), verdict in zip(addresses, clients, verdicts, strict=True):
-        if verdict is not False:
+        if verdict is not False:  # None: the client is unreachable
             replicas.append(Replica(address, (name,), loading=not offset, unverified=verdict is None))
     return tuple(replicas)
 
 
 async def is_replica(address: Address, access: Access, replication_id: str) -> bool | None:
-    """Ask a server whether it is a replica of the master with this replication id. Return None if it is unreachable.
+    """Ask a replication client whether it is a replica of the master with this replication id.
 
-    A migration tool announces no port, or one on which no such server listens.
+    Return None if that cannot be found out, for example because the address is unreachable. Return False if the client
+    has announced no port, or a port on which nothing listens: that is what migration tools do.
     """
     if not address.port:
         return False
@@ -175,8 +181,10 @@ async def is_replica(address: Address, access: Access, replication_id: str) -> b
         return None
     has_same_id = info.get("master_replid") == replication_id
     if info.get("role") == "slave":
+        # A replica whose link is not up yet still has its old id.
         return has_same_id or info.get("master_link_status") != "up"
-    return None if has_same_id else False  # with NAT, a replica's address can lead to the master itself
+    # The server is a master. With the same id it is the master itself: behind NAT, a replica's address can lead there.
+    return None if has_same_id else False
 
 
 async def is_connected_replica(address: Address | None, access: Access) -> bool:
@@ -216,7 +224,8 @@ async def _ask_node(address: Address, access: Access, timeout_s: float) -> Topol
 async def _ask_cluster_node(address: Address, access: Access, timeout_s: float) -> Topology:
     """Read the topology from a node of a Redis Cluster. Raises ConnectionError if no slots are served yet.
 
-    Only CLUSTER SHARDS and CLUSTER NODES list unreachable replicas. Each of the two may be forbidden.
+    CLUSTER SLOTS omits unreachable replicas. These are read from CLUSTER SHARDS or, if that is forbidden, from CLUSTER
+    NODES. If both are forbidden, they stay unknown.
     """
     commands = (("CLUSTER", "SLOTS"), ("CLUSTER", "INFO"), ("CLUSTER", "SHARDS"))
     slots_reply, info_reply, shards_reply = await ask(address, access, *commands, timeout_s=timeout_s, optional=1)
@@ -235,7 +244,7 @@ async def _ask_cluster_node(address: Address, access: Access, timeout_s: float) 
 
 
 async def _ask_sentinel(address: Address, target: Target, timeout_s: float) -> Topology:
-    """Read the master's address from Sentinel, and its replicas from both.
+    """Ask a Sentinel for the master's address, and ask the Sentinel and that master for its replicas.
 
     Raises ConnectionError if the server that Sentinel names is unreachable, or no master.
     """
@@ -252,7 +261,7 @@ async def _ask_sentinel(address: Address, target: Target, timeout_s: float) -> T
         ) from error
     if parse_info(info).get("role") != "master":
         raise ConnectionError(f"names {master_address}, which is not a master (any more)")
-    # Sentinel lists every replication client there ever was. It knows the run id only of Redis servers.
+    # Sentinel lists every replication client there ever was. Only those with a run id are Redis servers.
     sentinel_replica_count = sum(1 for fields in replica_fields if fields.get("runid"))
     replicas = await find_replicas(info, target.access)
     master = _build_single_master(master_address, replicas, sentinel_replica_count)
@@ -262,8 +271,8 @@ async def _ask_sentinel(address: Address, target: Target, timeout_s: float) -> T
 def _find_sentinel_master(master_fields: dict[str, bytes], replica_fields: list[dict[str, bytes]]) -> Address:
     """Return the address of the master in the replies to SENTINEL MASTER and SENTINEL REPLICAS.
 
-    Near the end of a failover, the epoch is the new one, and the address is still the old one. Then the master is the
-    replica that is marked as promoted.
+    Near the end of a failover, SENTINEL MASTER reports the new epoch, but still the address of the old master. The new
+    master is then the replica that is marked as promoted.
     """
     if master_fields.get("failover-state") == b"reconf_slaves":
         for fields in replica_fields:
@@ -273,12 +282,16 @@ def _find_sentinel_master(master_fields: dict[str, bytes], replica_fields: list[
 
 
 async def read_status(address: Address, access: Access, timeout_s: float = TIMEOUT_S) -> VoterStatus:
-    """Ask one voter for its status, and keep it as its last reply. Raises OSError or `StorageError`."""
+    """Ask one voter for its status, and return it. Raises OSError or `StorageError`.
+
+    The status is also cached for this address. The next request sends the digest of the cached state, so that the voter
+    can omit a state that has not changed.
+    """
     last_status = _statuses.get(address)
     known_state = last_status.entry.state if last_status else ""
     async with connected(address, access, timeout_s) as connection, timeout(timeout_s):
         (reply,) = await connection.ask(("STATUS", compute_state_digest(known_state)))
-        if isinstance(reply, hiredis.ReplyError):  # a voter up to 0.6
+        if isinstance(reply, hiredis.ReplyError):  # up to version 0.6, STATUS takes no digest
             (reply,) = await connection.ask(("STATUS",))
     if isinstance(reply, hiredis.ReplyError):
         raise StorageError(ErrorCode.INVALID_CONFIG, f"{address} is no voter. fix: name the ports of the voters")
@@ -293,7 +306,7 @@ async def read_status(address: Address, access: Access, timeout_s: float = TIMEO
         leader=leader.decode(),
         silent_ms=silent_ms,
         entry=Entry(entry_term, version, known_state if is_unchanged else state.decode()),
-        current=optional_fields[:1] == [1],
+        current=optional_fields[:1] == [1],  # older voters do not send this flag
     )
     if len(_statuses) >= VOTERS_MAX:
         _statuses.clear()
@@ -302,7 +315,11 @@ async def read_status(address: Address, access: Access, timeout_s: float = TIMEO
 
 
 async def read_report(known_state: QuorumState, access: Access, timeout_s: float = TIMEOUT_S) -> QuorumReport:
-    """Ask all voters, also those that a reply names. Never fails: `errors` has the reason of each missing voter."""
+    """Ask all voters for their status, and return a report with the newest state that any of them has.
+
+    It begins with the voters in `known_state`. If a newer state names further voters, these are asked too. It never
+    fails: the report's `errors` has the reason for each voter without a usable reply.
+    """
     voters: dict[int, VoterStatus] = {}
     errors: dict[int, str] = {}
     state = known_state
@@ -336,7 +353,8 @@ async def read_report(known_state: QuorumState, access: Access, timeout_s: float
 def _pick_follower(voters: Sequence[Address]) -> Address | None:
     """Return a random voter that is not the leader, or the leader if there is no other.
 
-    Returns None if their last replies were not of exactly one cluster: then all must be asked and compared.
+    The choice is based on the voters' last replies to this process. Returns None if there are none, or if they name
+    different clusters. The caller must then ask all voters, and compare their replies.
     """
     statuses: dict[Address, VoterStatus] = {}
     for address in voters:
@@ -347,15 +365,17 @@ def _pick_follower(voters: Sequence[Address]) -> Address | None:
     if len(cluster_ids) != 1:
         return None
     newest_status = max(statuses.values(), key=lambda status: status.term)
-    leader_id = newest_status.leader.partition(":")[0]
+    leader_id = newest_status.leader.partition(":")[0]  # the leader's voter id precedes the colon
     followers = [address for address in voters if address not in statuses or str(statuses[address].voter) != leader_id]
     return random.choice(followers or voters)
 
 
 async def _ask_voters(target: Target, first_voter: Address | None, timeout_s: float) -> Topology:
-    """Read the masters from `first_voter`. Without one, or if it is slow or not current, read them from all voters.
+    """Read the topology from the voters.
 
-    A voter is current if it has just confirmed a heartbeat of its leader. Then others are unlikely to know more.
+    If `first_voter` is given, it is asked alone first. Its reply is enough if it arrives quickly and is marked as
+    current: the voter has just confirmed a heartbeat of its leader, so others are unlikely to know more. Otherwise all
+    voters are asked, and the newest state is used.
     """
     has_current_reply = False
 

@@ -130,7 +130,10 @@ class EmbeddedServer:
                 await anyio.sleep(1)
 
     async def _until_closed(self, presence: Connection) -> None:
-        """Wait until the server has died. Meanwhile, let it free what deleted data needs."""
+        """Wait until the connection `presence` closes, which means that the server has died.
+
+        Meanwhile, check every few seconds whether the server can free disk space or memory.
+        """
         delay_s = CHECK_S
         while True:
             with anyio.move_on_after(delay_s):
@@ -175,7 +178,7 @@ class EmbeddedServer:
             async with self._lock_folder():
                 (clients,) = await presence.request(("CLIENT", "LIST"), timeout_s=LEAVE_S_MAX)
                 process_count = clients.count(f" name={PRESENCE_NAME}".encode())
-                if process_count == 1:
+                if process_count == 1:  # each process has one connection with this name, so only this one is left
                     await presence.ask(("SHUTDOWN",))
                     await self._wait_for_exit()
                     self.socket.unlink(missing_ok=True)
@@ -193,7 +196,7 @@ class EmbeddedServer:
     def _prepare_folder(self) -> None:
         """Create the data folder, and hide the server's files from other users.
 
-        Raises `StorageError` if it is unusable.
+        Raises `StorageError` if the folder is unusable.
         """
         with self._translate_os_errors():
             self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -277,7 +280,11 @@ class EmbeddedServer:
             raise
 
     def _spawn(self, binary: Path) -> subprocess.Popen[bytes]:
-        """Start the server process. It inherits the lock of the folder."""
+        """Start the server process, and return it without waiting.
+
+        The server inherits the lock on `alive.lock`, and holds it until it ends. That shows other processes that it
+        runs.
+        """
         with self._translate_os_errors(), open_lock(self.directory / "alive.lock") as descriptor:
             _check_manifest(self.directory / "appendonlydir")
             lock_file(descriptor)
@@ -295,19 +302,21 @@ class EmbeddedServer:
             )
 
     def _link_socket(self, *, replace: bool = False) -> None:
-        """Create a link with a short path to the socket, if the path in the data folder is too long for a socket.
+        """Create a symbolic link with a short path to the server's socket, if its own path is too long for a socket.
 
-        While the link exists, no other user can create a file with its name. Pass `replace` only if no server runs:
-        then what an earlier version has left there is of no use, and is removed.
+        The link is in the temporary folder. While it exists, no other user can create a file with its name.
+
+        With `replace`, another kind of file that an earlier version has left at this path is removed first. Pass it
+        only if no server runs.
         """
-        socket = self.directory / SOCKET
-        if self.socket == socket or self.socket.is_symlink():
+        real_socket = self.directory / SOCKET
+        if self.socket == real_socket or self.socket.is_symlink():
             return
         if replace:
             self.socket.unlink(missing_ok=True)
-        if replace or socket.exists():
+        if replace or real_socket.exists():
             with contextlib.suppress(FileExistsError):
-                self.socket.symlink_to(socket.resolve())
+                self.socket.symlink_to(real_socket.resolve())
 
     def _build_command(self, binary: Path) -> list[str]:
         """Return the command line that starts the server."""
@@ -345,10 +354,10 @@ class EmbeddedServer:
 
 
 async def _open_presence(socket: Path) -> Connection | None:
-    """Open the connection that shows the server that this process uses it.
+    """Open the named connection that each process keeps, so that CLIENT LIST shows how many use the server.
 
-    Returns None if no server of this user runs, or if it is loading its data or stopping. Raises TimeoutError if it
-    does not reply.
+    Returns None if no server runs, or if it is loading its data or stopping. Raises TimeoutError if it does not reply,
+    and `StorageError` if the socket belongs to another user.
     """
     try:
         _check_owner(socket)
@@ -358,8 +367,8 @@ async def _open_presence(socket: Path) -> Connection | None:
             await presence.request(
                 ("CLIENT", "SETNAME", f"{PRESENCE_NAME}:{os.getpid()}"), ("PING",), timeout_s=ANSWER_S_MAX
             )
-            on_error.pop_all()
-    except TimeoutError:
+            on_error.pop_all()  # success: keep the connection open
+    except TimeoutError:  # a subclass of OSError, which the next clause would hide
         raise
     except (OSError, CommandRejected):
         return None
@@ -394,7 +403,7 @@ def _choose_socket_path(directory: Path) -> Path:
 def _check_owner(socket: Path) -> None:
     """Reject the socket of another user, whose server could read our data. Raises OSError if there is no socket.
 
-    A link is not followed: its owner can change it after this check.
+    For a symbolic link, the owner of the link itself is checked, because that user could redirect it after this check.
     """
     if socket.lstat().st_uid != os.geteuid():
         raise _build_error(
@@ -421,5 +430,5 @@ def lock_file(descriptor: int) -> bool:
     return True
 
 
-def _build_error(sentence: str) -> StorageError:
-    return StorageError(ErrorCode.KAFKA_STORAGE_ERROR, sentence)
+def _build_error(message: str) -> StorageError:
+    return StorageError(ErrorCode.KAFKA_STORAGE_ERROR, message)

@@ -62,12 +62,17 @@ TIMEOUT_S = 1.0
 
 
 async def check_exposure(opened: Storage, settings: Settings) -> list[Finding]:
-    """Return who else could use the masters and voters, risks first. Forbidden checks are omitted."""
+    """Return findings about how others could read or misuse the masters and voters, risks first.
+
+    It checks for missing TLS, missing passwords, known security holes, and permissions that RedBroker does not need. A
+    check that Redis forbids is skipped.
+    """
     if is_embedded(settings.storage_url):
         return []
     storage = cast("RedisStorage", opened)
     access = storage.target.access
     addresses = [master.address for master in storage.topology.masters]
+    # A unix socket has port 0.
     remote_masters = [address for address in addresses if address.port and not is_loopback(address.host)]
     findings: list[Finding] = []
     for address in remote_masters:
@@ -183,6 +188,7 @@ async def _check_unneeded_permissions(storage: RedisStorage, settings: Settings)
     """Return a note for each master on which the Redis user has dangerous permissions that RedBroker does not need."""
     key = f"{settings.key_prefix}:{{meta}}:changes"
     requests = {format_check_request(command, key): command for command in UNNEEDED_COMMANDS}
+    # A user who may read this key, which lacks our prefix, is not limited to RedBroker's keys.
     requests[format_check_request("GET", f"not-{key}")] = "commands on all keys"
     replies_by_master = await probe_masters(
         storage, lambda probe_key: {"EVAL": ("EVAL", PERMISSION_CHECK_SCRIPT, 1, probe_key, *requests)}

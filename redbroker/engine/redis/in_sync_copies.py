@@ -27,7 +27,10 @@ log = logging.getLogger(__name__)
 
 
 class InSyncCopies:
-    """Passes the number of copies to `durability`."""
+    """Follows the state of the voters, and passes the number of copies of each shard to `durability`.
+
+    It also logs what the voters have changed, and when writes stop because copies are missing.
+    """
 
     def __init__(self, storage: RedisStorage, settings: Settings, durability: Durability) -> None:
         self._storage = storage
@@ -45,7 +48,7 @@ class InSyncCopies:
         if topology.quorum is None:
             return
         for event in topology.quorum.events:
-            if event not in self._logged_events:  # an older state may come back once
+            if event not in self._logged_events:  # the same events are listed again in later states
                 self._logged_events.append(event)
                 log.info("Voters: %s.", event.text)
         self._durability.use_in_sync_copies(topology.quorum.copies_min)
@@ -81,9 +84,10 @@ class InSyncCopies:
             self._writes_stopped = True
 
     async def _find_missing(self) -> set[str] | None:
-        """Return the copies that count as in sync but are not connected to their master; None if a master fails to say.
+        """Return the addresses of the copies that count as in sync, but are not connected to their master.
 
-        Voters remove such a copy, unless too few would remain.
+        Return None if that is unknown, because a master has not replied to ROLE or is no longer a master. The voters
+        remove a missing copy from those in sync, unless too few would remain.
         """
         quorum = self._storage.topology.quorum
         calls = self._storage.each_master("ROLE")
@@ -92,7 +96,8 @@ class InSyncCopies:
         for master, role in zip(calls, roles, strict=True):
             if quorum is None or isinstance(role, BaseException) or role[0] != b"master":
                 return None
-            connected = {f"{host.decode()}:{port.decode()}" for host, port, _ in role[2]}
+            clients = role[2]  # a master replies [role, offset, replication clients]
+            connected = {f"{host.decode()}:{port.decode()}" for host, port, _ in clients}
             for shard in quorum.shards:
                 if master in shard.in_sync:
                     missing |= shard.in_sync.keys() - connected - {master}

@@ -31,7 +31,10 @@ TOO_MANY_REPLICAS = 1_000
 
 @lru_cache(1_000)
 def parse_copy_list(required: bytes) -> tuple[Names, ...]:
-    """Return the replicas that a copy list names, as in `host:port host:port`. Each has exactly one name."""
+    """Parse `host:port host:port`, the replicas that the voters require to have each write.
+
+    Elsewhere a replica can have several names, so each is returned as a tuple with a single `(host, port)`.
+    """
     replicas: list[Names] = []
     for address in required.split():
         host, _, port = address.rpartition(b":")
@@ -40,7 +43,11 @@ def parse_copy_list(required: bytes) -> tuple[Names, ...]:
 
 
 class CopyList(ControlCommand):
-    """Reads the copy list. Like `Role`, one object is sent again and again."""
+    """Reads a master's copy list: the hash in which the voters name the replicas that must have each write.
+
+    A pipeline sends the same object after each WAIT. So its future never gets a result: each reply is passed to the
+    pipeline instead.
+    """
 
     __slots__ = ("pipeline",)
 
@@ -64,7 +71,10 @@ class InSyncPipeline(AckedPipeline):
         self._required_replicas: tuple[Names, ...] = ()
 
     def use_copy_list(self, key: bytes) -> None:
-        """Read the copy list from this key. In a Redis Cluster, another one has it after its slot has moved."""
+        """Read the copy list, which names the replicas that must have each write, from `key` from now on.
+
+        In a Redis Cluster the key changes if its slot moves to another master.
+        """
         self._copy_list_command = CopyList(self, key)
 
     def count_all_clients(self) -> None:
@@ -73,7 +83,8 @@ class InSyncPipeline(AckedPipeline):
     def _plan_wait(self, waiting: Sequence[AckedCommand]) -> tuple[int, int]:
         """Return how many replication clients the next WAIT asks for, and its longest timeout in ms.
 
-        Without a valid copy list, WAIT only serves as a short delay before the list is read again.
+        The master's copy list names the replicas to wait for. While it is not valid, as after a failover, WAIT asks for
+        more replicas than exist. It then runs into its short timeout, which delays the next read of the list.
         """
         if not self._list_is_valid:
             return TOO_MANY_REPLICAS, LIST_RETRY_MS
@@ -85,13 +96,14 @@ class InSyncPipeline(AckedPipeline):
         connection.submit(self._copy_list_command)
 
     def handle_role_reply(self, role: Any) -> None:
-        """Keep the reply to ROLE. The group ends with the copy list, which follows."""
+        """Keep the reply to ROLE. The scripts are decided on in `handle_copy_list`, whose reply comes next."""
         self._role_reply = role
 
     def handle_copy_list(self, reply: Any) -> None:
-        """Note which replicas the copy list requires, and end the oldest pending group.
+        """Note which replicas must have each write, and decide about the scripts that the last WAIT has covered.
 
-        The list is valid only if it was written for the node's present replication id.
+        `reply` has two fields of the copy list, which the voters store on the master: the replication id for which it
+        was written, and the required replicas. The list is valid only if that id is the node's present one.
         """
         replication_id, required = reply if isinstance(reply, list) else (None, None)
         if replication_id is None:
@@ -101,10 +113,14 @@ class InSyncPipeline(AckedPipeline):
         self.end_group(self._role_reply)
 
     def _end_acked(self, scripts: list[AckedCommand], clients: Sequence[Sequence[bytes]]) -> None:
-        """End the scripts whose writes all required copies have, and those that have timed out.
+        """Decide for each script, after a WAIT, whether it ends now or keeps waiting for replicas.
 
-        If a script needs more copies than are in sync, it ends at once with too few, as in Kafka. If it waited for
-        another copy, WAIT would delay all other scripts.
+        `clients` are the replication clients that ROLE has listed. A script succeeds when all replicas that the voters
+        require have its writes. If time has passed between the script and its WAIT, the replication id is checked
+        first.
+
+        If a script needs more copies than are in sync, it ends at once with too few acknowledgements, as in Kafka. If
+        it waited for another copy, WAIT would delay all other scripts.
         """
         required = self._required_replicas
         acked = count_acked(clients, self._wait_count, required)
@@ -125,10 +141,10 @@ class InSyncPipeline(AckedPipeline):
                     script.set_result((script.reply, script.acked))
             elif now < script.deadline_s and not all_required_acked:
                 if script.waited_again:
-                    # If only this process reaches the master, another one replaces it.
+                    # The master may be cut off from all but this process. Then the voters select another master.
                     self._router.masters.refresh_soon()
                 self._wait_again(script)
-            else:
+            else:  # it has timed out, or too few copies are in sync: report fewer replicas than it needs
                 self._router.stats.waits_short += 1
                 script.set_result((script.reply, min(acked, script.replicas - 1)))
         if not self._list_is_valid:

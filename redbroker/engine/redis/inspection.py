@@ -110,8 +110,8 @@ def _inspect_master(
 ) -> tuple[list[Finding], list[Address]]:
     """Check one master by its replies, and return the findings and the addresses of its replicas.
 
-    If it rejects CONFIG GET or ROLE for good, the storage does without these from now on. Raises `StorageError` if the
-    server is too old.
+    If the master forbids CONFIG GET or ROLE, this notes in `storage` that it must do without that command. Raises
+    `StorageError` if the server is too old.
     """
     info = parse_info(replies.info)
     if isinstance(replies.cluster_info, bytes):
@@ -144,7 +144,10 @@ def _inspect_master(
 
 
 def _check_replica_counting(storage: RedisStorage, settings: Settings, server: str) -> Iterable[Finding]:
-    """Yield findings if acks=all may count the wrong replicas. They apply to all masters, and name `server`."""
+    """Yield findings if acks=all may count the wrong replicas.
+
+    The findings apply to all masters. `server` is only the one under whose address they are shown.
+    """
     if storage.is_redis_cluster and not storage.lists_unreachable and settings.replicas is None:
         yield Finding(
             "risk",
@@ -232,9 +235,10 @@ async def _inspect_replica(address: Address, storage: RedisStorage, settings: Se
 
 
 def _describe_replica_user(address: Address, storage: RedisStorage, sentence: str) -> Finding:
-    """Return the finding that the Redis user does not work on a replica: Redis does not copy users to replicas.
+    """Return the finding that the Redis user does not work on a replica, with `sentence` as its description.
 
-    It is only a note without a cluster, Sentinel or voters, because then there is no automatic failover.
+    This can happen because Redis does not copy users to replicas. It is a risk if a cluster, Sentinel or voters can
+    promote the replica automatically, and otherwise only a note.
     """
     has_failover = storage.cluster or storage.keeps_in_sync or storage.target.sentinel
     return Finding(
@@ -247,7 +251,7 @@ def _describe_replica_user(address: Address, storage: RedisStorage, sentence: st
 
 
 async def check_quorum(opened: Storage) -> list[Finding]:
-    """Check the voters, and the copies of each shard. They do not stop a worker."""
+    """Check the voters, and the copies of each shard. Even with `strict`, these findings do not stop a worker."""
     report = await opened.ask_voters(REPLICA_TIMEOUT_S)
     if report is None:
         return []
@@ -256,8 +260,8 @@ async def check_quorum(opened: Storage) -> list[Finding]:
     for shard in report.state.shards:
         names += shard.copies
     clocks = await asyncio.gather(*(_read_clock(name, access) for name in names))
-    copies = dict(zip(names, clocks, strict=True))
-    return [*check_voters(report), *check_copies(report.state, copies)]
+    clock_or_error_by_copy = dict(zip(names, clocks, strict=True))
+    return [*check_voters(report), *check_copies(report.state, clock_or_error_by_copy)]
 
 
 async def _read_clock(name: str, access: Access) -> float | str:
@@ -270,10 +274,10 @@ async def _read_clock(name: str, access: Access) -> float | str:
 
 
 async def check_memory(storage: Storage, settings: Settings, evictable: Mapping[str, int]) -> list[Finding]:
-    """Find masters and replicas that have little free memory, or no limit.
+    """Return findings about masters and replicas that have little free memory, or no memory limit.
 
-    They do not stop a worker, which can free memory. `evictable` has the bytes that each master can free by
-    evicting keys of other programs: these do not count as used.
+    These findings do not stop a worker, because a running worker can free memory by deleting old records. `evictable`
+    has the bytes that each master can free by evicting keys of other programs: these do not count as used.
     """
     redis = cast("RedisStorage", storage)
     replies = await _ask_masters(redis, "INFO", "memory")
@@ -282,7 +286,7 @@ async def check_memory(storage: Storage, settings: Settings, evictable: Mapping[
     for server, reply in replies.items():
         if not isinstance(reply, KafkaError):
             findings += _check_server_memory(server, reply, settings, evictable.get(server, 0), free_disk=free_disk)
-    evictable_max = max(evictable.values(), default=0)  # replicas are not measured
+    evictable_max = max(evictable.values(), default=0)  # replicas are not measured, so this is assumed for them
     replica_checks = []
     for master in redis.topology.masters:
         for replica in master.named_replicas:

@@ -33,12 +33,12 @@ REDBROKER_KEY = re.compile(rb"[\w.-]+:\{(meta|[gxsr]:.*|[\w.-]+:\d+)\}:[a-z].*|r
 DATABASE_WITH_EXPIRING_KEYS = re.compile(rb"^db(\d+):keys=(\d+),expires=([1-9]\d*)", re.M)
 FEW_KEYS = 100
 MANY_KEYS = 1_000
-MOST_KEYS = 30_000
+LARGEST_SAMPLE_KEYS = 30_000
 DATABASES_MAX = 16
 OUTLIERS = 2  # the largest keys of a sample stand only for themselves
 SAMPLE_S = 10.0
 BACKOFF_FACTOR = 4
-"""After a sample of `MOST_KEYS`, the next one waits so many times as long as it took."""
+"""After a sample of `LARGEST_SAMPLE_KEYS`, the next one waits so many times as long as it took."""
 NO_EXPIRY = -1
 KEY_IS_GONE = -2
 """These two are replies to TTL."""
@@ -54,7 +54,7 @@ async def check_shared(storage: RedisStorage) -> list[Finding]:
     """
     calls = storage.each_master("SCAN", 0, "COUNT", MANY_KEYS, fail_fast=True)
     fix = "give them another server"
-    if storage.service is None and not storage.cluster:  # the others have only database 0
+    if storage.service is None and not storage.cluster:  # services and clusters have only database 0
         fix += ", or another database (the number at the end of their URL)"
     replies = await asyncio.gather(*calls.values(), return_exceptions=True)
     findings = []
@@ -94,13 +94,17 @@ class Sample(NamedTuple):
         """
         quarter_bytes = self.key_count * self.mean_bytes / 4
         new_input_bytes = received_bytes - self.received_bytes
-        may_be_replaced = now > self.earliest_repeat_s and new_input_bytes > quarter_bytes > used_bytes / 200
+        is_significant = quarter_bytes > used_bytes / 200
+        may_be_replaced = now > self.earliest_repeat_s and new_input_bytes > quarter_bytes and is_significant
         has_similar_count = self.key_count / 2 < key_count < self.key_count * 2
         return now > self.expires_s or may_be_replaced or not has_similar_count
 
 
 class Evictable:
-    """Estimates what a `volatile-…` policy can free."""
+    """Estimates how much memory a master can free by evicting other programs' keys that have an expiry.
+
+    Redis evicts such keys if `maxmemory-policy` is one of the `volatile-…` policies.
+    """
 
     def __init__(self, storage: RedisStorage, topics: Topics, status: ClusterStatus, prefix: str) -> None:
         self._storage = storage
@@ -137,6 +141,7 @@ class Evictable:
                 dataset_bytes=dataset_bytes,
             )
             now = time.monotonic()
+            # The largest sample is expensive. The longer it took, the later it is repeated.
             backoff_s = (now - began_s) * BACKOFF_FACTOR if was_large_sample else 0.0
             sample = Sample(
                 mean_bytes=min(used_bytes, nbytes) / expiring_count,
@@ -158,10 +163,13 @@ class Evictable:
         used_bytes: int,
         dataset_bytes: int,
     ) -> tuple[float, bool]:
-        """Return the bytes of a master's keys with an expiry, and whether that took a sample of `MOST_KEYS`.
+        """Estimate the bytes of a master's keys with an expiry, from samples of growing size.
 
-        The samples grow until they explain a large part of the used memory. If keys cannot be measured, most memory
-        outside of partitions counts.
+        A small sample can miss a few large keys. So a larger one is taken while the estimate explains only a small part
+        of the used memory. If Redis does not allow measuring keys, most memory outside of partitions is assumed to be
+        theirs.
+
+        Returns the estimate, and whether it needed the largest sample, which is expensive.
         """
         nbytes = await self._sample_bytes(routing_key, keys_by_database, FEW_KEYS)
         if nbytes is not None and nbytes < used_bytes / 2:
@@ -176,8 +184,8 @@ class Evictable:
             return min(unexplained_bytes, expiring_count * UNMEASURED_BYTES_MAX), False
         if nbytes >= unexplained_bytes:
             return nbytes, False
-        # A few large keys may have the rest.
-        large_sample_bytes = await self._sample_bytes(routing_key, keys_by_database, MOST_KEYS)
+        # Memory remains that neither the partitions nor the sample explain. It may belong to a few large keys.
+        large_sample_bytes = await self._sample_bytes(routing_key, keys_by_database, LARGEST_SAMPLE_KEYS)
         return large_sample_bytes or nbytes, True
 
     async def _count_partition_bytes(self, server: str) -> int:
@@ -209,6 +217,7 @@ class Evictable:
             for database, key_count in keys_by_database.items():
                 access = replace(self._storage.target.access, database=database)
                 sizes, scanned_count = await self._scan_sizes(address, access, keys_max)
+                # Extrapolate to the keys that were not scanned, but not from the largest keys, which may be exceptions.
                 typical_bytes = sum(sorted(sizes)[:-OUTLIERS])
                 unscanned_per_scanned = max(0, key_count / max(1, scanned_count) - 1)
                 nbytes += sum(sizes) + typical_bytes * unscanned_per_scanned
@@ -245,6 +254,7 @@ async def _read_expiring_sizes(address: Address, access: Access, keys: list[byte
     replies = await ask(address, access, *commands, optional=len(commands))
     ttls = replies[::2]
     sizes = replies[1::2]
+    # If there is no size although no key has disappeared, Redis has refused the commands.
     if not any(sizes) and KEY_IS_GONE not in ttls:
         raise KafkaError(ErrorCode.CLUSTER_AUTHORIZATION_FAILED)
     return [size for ttl, size in zip(ttls, sizes, strict=True) if size and ttl != NO_EXPIRY]

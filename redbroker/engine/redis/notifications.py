@@ -83,7 +83,7 @@ class RedisNotifications(Notifications):
         """Let the waiters and listeners of a channel read again, because notifications may be missing."""
         channel.wake_all()
         for callback in channel.listeners:
-            callback(b"")
+            callback(b"")  # an empty message means that messages may have been missed
 
     # --- subscribing -----------------------------------------------------------------------------------------
 
@@ -117,13 +117,17 @@ class RedisNotifications(Notifications):
                 self._resubscribe(moved)
 
     def _renew_after_refresh(self, topology: Topology) -> None:
-        """Close the connections to masters whose address leads to another server now, so that they subscribe there.
+        """Renew the subscriptions that a failover may have broken. This is called each time the topology was read.
 
-        Behind the proxy of a service, a failover cannot be seen. There, all waiters read again after each refresh.
+        If a master's address leads to another server now, its connection is closed, so that its channels are subscribed
+        at the new server.
+
+        The proxy of a managed service can keep subscriptions open during a failover, so that nothing shows the
+        failover. There, all waiters read again after each refresh, in case notifications were lost.
         """
         for subscriber in list(self._subscribers.values()):
             subscriber.close_if_replaced(topology)
-        if self._storage.service:  # its proxy can keep subscriptions during a failover, which nothing shows
+        if self._storage.service:
             subscribed = [name for name, channel in self._channels.items() if channel.subscription_number]
             for name in subscribed:
                 self.handle_confirmed(name)
@@ -149,7 +153,7 @@ class RedisNotifications(Notifications):
     async def _subscribe_at(self, address: Address, names: list[bytes]) -> None:
         """Subscribe to channels at one master, and connect first if necessary.
 
-        After a failure they stay unsubscribed.
+        If connecting fails, the channels stay in `_unsubscribed`, so that the caller tries again.
         """
         subscriber = self._subscribers.get(address)
         if subscriber is None:

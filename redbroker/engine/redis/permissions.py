@@ -121,7 +121,10 @@ def script_commands() -> frozenset[str]:
 
 
 def format_acl_rules(prefix: str, *, worker: bool) -> str:
-    """Return the rules of `ACL SETUSER` for the Redis user of workers, or of apps. They keep the user's passwords."""
+    """Return the rules of `ACL SETUSER` for the Redis user of workers, or of apps.
+
+    Applying these rules to an existing user does not change its passwords.
+    """
     keys = f"~{prefix}:* ~{prefix}-security:*" if worker else f"~{prefix}:*"
     commands = sorted({*script_commands(), *COMMANDS, *CLUSTER, *OPTIONAL_COMMANDS})
     command_rules = " ".join(map(_format_rule, commands))
@@ -129,7 +132,10 @@ def format_acl_rules(prefix: str, *, worker: bool) -> str:
 
 
 def format_voter_rules() -> str:
-    """Return the rules of `ACL SETUSER` for the Redis user of voters. They keep the user's passwords."""
+    """Return the rules of `ACL SETUSER` for the Redis user of voters.
+
+    Applying these rules to an existing user does not change its passwords.
+    """
     commands_in_script = COMMAND_IN_SCRIPT.findall(script("name_copies").source.decode())
     commands = sorted({*VOTER_COMMANDS, *commands_in_script})
     command_rules = " ".join(map(_format_rule, commands))
@@ -145,9 +151,10 @@ def build_voter_check_requests() -> list[str]:
 
 
 def format_check_request(command: str, key: str) -> str:
-    """Return the argument of `PERMISSION_CHECK_SCRIPT` that asks whether a command may run.
+    """Return the argument of `PERMISSION_CHECK_SCRIPT` that asks Redis whether a command may run on `key`.
 
-    Each argument of the command is `key`.
+    It is the command, followed by `key` several times. The command is never run, so its arguments need not make sense.
+    But it must have some, because the check crashes certain versions of Redis otherwise.
     """
     return " ".join([command, *[key] * CHECK_ARGUMENTS])
 
@@ -181,7 +188,7 @@ async def check_permissions(opened: Storage, settings: Settings, *, thorough: bo
             **build_harmless_probes(key, thorough=thorough),
         }
         if replicas:
-            probes["WAIT"] = ("WAIT", 0, 1)
+            probes["WAIT"] = ("WAIT", 0, 1)  # for 0 replicas and at most 1 ms, so it returns at once
         return probes
 
     findings: list[Finding] = []
@@ -204,8 +211,8 @@ def _check_master(
 ) -> list[Finding]:
     """Judge one master by its replies to the probes, and update `config_access` of the storage.
 
-    Raises `StorageError` if the master cannot be used. `requests` are those that `PERMISSION_CHECK_SCRIPT` has got,
-    and `unneeded` are the commands that may be missing without a finding.
+    Raises `StorageError` if the master cannot be used. `requests` maps each argument that was passed to
+    `PERMISSION_CHECK_SCRIPT` to its command. `unneeded` are the commands that may be missing without a finding.
     """
     server_info = replies.pop("server", None)
     crdt_info = replies.pop("crdt", None)
@@ -231,13 +238,17 @@ def _check_master(
     if not storage.service:  # a service does without INFO in scripts
         if is_refusal(info_probe_reply):
             raise _build_info_error(server, str(info_probe_reply))
-        if info_probe_reply and isinstance(info_probe_reply, bytes):
+        if info_probe_reply and isinstance(info_probe_reply, bytes):  # the probe returns the problem, or b""
             raise _build_info_error(server, info_probe_reply.decode())
     return findings
 
 
 def _update_config_access(access: ConfigAccess, result: CheckResult, errors: Mapping[str, str]) -> None:
-    """Note what one master does not allow of CONFIG. `errors` are the refusals of the probes, by command."""
+    """Update `access` if one master does not allow CONFIG GET or CONFIG SET.
+
+    `result` is what Redis has reported about the user's permissions. `errors` has the error message of each command
+    that was tried and refused. A server on which CONFIG SET is unavailable to any user counts as a managed service.
+    """
     if CONFIG_SET in errors or CONFIG_SET in result.unknown:
         access.is_managed = True
     if CONFIG_GET in result.denied or CONFIG_GET in result.unknown:
@@ -268,9 +279,9 @@ def _check_missing_commands(
             message = f"Redis at {server} does not run {name} ({reason}), which RedBroker needs; fix: {fix}."
             raise StorageError(ErrorCode.UNSUPPORTED_VERSION, message)
         if name not in unneeded:
-            loses = COSTS_IF_MISSING.get(name, "what needs it fails, and a script can stop halfway")
+            consequence = COSTS_IF_MISSING.get(name, "what needs it fails, and a script can stop halfway")
             sentence = f"Redis does not run {name} ({reason})"
-            findings.append(Finding("note" if name in COSTS_IF_MISSING else "risk", server, sentence, loses, fix))
+            findings.append(Finding("note" if name in COSTS_IF_MISSING else "risk", server, sentence, consequence, fix))
     return findings
 
 
@@ -303,15 +314,17 @@ def build_check_requests(settings: Settings, *, cluster: bool, voters: bool) -> 
     if voters:
         requests["ROLE"] = "ROLE"
         requests[format_check_request("HMGET", copies_key().decode())] = COPY_LIST_RULE
+    # The script "0" with one key. This request is denied if the user may not access RedBroker's keys.
     requests[f"EVAL 0 1 {key}"] = ALL_KEYS
     return requests
 
 
 def find_missing_rules(denied: set[str], settings: Settings) -> list[str]:
-    """Return the ACL rules that a user lacks, if `PERMISSION_CHECK_SCRIPT` has reported these commands as denied.
+    """Return the ACL rules that a Redis user must get, so that the commands in `denied` are allowed.
 
-    CONFIG is not needed. If the keys or the channels are forbidden, many commands are denied because of that. Then
-    only this rule is named.
+    CONFIG GET and CONFIG SET are left out, because RedBroker works without them. If the user may not access RedBroker's
+    keys or channels, many commands are denied for that one reason. Then only the rule for the keys, or for the
+    channels, is returned.
     """
     if ALL_KEYS in denied:
         return [f"~{settings.key_prefix}:*"]

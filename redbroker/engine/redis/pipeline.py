@@ -67,7 +67,7 @@ class KnownMasters(Protocol):
         """Read the topology again soon."""
 
     def count_all_clients(self, reason: str) -> None:
-        """Count all replication clients as replicas from now on, because their names are unknown."""
+        """Count every replication client as a replica from now on, because replicas cannot be recognized."""
 
 
 class Router(Protocol):
@@ -111,8 +111,8 @@ class Pipeline(Owner):
         self._queue: deque[Command] = deque()
         self._connect_task: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._next_expiry_s = float("inf")
-        self._hangs_since_s: float | None = None
+        self._next_expiry_s = float("inf")  # the earliest retry deadline of a queued command
+        self._hangs_since_s: float | None = None  # None unless the node has been silent for too long
         self._closed_since_s = self._loop.time()
         self._fail_fast_s = min(self._timeout_s / 10, self._retry_s)
         # After a node has recovered from a hang: the longer timeout of reads, and until when it applies.
@@ -178,7 +178,10 @@ class Pipeline(Owner):
         return command
 
     def submit_asking(self, command: Command) -> None:
-        """Send ASKING and a command that another node has redirected with ASK."""
+        """Send a command that another node has redirected here with ASK, preceded by ASKING as Redis requires.
+
+        If there is no connection yet, start to connect, and retry the command after a short delay.
+        """
         if self.send_control("ASKING") is None:
             self.connect()
             self._router.routes.retry(self, command, RECONNECT_FIRST_S)
@@ -225,7 +228,11 @@ class Pipeline(Owner):
         self._next_expiry_s = min(self._next_expiry_s, command.retry_until_s)
 
     def _should_fail_fast(self, command: Command) -> bool:
-        """Return whether a command fails early if its node is down. With one master, no other reads wait for it."""
+        """Return whether a command should fail early if this node is down.
+
+        That is so for a read that goes to several masters at once, because it would delay the results of the others.
+        With a single master there are no others, so the read waits like any command.
+        """
         return isinstance(command, FailFastCommand) and self._router.masters.are_several
 
     def lost(self, connection: Connection, error: Exception) -> None:
@@ -236,6 +243,7 @@ class Pipeline(Owner):
         self._check_recovery(connection)
         self.connection = None
         self.error = error
+        # A node that hung has been unavailable since its silence began.
         self._closed_since_s = self._loop.time() if self._hangs_since_s is None else self._hangs_since_s
         if not self.retired:
             self._router.stats.lost += 1
@@ -342,7 +350,10 @@ class Pipeline(Owner):
 
     @property
     def _is_starting(self) -> bool:
-        """Whether commands wait for the attempt to connect, also after their retries have ended."""
+        """Whether queued commands keep waiting for the first connection although their retry deadline has passed.
+
+        It is always False here. `AckedPipeline` overrides it.
+        """
         return False
 
     def _fail_unreachable(self, command: Command) -> None:
@@ -356,13 +367,14 @@ class Pipeline(Owner):
         return bool(self._queue or (self.connection is not None and self.connection.pending))
 
     def _expire_pending(self, connection: Connection, now: float) -> None:
-        """Fail the commands that have timed out, and react to a node that sends nothing.
+        """Fail the sent commands that have timed out, and react if the node sends nothing.
 
-        After a tenth of `storage_timeout_ms` of silence, reads from several masters fail and the topology is read
-        again. After all of it, the connection is closed. That of a retired node is closed earlier, or when nothing is
-        pending.
+        After a tenth of `storage_timeout_ms` of silence, reads that go to several masters fail, and the topology is
+        read again. After the whole timeout, the connection is closed. If the node is no longer a master (`retired`),
+        its connection is closed after that tenth already, or as soon as no command is pending.
         """
         self._check_recovery(connection)
+        # This includes commands that would time out before the next check. `pending` has the oldest command first.
         expired_if_created_by_s = now - self._timeout_s + CHECK_S
         for command in connection.pending:
             if command.created_s > expired_if_created_by_s:
@@ -393,7 +405,11 @@ class Pipeline(Owner):
         return self._slow_node_timeout_s if self._loop.time() < self._slow_node_until_s else self._timeout_s / 10
 
     def _fail_reads(self, connection: Connection, silent_since_s: float) -> None:
-        """Fail every `FailFastCommand` until the node replies. Late replies are dropped."""
+        """Mark the node as hanging, and fail its reads that must not delay other masters (`FailFastCommand`s).
+
+        New reads of this kind fail at once, too, until the node replies again. Late replies to failed reads are
+        dropped.
+        """
         self._hangs_since_s = silent_since_s
         self.submit = self._submit_while_hanging
         for command in connection.pending:
@@ -413,7 +429,11 @@ class Pipeline(Owner):
         command.fail(ErrorCode.REQUEST_TIMED_OUT, f"Redis {self.address} does not reply.")
 
     def _check_recovery(self, connection: Connection) -> None:
-        """If the node has replied again, accept reads again, with a longer timeout for a while."""
+        """If a node that hung has replied again, stop failing its reads.
+
+        Such a node is slow, and its next reads would each fail just before their reply. So for the next
+        `storage_timeout_ms`, reads wait for it twice as long as it was silent.
+        """
         if self._hangs_since_s is not None and connection.last_reply_s > self._hangs_since_s:
             self._slow_node_timeout_s = 2 * (connection.last_reply_s - self._hangs_since_s)
             self._slow_node_until_s = self._loop.time() + self._timeout_s

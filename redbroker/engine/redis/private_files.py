@@ -14,10 +14,10 @@ SERVER_FILES = ("appendonlydir", "appendonlydir/*", "valkey.log", "temp-*.aof", 
 
 
 def restrict_files(folder: Path) -> int:
-    """Let only this user read the server's files. Returns the umask for new ones.
+    """Remove the permissions of other users from the server's files, and return the umask for its new files.
 
     If the folder is shared with a group on purpose, for example for backups, the group keeps its permissions. The
-    folder itself can contain files of the user, so it stays as it is.
+    permissions of the folder itself are not changed, because it can contain other files of the user.
     """
     forbidden_bits = 0o007 if _is_shared(folder) else 0o077
     for pattern in SERVER_FILES:
@@ -26,14 +26,14 @@ def restrict_files(folder: Path) -> int:
                 mode = stat.S_IMODE(file.stat().st_mode)
                 if mode & forbidden_bits:
                     file.chmod(mode & ~forbidden_bits)
-    return forbidden_bits | 0o022
+    return forbidden_bits | 0o022  # even in a shared folder, the group may not write to new files
 
 
 def _is_shared(folder: Path) -> bool:
     """Return whether the folder is shared with its group on purpose.
 
-    The group must be able to read it, and not only because of a umask, which treats all other users alike. Signs of a
-    purpose are an access control list, the setgid bit, or that others have no permissions.
+    It is not enough that the group can read the folder, because the usual umask lets all users do that. There must also
+    be a sign of intent: an access control list, the setgid bit, or that users outside the group have no permissions.
     """
     mode = folder.stat().st_mode
     if not mode & stat.S_IRGRP:

@@ -52,7 +52,7 @@ def build_harmless_probes(key: bytes, *, thorough: bool) -> Probes:
     for name in ("XRANGE", "ZRANGE", "ZCOUNT"):
         probes[name] = (name, key, 0, 0)
     if thorough:
-        topic_key = key.replace(b"{", b"{t")
+        topic_key = key.replace(b"{", b"{t")  # another hash tag than that of the metadata, as the keys of topics have
         probes |= {
             "MEMORY USAGE": ("MEMORY", "USAGE", key),
             "SCAN": ("SCAN", 0, "COUNT", 1),
@@ -87,7 +87,10 @@ async def probe_masters(storage: RedisStorage, build_probes: Callable[[bytes], P
 
 
 def is_refusal(reply: Any) -> bool:
-    """Return whether a reply means that the command never runs there, unlike a full server or a failover."""
+    """Return whether a reply shows that the server never runs this command: it is forbidden, renamed or unknown.
+
+    Other error replies do not count, such as those of a full server, of a failover, or about missing arguments.
+    """
     if not isinstance(reply, hiredis.ReplyError):
         return False
     error_message = str(reply)

@@ -144,9 +144,10 @@ def check_voters(report: QuorumReport) -> Iterable[Finding]:
 
 
 def check_copies(state: QuorumState, copies: Mapping[str, float | str]) -> Iterable[Finding]:
-    """Check the copies of each shard.
+    """Yield findings about the copies of each shard, and about copies whose clocks differ from the others.
 
-    `copies`: how many seconds the clock of each is ahead of this machine's, or the reason if it does not respond.
+    `copies` has a value for the address of each copy. If the copy responds, that is a number: how many seconds its
+    clock is ahead of this machine's. Otherwise it is a string with the reason.
     """
     if state.elections_by_redis:
         yield Finding(
@@ -200,20 +201,22 @@ def _check_shard(name: str, shard: Shard, copies_min: int, copies: Mapping[str, 
         if isinstance(clock_or_error, str):
             cause = f"it does not respond: {clock_or_error}"
             fix = "start it"
-        loses = (
+        consequence = (
             f"acks=all continues while {spare_count} more fail"
             if spare_count > 0
             else "acks=all stops if another copy fails"
         )
-        yield Finding("note", copy, f"this copy of {name} is not in sync ({cause})", loses, fix)
+        yield Finding("note", copy, f"this copy of {name} is not in sync ({cause})", consequence, fix)
     if len(shard.copies) < RECOMMENDED_COPIES:
-        loses = "if one fails, acks=all stops" if len(shard.copies) <= copies_min else "if one fails, no other is left"
+        consequence = (
+            "if one fails, acks=all stops" if len(shard.copies) <= copies_min else "if one fails, no other is left"
+        )
         yield Finding(
             "note",
             name,
             f"it has {len(shard.copies)} copies",
-            loses,
-            f"redbroker cluster add-copy {name.partition(' ')[2]} HOST:PORT",
+            consequence,
+            f"redbroker cluster add-copy {name.partition(' ')[2]} HOST:PORT",  # `name` is "shard <index>"
         )
     hosts = {parse_address(copy).host for copy in shard.copies}
     if len(hosts) == 1 and len(shard.copies) > 1:

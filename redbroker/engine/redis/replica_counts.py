@@ -65,7 +65,11 @@ class ReplicaCounts:
 
     @property
     def _is_storing(self) -> bool:
-        """Whether Redis stores the count, because the servers report only connected replicas."""
+        """Whether the highest replica count is stored in Redis.
+
+        That is needed if the servers report only connected replicas. Otherwise a process that starts while a replica is
+        down would not know that acks=all must wait for it.
+        """
         return self._is_counting and not (self._storage.cluster and self._storage.lists_unreachable)
 
     async def start(self) -> None:
@@ -77,14 +81,16 @@ class ReplicaCounts:
         if self._is_counting:
             self.count(self._storage.topology)
             self._storage.masters.on_refresh(self.count)
-        self._missing = self._find_missing(self._storage.topology)  # `inspection.py` reports these
+        self._missing = self._find_missing(
+            self._storage.topology
+        )  # not logged: `inspection.py` reports them at the start
         self._storage.masters.on_refresh(self._log_missing)
 
     async def run(self) -> None:
-        """Count again every `metadata_refresh_ms`. Never returns.
+        """Count the replicas again every `metadata_refresh_ms`. Never returns.
 
-        Only in a Redis Cluster does the interval grow with the number of workers. Elsewhere, nothing else may show that
-        a master was replaced.
+        In a Redis Cluster the interval grows with the number of workers, to limit the load. Without a cluster it stays
+        short, because this refresh may be the only way to notice that a master was replaced.
         """
         while True:
             multiplier = self.interval_multiplier() if self._storage.cluster else 1
@@ -100,9 +106,10 @@ class ReplicaCounts:
                 log.debug("The replicas could not be counted: %s", error)
 
     async def watch(self) -> None:
-        """Ask Sentinel while the master lacks replicas, and once more when they are back. Never returns.
+        """Refresh the topology from Sentinel while the master lacks replicas, and once more after that. Never returns.
 
-        After `SENTINEL FAILOVER`, the old master runs for ten more seconds. A process that only reads gets no error.
+        Missing replicas can be the sign of a failover. After `SENTINEL FAILOVER`, the old master keeps running for ten
+        more seconds, and a process that only reads from it gets no error that would show the change.
         """
         lacked_replicas = False
         while True:
@@ -117,9 +124,11 @@ class ReplicaCounts:
                 lacked_replicas = lacks_replicas
 
     def count(self, topology: Topology) -> None:
-        """Raise the count of each master to what a new topology shows, and pass the counts to `durability`.
+        """Raise the replica count of each master to what a new topology shows, and pass the counts to `durability`.
 
-        Unverified replicas are added on top each time, and are not remembered.
+        A count never falls, because a replica that is missing now may still be promoted later. The exception are
+        unverified replicas: replication clients that this process cannot reach to ask what they are. They are added to
+        the count only while they are connected.
         """
         self._update_recognized(topology)
         count_min = self._stored_count
@@ -148,9 +157,10 @@ class ReplicaCounts:
         self._recognized = recognized
 
     def _count_replicas(self, master: Master) -> int:
-        """Return the most verified replicas that a master has had.
+        """Return the highest number of confirmed replicas that a master has had, now or earlier.
 
-        At the first look at a master, all of them count. Later, one that still loads its first copy does not.
+        When a master is seen for the first time, all its confirmed replicas count. Later, a new replica counts only
+        after it has loaded its first copy of the data, because acks=all would fail until then.
         """
         verified_count = master.replicas - self._count_unverified(master)
         previous_count = self._count_by_node.get(master.node_ids[0])
@@ -188,9 +198,10 @@ class ReplicaCounts:
         return sum(replica.unverified and replica.names not in self._recognized for replica in master.named_replicas)
 
     def _find_smallest_count(self, topology: Topology) -> int:
-        """Return the smallest replica count, after adding each dead master as a replica where there are fewest.
+        """Return the replica count of the master that has the fewest, assuming that dead masters return as replicas.
 
-        A lost master may return as a replica of any other.
+        A dead master may return as a replica of any other master. So each is added to the master that has the fewest
+        replicas at that point.
         """
         counts = sorted(master.replicas - self._count_unverified(master) for master in topology.masters)
         for _ in topology.dead_masters:

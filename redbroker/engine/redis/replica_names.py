@@ -17,8 +17,12 @@ if TYPE_CHECKING:
 
 
 async def check_replica_names(storage: RedisStorage) -> None:
-    """Let acks=all count all replication clients if a master lists a connected replica under another address."""
-    if storage.masters.unnamed_reason:
+    """Check that masters list their replicas under the addresses that the cluster reports for them.
+
+    acks=all recognizes replicas by these addresses, which can differ behind NAT. If a replica says that it is
+    connected, but its master does not list it, acks=all counts every replication client as a replica from now on.
+    """
+    if storage.masters.unnamed_reason:  # every client counts already
         return
     unlisted = list(await _find_unlisted_replicas(storage))
     if not unlisted:

@@ -46,7 +46,7 @@ class Replica(NamedTuple):
 
 def names_of(hosts: Iterable[str], ports: Iterable[int]) -> Names:
     """Return all names under which a master can list a server: each known host with each port that is not 0."""
-    known_hosts = sorted(set(hosts) - {"", "?"})
+    known_hosts = sorted(set(hosts) - {"", "?"})  # Redis reports an unknown host in these two ways
     known_ports = sorted(set(ports) - {0})
     return tuple((host.encode(), b"%d" % port) for host, port in product(known_hosts, known_ports))
 

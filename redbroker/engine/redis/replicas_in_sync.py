@@ -43,7 +43,11 @@ class FormerMember(NamedTuple):
 
 
 class ReplicasInSync:
-    """Decides which replicas a write must wait for. `refresh` reads the topology again."""
+    """Tracks which replicas of one master are in sync (`members`), so that writes wait for all of them.
+
+    A replica that stops acknowledging is removed after a grace period, and added again when it has caught up. `refresh`
+    is a function that makes the storage read the topology again.
+    """
 
     def __init__(self, access: Access, refresh: Callable[[], None]) -> None:
         self.members: dict[Names, Address] = {}
@@ -62,10 +66,11 @@ class ReplicasInSync:
         self._loop = asyncio.get_running_loop()
 
     def use_listed(self, replicas: Iterable[Replica]) -> None:
-        """Add the replicas that a new topology lists, and start to check the members that it lacks.
+        """Update the set of in-sync replicas (`members`) from the replicas that a new topology lists.
 
-        A former member joins again only after a delay, which is long if it loads or does not reply. A new replica that
-        seems to load joins at once: it may be in sync before the next topology. If it is not, it leaves again.
+        A new replica joins at once, even if it seems to be loading its data, because it may be in sync before the next
+        topology. If it is not, it is removed again. A replica that was removed earlier joins only after a delay, which
+        is long if it is loading or does not reply. A member that the topology lacks is checked in the background.
         """
         now = self._loop.time()
         for names in self._former.keys() - self.members.keys():
@@ -85,9 +90,11 @@ class ReplicasInSync:
         self._start_checks(self.members.keys() - running)
 
     def add_caught_up(self, clients: Sequence[Sequence[bytes]]) -> None:
-        """Let each former member join again that has all that another replica had at most `SLOW_S` ago.
+        """Add each replica that was removed from the in-sync set (`members`) again, if it has caught up.
 
-        Call it after each WAIT, with the clients that ROLE has listed.
+        Under load, a replica is always a little behind. So it is enough if it has reached the offset that the most
+        advanced replica had a moment ago, at most `SLOW_S`. Call this after each WAIT, with the clients that ROLE has
+        listed.
         """
         if not (self._former and clients):
             return
@@ -106,10 +113,13 @@ class ReplicasInSync:
                 self.members[names] = self._former.pop(names).address
 
     def add_after_silence(self, clients: Sequence[Sequence[bytes]]) -> None:
-        """Let former members join again if replicas acknowledge new writes after a silence of more than `SLOW_S`.
+        """Add removed replicas to the in-sync set (`members`) again, if writes resume after more than `SLOW_S`.
 
-        The master may have been isolated meanwhile, and one of them promoted. They leave again after their check. Those
-        that were masters when they left stay out. Call it after each WAIT, with the clients that ROLE has listed.
+        During that silence the master may have been isolated, and a removed replica promoted. Adding it makes the next
+        write wait for it, and check whether it is a master now. If it is only missing, it is removed again. Replicas
+        that were masters already when they were removed stay out.
+
+        Call this after each WAIT, with the clients that ROLE has listed.
         """
         if not (self._former and clients):
             return
@@ -124,22 +134,26 @@ class ReplicasInSync:
         self._last_progress_s = now
 
     def have_acked(self, clients: Sequence[Sequence[bytes]], wait_count: int) -> bool:
-        """Return whether all members are among the `wait_count` clients that WAIT has counted.
+        """Return whether all in-sync replicas are among the `wait_count` clients that WAIT has counted.
 
-        Each member that is not is checked in the background, and leaves if it stays missing.
+        Each one that is not is checked in the background, and removed from the in-sync set if it stays missing.
         """
         self._missing = {names for names in self.members if not count_acked(clients, wait_count, (names,))}
         self._start_checks(self._missing)
         return not self._missing
 
     def _start_checks(self, missing: set[Names]) -> None:
-        """Mark members as missing, and start a check for each that has none."""
+        """Mark these in-sync replicas as missing, and start a background check for each that has none running."""
         self._missing |= missing
         for names in missing - self.check_tasks.keys():
             self.check_tasks[names] = self._loop.create_task(self._remove_if_still_missing(names))
 
     async def _remove_if_still_missing(self, names: Names) -> None:
-        """Ask a missing member again and again what it is, until it is back or its grace period ends and it leaves."""
+        """Poll an in-sync replica that is missing, until it acknowledges again or its grace period ends.
+
+        At the end of the grace period, remove it from the in-sync set. The length of this period depends on the
+        replica's state, and is longer than `SLOW_S` only if it has become a master.
+        """
         began_s = self._loop.time()
         grace_s = 0.0
         while names in self._missing:
@@ -152,7 +166,10 @@ class ReplicasInSync:
         del self.check_tasks[names]
 
     def _remove(self, names: Names, *, was_promoted: bool) -> None:
-        """Let a missing member leave, so that writes continue without it."""
+        """Remove a missing replica from the in-sync set, so that writes continue without it.
+
+        `was_promoted` means that it has replied that it is a master now.
+        """
         now = self._loop.time()
         self._last_progress_s = now
         self._recent_offset_s = -math.inf
@@ -163,7 +180,7 @@ class ReplicasInSync:
         self._missing.remove(names)
 
     async def _find_grace_s(self, address: Address, previous_grace_s: float) -> float:
-        """Ask a missing member what it is, and return how long writes should wait for it in all.
+        """Ask a missing replica for its state, and return its grace period: how long writes should wait for it.
 
         That is 0 if it is down or disconnected from its master, `SLOW_S` for a connected replica, and `PROMOTED_S` for
         a master. If it does not reply, the previous grace period is not shortened.

@@ -54,7 +54,9 @@ def translate(error_message: str) -> tuple[ErrorCode, str]:
     kafka_code = CODES.get(redis_code, ErrorCode.UNKNOWN_SERVER_ERROR)
     if redis_code in CODES:  # servers append ", script: <sha>, on @user_script:<line>."
         error_message = error_message.partition(" script: ")[0].rstrip(", ")
-    if redis_code in ErrorCode.__members__ or redis_code == TOO_OLD:
+    if (
+        redis_code in ErrorCode.__members__ or redis_code == TOO_OLD
+    ):  # one of our scripts has returned "<code> <message>"
         return kafka_code, error_message.partition(" ")[2]
     if redis_code == "NOPERM" or error_message.startswith(SCRIPT_STOPPED):
         return (
@@ -62,9 +64,9 @@ def translate(error_message: str) -> tuple[ErrorCode, str]:
             f"The Redis user may not {_describe_forbidden_action(error_message)}. {ACL_FIX}",
         )
     if redis_code in ("NOAUTH", "WRONGPASS"):
-        sentence = "Redis rejected the login: check storage_url, storage_username and storage_password_file."
-        return ErrorCode.CLUSTER_AUTHORIZATION_FAILED, sentence
-    error_message = error_message.partition(", with args beginning with")[0]  # they can be records or passwords
+        login_message = "Redis rejected the login: check storage_url, storage_username and storage_password_file."
+        return ErrorCode.CLUSTER_AUTHORIZATION_FAILED, login_message
+    error_message = error_message.partition(", with args beginning with")[0]  # arguments can be secret
     return kafka_code, f"Redis returned an error: {error_message}"
 
 

@@ -22,7 +22,11 @@ Payload = bytes | list[Segment]
 
 
 def encode(arguments: Iterable[Argument], prefix: bytes = b"") -> Payload:
-    """Encode a command. `prefix`: its array header and first arguments, if they are encoded already."""
+    """Encode a command in RESP. Return bytes, or a list of segments if it has large arguments, which are not copied.
+
+    `prefix` is the beginning of the command if that is encoded already: the array header and the first arguments.
+    `arguments` are then only the remaining ones.
+    """
     parts: list[Segment] = [prefix]
     has_large_argument = False
     for argument in arguments:  # it runs for every argument of every command, so it calls no helpers
@@ -60,7 +64,10 @@ def join_small(parts: Sequence[Segment]) -> list[Segment]:
 
 
 class ScriptPrefix:
-    """The start of a script call, from EVALSHA to the last key. It is encoded once per script, keys and arity."""
+    """The encoded beginning of a script call, from EVALSHA to the last key.
+
+    It is the same for all calls with the same script, keys and number of arguments, so it is encoded only once.
+    """
 
     __slots__ = ("evalsha", "keys", "length", "script", "slot")
 
@@ -69,6 +76,7 @@ class ScriptPrefix:
         self.keys = keys
         self.slot = slot
         self.length = 3 + len(keys) + argument_count  # 3: the command, the hash, and the number of keys
+        # A script without a source is a Redis function, and `sha` is its name.
         self.evalsha = self._encode(b"EVALSHA" if script.source else b"FCALL", script.sha)
 
     def _encode(self, command: bytes, sha_or_source: bytes) -> bytes:

@@ -104,7 +104,11 @@ class RedisStorage:
         await asyncio.wait(connect_tasks, timeout=OTHER_MASTERS_S)
 
     def _detect_service(self) -> None:
-        """Switch to the functions of `service/` if a master has replied at its login that scripts cannot run INFO."""
+        """Detect a managed service that forbids INFO in scripts, and switch to Redis functions that do without it.
+
+        Each connection has sent `INFO_PROBE` with its login. The reply is empty if scripts can run INFO, and otherwise
+        the reason why they cannot.
+        """
         self._router.sends_info_probe = False
         for _, connection in self.masters.list_connections():
             problem = connection.first_replies[-1]  # the reply to `INFO_PROBE`
@@ -135,7 +139,10 @@ class RedisStorage:
 
     @property
     def source(self) -> ReplicaSource:
-        """What the number of replicas is based on."""
+        """Where the number of replicas comes from.
+
+        It is "seen" if the servers list only connected replicas. Then the highest number that was ever seen counts.
+        """
         if not self.lists_unreachable:
             return "seen"
         if self.keeps_in_sync:
@@ -166,7 +173,7 @@ class RedisStorage:
     def replication_clients(self, server: str, info: bytes) -> tuple[list[Address], list[Address]]:
         """Split the replication clients in a master's INFO reply into its replicas and the others.
 
-        A service hides the addresses of its replicas, so these are empty.
+        A managed service hides the addresses of its replicas. Each of them is then returned as an empty address.
         """
         if self.service:
             return [Address("", 0)] * self.service.replicas.get(server, 0), []
@@ -177,6 +184,7 @@ class RedisStorage:
         others: list[Address] = []
         for host, port in parse_replication_clients(info):
             address = Address(host.decode(), int(port))
+            # `unnamed_reason` is set if replicas cannot be recognized by address. Then every client counts as one.
             if self.masters.unnamed_reason or (host, port) in replica_names:
                 replicas.append(address)
             else:
@@ -205,7 +213,8 @@ class RedisStorage:
         """
         keys: dict[Pipeline, bytes] = {}
         master_count = len(self.slots())
-        for attempt in range(16 * SLOTS):  # these tags reach every slot
+        # Try hash tags until each master has a key. So many different tags reach every slot.
+        for attempt in range(16 * SLOTS):
             hash_tag = str(attempt) if attempt else "meta"
             key = f"{self.settings.key_prefix}:{{{hash_tag}}}:probe".encode()
             slot = key_slot(key) if self.cluster else 0
@@ -253,7 +262,7 @@ class RedisStorage:
         command.created_s = loop.time()
         if once:
             command.once = True
-        route = self._routes.refusal or self._routes.direct[slot]
+        route = self._routes.refusal or self._routes.direct[slot]  # a refusal is set if this version is too old
         route.submit(command)
         return command
 
@@ -292,7 +301,7 @@ class RedisStorage:
         command.waits = replicas > 0 or self.keeps_in_sync
         command.deadline_s = command.created_s + timeout_ms / 1000
         routes = self._routes.acked if command.waits else self._routes.direct
-        route = self._routes.refusal or routes[command.slot]
+        route = self._routes.refusal or routes[command.slot]  # a refusal is set if this version is too old
         route.submit(command)
         return command
 
@@ -326,7 +335,7 @@ class RedisStorage:
         command.slot = slot
         command.created_s = self._loop.time()
         command.prefix = None
-        route = self._routes.refusal or self._routes.direct[slot]
+        route = self._routes.refusal or self._routes.direct[slot]  # a refusal is set if this version is too old
         route.submit(command)
         return command
 

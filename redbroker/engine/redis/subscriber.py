@@ -65,10 +65,13 @@ class MessageConnection(Connection):
             self.abort(ConnectionError(f"not a Redis reply: {error}"))
 
     def _ping_if_idle(self) -> None:
-        """Do nothing. The subscriber sends its own PING: here, a message would be taken for the reply."""
+        """Do nothing, because the subscriber sends its own PING.
+
+        The inherited method would wait for a reply, and could mistake a message of a channel for that reply.
+        """
 
     def write(self, *commands: Iterable[bytes]) -> None:
-        """Send commands whose replies are messages."""
+        """Send commands without waiting for replies. The replies go to the subscriber, like messages."""
         self._transport.write(b"".join(_encode_to_bytes(arguments) for arguments in commands))
 
 
@@ -125,7 +128,7 @@ class Subscriber(Owner):
     def handle_reply(self, reply: Any) -> None:
         """Handle a message, the reply to a subscription request, or the end of a subscription whose slot has moved."""
         if isinstance(reply, hiredis.ReplyError):
-            if self._unconfirmed:
+            if self._unconfirmed:  # replies arrive in order, so the error belongs to the oldest request
                 command, channel = self._unconfirmed.popleft()
                 if command == b"ssubscribe":
                     self._drop(channel, str(reply))
@@ -155,8 +158,8 @@ class Subscriber(Owner):
     def _ping(self) -> None:
         """Send PING and schedule the next one, or close the connection if the node has sent nothing for too long.
 
-        With many workers, the first part of a silence is tolerated: it causes no PING, and does not count for the
-        timeout.
+        In a cluster with many workers, the interval multiplier is above 1, and PING is sent less often to spare Redis.
+        The node may then be silent for `tolerated_s` before a PING is sent, and before the timeout begins.
         """
         connection = self._connection
         if connection is None:

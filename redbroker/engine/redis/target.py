@@ -57,9 +57,9 @@ class Access:
     setting: str = "storage_password_file"
     """The name of the setting that contains `password_file`."""
     credentials: Credentials | None = None
-    """Returns the login instead, and it can expire."""
+    """The credential provider, if there is one. It supplies the login instead of `password` or `password_file`."""
     optional: bool = False
-    """The user has given no password: this one was found, and the server may have none."""
+    """Whether the password was not configured, but taken from a local cluster. The server may then need none."""
 
     @property
     def source(self) -> str:
@@ -104,7 +104,10 @@ class Access:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A parsed `storage_url`. `sentinel`: the name of the master, if the seeds are Sentinels."""
+    """A parsed `storage_url`: the servers to contact first (`seeds`), and how to log in at Redis (`access`).
+
+    If the seeds are Sentinels, `sentinel` is the name under which they know the master. Otherwise it is empty.
+    """
 
     seeds: tuple[Address, ...]
     access: Access
@@ -200,7 +203,10 @@ def _split_url(url: str) -> UrlParts:
 
 
 def _build_tls(parts: UrlParts, settings: Settings) -> StorageTls | None:
-    """Return the TLS settings, or None if the URL asks for no TLS. Then an option `ssl_*` raises `StorageError`."""
+    """Return the TLS settings, or None if the URL asks for no TLS.
+
+    Raises `StorageError` if a URL without TLS has an option `ssl_*`.
+    """
     tls_options = {name: value for name, value in parts.options.items() if name.startswith("ssl_")}
     if uses_tls(parts.url):
         hosts = [address.host for address in _parse_hosts(parts, REDIS_PORT)]
@@ -214,7 +220,10 @@ def _build_tls(parts: UrlParts, settings: Settings) -> StorageTls | None:
 
 
 def _take_master_name(parts: UrlParts) -> tuple[str, list[str]]:
-    """Return the name under which Sentinel knows the master, and the rest of the path. Without Sentinel it is empty."""
+    """Return the name under which Sentinel knows the master, and the remaining segments of the URL's path.
+
+    The name is empty if the URL is not for Sentinel.
+    """
     if parts.scheme == "sentinel":  # the form of Celery
         master_name = parts.options.get("master_name", "")
         if not master_name:
@@ -251,7 +260,8 @@ def _build_access(parts: UrlParts, path: list[str], tls: StorageTls | None, sett
 def _build_voters_target(parts: UrlParts, access: Access, settings: Settings, *, find_password: bool) -> Target:
     """Return the target for a URL that names voters. `access` is that of the Redis servers.
 
-    With `find_password`, and if neither login nor TLS is configured, both get the password of a local cluster.
+    With `find_password`, and if neither a login nor TLS is configured, the Redis servers and the voters are accessed
+    with the password of the cluster that `redbroker dev` runs on this machine, if there is one.
     """
     if access.database:
         raise build_url_error(

@@ -32,7 +32,7 @@ RISK = "another server may pretend to be Redis, and receive records and the pass
 
 def suggest_tls_fix(error: Exception) -> str:
     """Return which setting to change after a failed TLS handshake, as the end of a sentence; or an empty string."""
-    if isinstance(error, ConnectionResetError):  # only without TLS
+    if isinstance(error, ConnectionResetError):  # with TLS, `open_connection` raises TimeoutError instead
         return "; if Redis uses TLS, storage_url must begin with rediss"
     if isinstance(error, ssl.SSLCertVerificationError):
         if error.verify_code not in UNKNOWN_SIGNERS:
@@ -58,7 +58,7 @@ class StorageTls:
         self._options = options or {}
         self.weakened_by: set[str] = set()
         """The options of the URL with which more servers are accepted than by default."""
-        self._last_valid_name: tuple[str, ...] = ()  # that of another server's certificate; at most one
+        self._last_valid_name: tuple[str, ...] = ()  # empty, or the name that last matched a certificate
         self._ca = self._choose_file("ssl_ca_certs", "storage_tls_ca_file", settings.storage_tls_ca_file)
         self._cert = self._choose_file("ssl_certfile", "storage_tls_cert_file", settings.storage_tls_cert_file)
         self._key = self._choose_file("ssl_keyfile", "storage_tls_key_file", settings.storage_tls_key_file)
@@ -79,14 +79,18 @@ class StorageTls:
         return self._context
 
     def list_valid_names(self, host: str) -> list[str]:
-        """Return the names for which the certificate of `host` may be valid, the most likely one first."""
+        """Return the names for which the certificate of `host` may be valid, the most likely one first.
+
+        Clusters and Sentinels can report IP addresses, while the certificates have only names. So for a host that is
+        not in `storage_url`, the hosts of `storage_url` are accepted, too.
+        """
         if host in self._url_hosts:
             return [host]
         names = (*self._last_valid_name, host, *self._url_hosts)
         return list(dict.fromkeys(names))  # without duplicates
 
     def remember_valid_name(self, host: str, name: str) -> None:
-        """Note that the certificate of `host` is valid for `name`. Those of other servers probably are, too."""
+        """Note that the certificate of `host` is valid for `name`. Other servers are checked for this name first."""
         if host not in self._url_hosts:
             self._last_valid_name = (name,)
 
@@ -162,5 +166,5 @@ def _apply_option(context: ssl.SSLContext, option: str, value: str) -> bool:
         case "ssl_ca_data":
             context.load_verify_locations(cadata=value)
             return False
-        case _:  # there is no check for revoked certificates
+        case _:  # OCSP options ask to check for revoked certificates. That is not supported, so TLS is weaker.
             return "ocsp" in option and value.lower() not in FALSE_VALUES

@@ -54,7 +54,10 @@ class Topology:
 
     @property
     def follows_address(self) -> bool:
-        """Whether only the address shows which server is the master: neither a cluster, Sentinel nor voters do."""
+        """Whether the master was found only by its address, without a cluster, Sentinel or voters.
+
+        Only such a topology has a `replication_id`.
+        """
         return bool(self.replication_id)
 
     def is_older_than(self, other: Topology) -> bool:
@@ -71,7 +74,10 @@ class Topology:
         return bool(server_ids and self.server_ids) and server_ids.isdisjoint(self.server_ids)
 
     def copies_key(self, master: Address) -> bytes:
-        """Return the key of a master's copy list. Only call it if there are voters."""
+        """Return the key of the hash in which the voters name the replicas that must have a master's writes.
+
+        In a Redis Cluster, this key is in the master's first slot. Call this only if there are voters.
+        """
         assert self.quorum is not None
         if not self.quorum.redis_cluster:
             return copies_key()
@@ -174,7 +180,7 @@ def read_cluster_shards(reply: Sequence[Any]) -> Shards:
             ports = [node.get(b"port", 0), node.get(b"tls-port", 0)]
             names[node[b"id"].decode()] = names_of(hosts, ports)
         if shard[b"slots"]:
-            shards.append(tuple(health))
+            shards.append(tuple(health))  # the ids of its nodes
             loading.update(node for node, state in health.items() if state == b"loading")
         else:
             dead_masters += [node for node, state in health.items() if state == b"fail"]
@@ -200,11 +206,12 @@ def read_cluster_nodes(reply: bytes) -> Shards:
         flag_list = flags.split(",")
         if "handshake" in flag_list:
             continue
+        # `location` has the form `host:port@bus_port[,hostname[,…]]`.
         address, _, extra_fields = location.partition(",")
         host, _, port = address.partition("@")[0].rpartition(":")
         hostname = extra_fields.partition(",")[0]
         names[node_id] = names_of([host, hostname], [int(port)])
-        slots = link_and_slots.split()[1:]
+        slots = link_and_slots.split()[1:]  # the first word is the state of the link
         if master_id != "-":
             replicas.setdefault(master_id, []).append(node_id)
         elif any(not slot.startswith("[") for slot in slots):  # a slot in brackets is only being moved

@@ -72,6 +72,6 @@ def read_options(url: str) -> dict[str, str]:
     return {name: value for name, value in options.items() if value}
 
 
-def build_url_error(sentence: str) -> StorageError:
+def build_url_error(message: str) -> StorageError:
     """Return the error for a `storage_url`, or a related setting, that cannot be used."""
-    return StorageError(ErrorCode.INVALID_CONFIG, sentence)
+    return StorageError(ErrorCode.INVALID_CONFIG, message)

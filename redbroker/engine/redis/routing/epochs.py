@@ -43,8 +43,10 @@ class EpochConfirmer:
             awaited_replicas = replicas
             required_replicas = replicas
         with contextlib.suppress(KafkaError):  # the partition accepts requests again after a while in any case
-            epoch, acked = await storage.run_acked(
+            # The first call, with an empty argument, only writes something for WAIT to cover. It returns when the epoch
+            # began. The second call passes this time back, which confirms the epoch unless a newer one has begun.
+            epoch_began, acked = await storage.run_acked(
                 confirm, (key,), (b"",), replicas=awaited_replicas, timeout_ms=CONFIRM_TIMEOUT_MS
             )
             if acked >= required_replicas:
-                await storage.run(confirm, (key,), (epoch,))
+                await storage.run(confirm, (key,), (epoch_began,))

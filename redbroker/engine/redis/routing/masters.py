@@ -89,8 +89,8 @@ class Masters:
     def refresh_soon(self) -> None:
         """Read the topology again in the background, at most once per `REFRESH_INTERVAL_S`.
 
-        A single address can lead to another master, too: that of a proxy or of a managed Redis, after a failover. Then
-        open connections still lead to the old master.
+        This is also needed if `storage_url` has a single address. After a failover, the address of a proxy or of a
+        managed Redis leads to the new master, while open connections still lead to the old one.
         """
         if self.refresh_task is None and self._may_refresh:
             self.refresh_task = self._loop.create_task(self._refresh())
@@ -115,7 +115,11 @@ class Masters:
     # --- using a topology ----------------------------------------------------------------------------------------
 
     def apply(self, topology: Topology) -> None:
-        """Use a new topology: change the routes, except for retry queues, and close connections to former masters."""
+        """Use a new topology: route each slot to its master, and close the connections to former masters.
+
+        A slot whose commands are being retried keeps its `RetryQueue` as its route. The callbacks of `on_refresh` are
+        called, and those of `on_topology_change` if a slot has another master now.
+        """
         if topology.cluster != self.topology.cluster:
             return  # another kind of server has this address now; commands to it will fail
         if topology.is_older_than(self.topology):
@@ -159,7 +163,12 @@ class Masters:
         routes.rebuild()
 
     def _retire_or_reroute(self, replaced_nodes: list[Node]) -> None:
-        """Retire each node that serves no slot any more. Route again what is queued at disconnected other nodes."""
+        """Stop using the nodes that serve no slot any more.
+
+        If a node still serves slots but is disconnected, its queued commands are routed again, because their slots may
+        have moved. `replaced_nodes` were already removed from `nodes`, because their addresses lead to other servers
+        now.
+        """
         serving_nodes = set(self._routes.owners)
         self.are_several = len(serving_nodes) > 1
         for node in [*replaced_nodes, *self.nodes.values()]:

@@ -21,9 +21,10 @@ class Node:
     acked: AckedPipeline
 
     def set_replicas(self, replicas: Sequence[Replica]) -> None:
-        """Set the replicas that acks=all counts.
+        """Set the replicas whose acknowledgements acks=all counts.
 
-        A replica that still loads its first copy counts only if it did before, or if none was known before.
+        A new replica is left out while it loads its first copy of the data, because it cannot acknowledge writes yet. A
+        loading replica does count if it has counted before, or if no replica was known before.
         """
         old_names = self.acked.names
         new_names = tuple(
@@ -43,7 +44,7 @@ class Node:
         return all(pipeline.retired and pipeline.connection is None for pipeline in (self.pipeline, self.acked))
 
     def was_replaced(self, topology: Topology) -> bool:
-        """Return whether an open connection leads to a former master, although new ones to its address do not."""
+        """Return whether this node's address leads to another server now, while a connection to the old one is open."""
         for connection in (self.pipeline.connection, self.acked.connection):
             if connection is not None and topology.has_replaced(connection.server_ids):
                 return True

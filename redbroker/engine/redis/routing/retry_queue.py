@@ -32,7 +32,12 @@ class RouteOwner(Protocol):
 
 
 class RetryQueue:
-    """The commands of one slot, until every command sent before has its reply."""
+    """Keeps the commands of one hash slot in order while some of them must be sent again.
+
+    It takes the position of the slot's pipeline in the route table, and collects both rejected and new commands. When
+    all commands that were sent earlier have their replies, it sends the rejected ones, then the new ones, and restores
+    the route.
+    """
 
     def __init__(self, route_table: RouteOwner, routes: list[Any], slot: int, commands_max: int) -> None:
         self._route_table = route_table
@@ -43,7 +48,9 @@ class RetryQueue:
         self._new_commands: list[Command] = []
         self._failed_keys: set[bytes] = set()
         self._awaited_pipelines: set[Pipeline] = set()
-        self._awaited_count = 1  # replies to PING, delays, and this event loop iteration
+        # How many events must still happen before the commands are sent: replies to PING, and ends of delays. The first
+        # event is the end of this event loop iteration.
+        self._awaited_count = 1
         self._loop = asyncio.get_running_loop()
         self._loop.call_soon(self._count_down)
 
@@ -58,7 +65,10 @@ class RetryQueue:
         """Do nothing: the commands of this queue must wait for the replies to earlier ones."""
 
     def retry(self, pipeline: Pipeline, command: Command, delay_s: float) -> None:
-        """Queue a command that was rejected. Later ones in `pipeline` may be rejected too."""
+        """Queue a command that `pipeline` has rejected, to send it again after at least `delay_s`.
+
+        The queue also waits for the replies to the later commands in `pipeline`, because these may be rejected too.
+        """
         self._retried_commands.append(command)
         self._await_replies(pipeline, delay_s)
 
@@ -72,9 +82,10 @@ class RetryQueue:
         self._await_replies(pipeline, delay_s=0.0)
 
     def _await_replies(self, pipeline: Pipeline, delay_s: float) -> None:
-        """Hold the queue until `pipeline` has the replies to all commands sent before, and `delay_s` has passed.
+        """Delay the queued commands until `pipeline` has the replies to all that it has sent, and `delay_s` has passed.
 
-        A PING shows the former, because replies arrive in order. Only the first call for a pipeline has an effect.
+        Replies arrive in order, so this sends a PING and waits for its reply. Only the first call for a pipeline has an
+        effect.
         """
         if pipeline not in self._awaited_pipelines:
             self._awaited_pipelines.add(pipeline)

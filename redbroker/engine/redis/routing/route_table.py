@@ -20,7 +20,10 @@ Route = Pipeline | RetryQueue
 
 
 class Refusal(NamedTuple):
-    """Replaces all routes in a process that is too old for the data: it would misread them."""
+    """A route that fails every command.
+
+    It replaces all routes if this version of RedBroker is too old for the data in Redis, and would misread it.
+    """
 
     message: str
 
@@ -54,7 +57,10 @@ class RouteTable:
         return dict(self._slot_by_master)
 
     def set_owner(self, first_slot: int, last_slot: int, node: Node) -> None:
-        """Make `node` the master of a range of slots. Their routes follow in `rebuild` or `restore_route`."""
+        """Make `node` the master of a range of slots.
+
+        This does not change where their commands go yet: `rebuild` or `restore_route` does that.
+        """
         self.owners[first_slot : last_slot + 1] = [node] * (last_slot + 1 - first_slot)
         self._slot_by_master = {}
 

@@ -131,7 +131,7 @@ class CommandRouter:
             address = pipeline.address
             self._rejections_log.add((address, code), logging.WARNING, "%s rejects writes. %s", address, message)
         if code == TOO_OLD:
-            self.routes.refusal = Refusal(message)
+            self.routes.refusal = Refusal(message)  # this version would misread the data, so all later commands fail
         if kafka_code is ErrorCode.NOT_ENOUGH_REPLICAS:
             self.masters.refresh_soon()  # a former master has no replicas, and scripts check that before they write
         command.fail(kafka_code, message)
@@ -140,7 +140,7 @@ class CommandRouter:
         """Follow MOVED, which gives a slot another master, or ASK, which sends only this command elsewhere."""
         slot, address = read_redirect(error_message, pipeline.address)
         routes = self.routes.select_routes(command)
-        # With voters: a replica that is being promoted names the master before it.
+        # With voters, a replica that is being promoted still redirects to its former master. That is not followed.
         is_former_master = self._storage.keeps_in_sync and address not in self.masters.nodes
         if not self._storage.cluster or address is None or is_former_master:
             self.masters.refresh_soon()
@@ -150,8 +150,8 @@ class CommandRouter:
             self.masters.refresh_soon()
             self.routes.retry(pipeline, command)
         elif isinstance(routes[slot], RetryQueue):
-            self.routes.retry(pipeline, command)  # after an earlier command that waits there
-        elif self.routes.admit_retry(command):
+            self.routes.retry(pipeline, command)  # ASK, but earlier commands of the slot wait, and must go first
+        elif self.routes.admit_retry(command):  # ASK; `admit_retry` fails the command if its retries have ended
             node = self.masters.ensure_node(address)
             destination = node.acked if routes is self.routes.acked else node.pipeline
             destination.submit_asking(command)

@@ -63,6 +63,7 @@ def library() -> Library:
         parts.append(_convert_to_function(script))
         parts.append(_format_registration(script.name))
         if script.name == "append":
+            # The same function under a second name, which Redis also runs when its memory is full.
             parts.append(_format_registration("append_full"))
     code = b"\n".join(parts)
     version = hashlib.sha1(code).hexdigest()[:8].encode()
@@ -71,7 +72,12 @@ def library() -> Library:
 
 
 def _convert_to_function(script: Script) -> bytes:
-    """Return a script as the Lua function `run`, which reads the token instead of INFO, and has no comments."""
+    """Return the source of a script as the Lua function `run`, for a service that forbids INFO in scripts.
+
+    Its calls of INFO are replaced by the library's token: a Lua variable that gets a new value after a failover or a
+    restart, as the replication id does. The function takes one more argument, `seen`: the highest leader epoch that the
+    caller has seen. Comment lines are removed, so that changing them does not change the library's hash.
+    """
     body = script.source
     for file_name, override in LIBRARY_OVERRIDES.items():
         original = (LUA / "lib" / f"{file_name}.lua").read_text("utf-8").encode()

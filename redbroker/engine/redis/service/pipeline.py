@@ -26,14 +26,21 @@ class ServicePipeline(AckedPipeline):
         self.count_all_clients()
 
     def _send_group(self) -> None:
-        """Send the next group, preceded by requests for the tokens of its scripts' shards."""
-        if self.connection is not None and self._pending_groups < GROUPS_MAX:
+        """Send the collected scripts and their WAIT, after requesting the token of each script's shard.
+
+        The token is a value that changes at a failover. It is read again after WAIT, and the two values are compared.
+        """
+        if self.connection is not None and self._pending_group_count < GROUPS_MAX:
             for script, token in self._read_tokens(self.connection, self._next_group).items():
                 script.token = token
         super()._send_group()
 
     def _read_tokens(self, connection: Connection, commands: Iterable[Command]) -> dict[AckedCommand, ControlCommand]:
-        """Request the token of each script's shard, once for each first key. Return these requests by script."""
+        """Request the token of each script's shard, and return these requests by script.
+
+        The token is a value that changes when the shard fails over or restarts. Scripts with the same first key share
+        one request.
+        """
         request_by_key: dict[bytes, ControlCommand] = {}
         request_by_script: dict[AckedCommand, ControlCommand] = {}
         for command in commands:
@@ -47,14 +54,22 @@ class ServicePipeline(AckedPipeline):
         return request_by_script
 
     def handle_wait_reply(self, count: Any, took_s: float) -> None:
-        """Keep the reply to WAIT, also as the number of replicas. It always counts as late, so that it is verified."""
+        """Keep the reply to WAIT, and store it as the number of this master's replicas, which the service hides.
+
+        The WAIT is always marked as late, because that makes the pipeline check for a failover before its scripts end.
+        Behind a proxy, a script and its WAIT can run on different masters.
+        """
         super().handle_wait_reply(count, took_s)
         self._wait_was_late = True
         if isinstance(count, int):
             self._service.replicas[str(self.address)] = count
 
     def _start_verification(self) -> None:
-        """Read the tokens of the unverified scripts again, and compare them when a PING after them has returned."""
+        """Check that no failover has happened since the acknowledged scripts ran.
+
+        This requests the token of each script's shard again: a value that a failover changes. Replies arrive in order,
+        so all tokens are there when the PING after them returns. They are compared then.
+        """
         if self.connection is not None:
             tokens_after = self._read_tokens(self.connection, self._unverified)
             ping = ControlCommand(self._loop, "PING")

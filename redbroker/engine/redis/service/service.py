@@ -29,13 +29,19 @@ log = logging.getLogger(__name__)
 
 @cache
 def _get_function(name: str, suffix: bytes = b"") -> tuple[Script, dict[str, list[str]]]:
-    """Return the function of the library that replaces a script, and the header of the script."""
+    """Return the Redis function that replaces the script `name`, and the parsed header of that script.
+
+    `suffix` selects a variant of the function: with `_full`, it also runs when the memory of Redis is full.
+    """
     function = Script(name, source=b"", sha=library().name + name.encode() + suffix)
     return function, read_contract(LUA / f"{name}.lua")
 
 
 class Service:
-    """What a storage does differently on such a service. `problem`: the reply to `INFO_PROBE`."""
+    """Adapts the storage to a managed service that forbids INFO in scripts, by calling Redis functions instead.
+
+    `problem` is the reason why scripts cannot use INFO, as `INFO_PROBE` has returned it.
+    """
 
     def __init__(self, problem: str) -> None:
         self.token = Script("token", source=b"", sha=library().name + b"token")
@@ -56,7 +62,9 @@ class Service:
         if script.name not in library().scripts:
             return script, args
         function, header = _get_function(script.name)
-        if script.name == "append":  # a full Redis must accept markers, and delayed records (a call without batches)
+        if script.name == "append":
+            # Even a Redis with full memory must accept transaction markers, and calls without batches, which append
+            # delayed records. These use the variant `append_full`.
             transaction_step = args[header["ARGV"].index("transaction")]
             is_marker = isinstance(transaction_step, bytes) and transaction_step.startswith((b"commit", b"abort"))
             has_no_batches = len(args) == len(header["ARGV"])
@@ -110,7 +118,12 @@ class Service:
             call.add_done_callback(note_result)
 
     async def check(self, storage: Storage, key: bytes, replicas: int | None) -> list[Finding]:
-        """Raise `StorageError` if the service or a setting is unsuitable. Returns a finding if there is no WAIT."""
+        """Check at the start that RedBroker can run safely on this service. Raises `StorageError` if it cannot.
+
+        Without INFO, failovers are detected by a token: a variable in a Redis function that must keep its value between
+        calls. So the token is read three times, on the shard of `key`. `replicas` is the setting of this name, which
+        must be set. Returns a finding if the service has no WAIT.
+        """
 
         def build_error(reason: str, code: ErrorCode = ErrorCode.UNSUPPORTED_VERSION) -> StorageError:
             server = f"Redis at {storage.master_of(key)}"
@@ -126,7 +139,7 @@ class Service:
                 " to detect records that a failover has lost. ElastiCache Serverless has neither; fix: allow +fcall"
                 " +function|load, or use a service that docs/guides/redis.md names"
             ) from None
-        if len(set(tokens)) == len(tokens):  # one change can be a failover
+        if len(set(tokens)) == len(tokens):  # all three differ; a single change could be a real failover
             raise build_error("its functions keep no variables, so lost records go unnoticed; fix: use another service")
         if storage.database:
             fix = f"remove /{storage.database} from storage_url, and set key_prefix"
@@ -144,6 +157,6 @@ class Service:
             if isinstance(count, int):
                 self.replicas[address] = count
             elif isinstance(count, KafkaError) and not count.retriable:
-                loses = "acks=all means one copy, so a failover can lose acknowledged records"
-                return [Finding("risk", address, "this service has no WAIT", loses, "choose a plan that has it")]
+                consequence = "acks=all means one copy, so a failover can lose acknowledged records"
+                return [Finding("risk", address, "this service has no WAIT", consequence, "choose a plan that has it")]
         return []
