@@ -60,29 +60,34 @@ class UnloggedChanges:
         self._storage = storage
         self._keys = (keys.unlogged, keys.taken)
         self._worker = secrets.token_hex(8)
-        self._calls = 0
+        self._call_number = 0
 
     async def take(self) -> list[bytes]:
-        """Return some changes. Write them, and call this again: only then are they removed from Redis.
+        """Take some changes for this worker to write to its audit log, and return them as JSON.
 
-        Another worker gets them if this one is killed before. Some lines may then be written twice, but none is lost.
+        Redis removes them only at the next call, so write them before calling again. If this worker is killed before
+        that, another one gets them. Some lines may then be written twice, but none is lost.
         """
-        args = (self._worker, self._calls, TAKEN_MAX, TAKEN_TIMEOUT_MS)
+        args = (self._worker, self._call_number, TAKEN_MAX, TAKEN_TIMEOUT_MS)
         taken = list(await self._storage.run(script("take_changes"), self._keys, args))
-        self._calls += 1  # after an error, the next call returns what this one may have taken
+        # The number grows only after a success. A call with the same number gets the same changes again, so none is
+        # lost if a reply was.
+        self._call_number += 1
         return taken
 
     async def list_waiting(self) -> list[bytes]:
         """Return the changes that wait, or that a worker is writing, the oldest first. Some may be there twice."""
         unlogged_key, taken_key = self._keys
         changes: list[bytes] = []
-        for read_count in range(0, UNLOGGED_MAX, READ_MAX):  # from the end: workers remove the first ones meanwhile
+        # Read the pages from the end of the list, because workers remove changes at its beginning meanwhile.
+        for read_count in range(0, UNLOGGED_MAX, READ_MAX):
             page = await self._storage.call(
                 unlogged_key, "LRANGE", unlogged_key, -read_count - READ_MAX, -read_count - 1
             )
             changes = [*page, *changes]
             if len(page) < READ_MAX:
                 break
+        # Add the changes that workers have taken, and are writing now.
         for stored in await self._storage.call(taken_key, "HVALS", taken_key):
             with contextlib.suppress(ValueError, TypeError, LookupError):  # apps can write anything here
                 taken_changes = [str(change).encode() for change in orjson.loads(stored)["changes"]]
@@ -107,9 +112,10 @@ class Changes:
         self.interval_multiplier: IntervalMultiplier = get_default_multiplier
 
     def build_note(self, change: str, **details: str | int) -> Note:
-        """Return the keys and arguments with which the script that makes a change also stores its note.
+        """Return the extra keys and arguments that make a script store a note of its change, for the audit log.
 
-        For example `note("delete topic", topic="orders")`. Never pass a record. Without an author, both are empty.
+        For example `build_note("delete topic", topic="orders")`. Never pass the content of a record as a detail. Both
+        tuples are empty if this process has no `author`, as in a worker, which writes its audit log itself.
         """
         if not self.author:
             return (), ()
@@ -118,12 +124,14 @@ class Changes:
             shortened = str(value)[:DETAIL_CHARACTERS_MAX]
             fields[name] = shortened.encode(errors="replace").decode()  # JSON needs valid UTF-8
         note = orjson.dumps(fields)
-        return (self._keys.unlogged,), (UNLOGGED_MAX - 1, note)
+        older_notes_max = UNLOGGED_MAX - 1
+        return (self._keys.unlogged,), (older_notes_max, note)
 
     async def record(self, change: str, **details: str | int) -> None:
-        """Store the note of a change that was made. With the detail `error`, it may have been made in spite of that.
+        """Store a note of a change in Redis, from where a worker writes it to its audit log.
 
-        If Redis does not respond, only a warning is logged. Without an author, nothing happens.
+        Pass the detail `error` if the change has failed, but may have taken effect anyway. If Redis does not respond,
+        only a warning is logged. Nothing happens if this process has no `author`, as in a worker.
         """
         keys, args = self.build_note(change, **details)
         if not keys:
@@ -137,7 +145,10 @@ class Changes:
             log.warning("%s %s, but the audit log of the workers will not have it: %s", change, outcome, error.message)
 
     async def take(self) -> list[bytes]:
-        """Return some notes, as JSON. Write them to the audit log, and call this again: only then are they removed."""
+        """Take some notes of changes for the audit log of this worker, and return them as JSON.
+
+        Redis removes them only at the next call, so write them before calling again.
+        """
         return await self._unlogged.take()
 
     async def list_waiting(self) -> list[bytes]:

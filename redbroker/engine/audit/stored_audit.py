@@ -94,7 +94,9 @@ class Line(NamedTuple):
 
     def pack(self) -> bytes:
         """Return the line as JSON for Redis."""
-        return bytes(memoryview(orjson.dumps(tuple(self.truncate()))))  # a copy: orjson reserves at least 1 KiB
+        packed = orjson.dumps(tuple(self.truncate()))
+        # Copy the bytes to an object of their exact size, because each result of orjson holds at least 1 KiB.
+        return bytes(memoryview(packed))
 
     @classmethod
     def unpack(cls, packed: bytes) -> Line:
@@ -120,7 +122,7 @@ class _Queue:
         """What is being sent. It stays the same until Redis has confirmed it."""
         self.batch_number = 0
         """Grows with each batch, so that Redis recognises one that is sent again."""
-        self.sending = asyncio.Lock()
+        self.send_lock = asyncio.Lock()
         self.bytes_max = bytes_max
         self._bytes = 0
         self._dropped_count = 0
@@ -138,14 +140,16 @@ class _Queue:
     def begin_batch(self) -> None:
         """Move about `BATCH_BYTES` of the oldest lines to `batch`. If lines were dropped, queue a line that says so."""
         now_ms = time.time_ns() // 1_000_000
-        if self._dropped_count:  # at the end, where the other lines do not replace it in Redis
+        if self._dropped_count:
+            # This line is queued last. Redis removes the oldest lines, so the waiting ones could otherwise push it out.
             self._append(Line(now_ms, self._dropped_count, {"event": DROPPED}).pack(), count=self._dropped_count)
             self._dropped_count = 0
         bytes_after_batch = self._bytes - BATCH_BYTES
         while self.lines and self._bytes > bytes_after_batch:
             packed, _ = self._pop()
             self.batch.append(packed)
-        # The number is a time, so that Redis forgets the writers that ended first.
+        # Redis keeps the last batch number of a limited number of writers, to detect a batch that is sent twice. A time
+        # as the number lets it forget those writers first that have been silent for the longest time.
         self.batch_number = max(self.batch_number + 1, now_ms)
 
     def _append(self, packed: bytes, count: int) -> None:
@@ -220,8 +224,10 @@ class StoredAudit:
         """Store the waiting lines of one part, batch by batch. After a KafkaError, the next call repeats the batch."""
         queue = self._queues[part]
         keys = (getattr(self._keys, part), self._keys.audit_writers)
-        async with queue.sending:
-            for _ in range(queue.bytes_max // BATCH_BYTES + 2):  # all that wait now; then the other parts have a turn
+        async with queue.send_lock:
+            # Enough batches for a full queue. The limit keeps a steady flow of lines from starving the other parts.
+            batches_max = queue.bytes_max // BATCH_BYTES + 2
+            for _ in range(batches_max):
                 if not queue:
                     return
                 if not queue.batch:
@@ -245,9 +251,9 @@ class StoredAudit:
             entries = await self._storage.call(key, "XRANGE", key, start_id, "+", "COUNT", READ_LINES)
             if page_index == 0 and entries:
                 first_id, _ = entries[0]
-                older_removed = first_id != b"1-0"
+                older_removed = first_id != b"1-0"  # the ID of the first line that a part ever gets
             for _, fields in entries:
-                _, _, _, packed, *_ = fields  # the value of the second field
+                _first_name, _first_value, _second_name, packed, *_ = fields
                 with contextlib.suppress(ValueError, TypeError, AttributeError):  # not stored by RedBroker
                     lines.append(Line.unpack(bytes(packed)))
             if len(entries) < READ_LINES:

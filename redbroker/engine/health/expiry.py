@@ -40,11 +40,12 @@ class Expiry:
         self._unscheduled: set[bytes] = set()
 
     def track_expiry(self, key: bytes, shortest_ms: int) -> int:
-        """Return the argument `held` for a script that is sent now, and keeps the hash `key` for at least
-        `shortest_ms`.
+        """Decide how a hash expires, and return the argument `held` for the script that is about to write it.
 
-        It is 0 if the script can use Redis's own expiry. It is 1 if the master evicts keys with an expiry. The script
-        then stores a deadline in the hash, and this method schedules the check that deletes the hash.
+        Return 0 if the script can use Redis's own expiry. Return 1 if the master evicts keys that have an expiry, so
+        that the hash could be lost too early. The script then stores a deadline in a field of the hash, and this method
+        schedules the check that deletes the hash. `shortest_ms` is the shortest time for which the script may keep the
+        hash `key`.
         """
         if not self._pressure.evictable or str(self._storage.master_of(key)) not in self._pressure.evictable:
             return 0
@@ -62,7 +63,8 @@ class Expiry:
     async def run(self) -> None:
         """Delete expired hashes at intervals. Never returns.
 
-        Rare rounds run even if no master evicts keys, because the policy may have been another one before.
+        If no master evicts keys, this still runs once in `IDLE_S`: hashes may be left from a time when a master had
+        another maxmemory-policy.
         """
         while True:
             if self._pressure.evictable:
@@ -70,7 +72,7 @@ class Expiry:
             else:
                 await asyncio.sleep(IDLE_S)
             with contextlib.suppress(KafkaError):
-                while await self.round() == AT_ONCE:
+                while await self.round() == AT_ONCE:  # after a full round, more may be due
                     pass
 
     async def round(self) -> int:
@@ -80,6 +82,7 @@ class Expiry:
         """
         for _ in range(min(AT_ONCE, len(self._unscheduled))):
             self.track_expiry(self._unscheduled.pop(), CHECK_DELAY_MS)
+        # Claiming the due hashes keeps other processes from checking them for a while. `claim` identifies this claim.
         claim, *due_keys = await self._change_deadlines(claim_max=AT_ONCE)
         calls = [self._storage.run(script("end_held"), (key,), (), fail_fast=True) for key in due_keys]
         replies = await asyncio.gather(*calls, return_exceptions=True)
@@ -92,10 +95,13 @@ class Expiry:
         return len(due_keys)
 
     def _change_deadlines(self, *changes: Argument, claim_max: int = 0) -> asyncio.Future[Any]:
-        """Change when hashes are checked, and claim up to `claim_max` due ones. The reply is the claim and their keys.
+        """Change when hashes are checked for expiry, and claim up to `claim_max` hashes that are due.
+
+        Other processes do not check a claimed hash for `CHECK_DELAY_MS`. The reply is a value that identifies the
+        claim, followed by the keys of the claimed hashes.
 
         `changes` has three values for each hash: its key, the claim under which it was checked (or an empty string),
-        and the milliseconds until its next check (0 removes it).
+        and the milliseconds until its next check (0 ends the checks).
         """
         return self._storage.run(
             script("change_deadlines"), (self._deadlines_key,), (claim_max, CHECK_DELAY_MS, *changes)

@@ -51,8 +51,9 @@ async def measure_partition(
 ) -> PartitionMemory:
     """Measure all keys of a partition.
 
-    MEMORY USAGE extrapolates from the first nodes of a stream. If later records have another size, the result is wrong
-    by far. So if a log may have more nodes than `samples` and the result is impossible, the size of its batches counts.
+    MEMORY USAGE measures the first `samples` nodes of a stream, and extrapolates. If later records have another size,
+    its result is far off. So for a long log, the result is accepted only if it is 100 to 125 % of the bytes of its
+    batches. Otherwise 110 % of these bytes are assumed.
     """
     partition = TopicPartition(topic, partition_index)
     keys = PartitionKeys(prefix, partition)
@@ -114,7 +115,9 @@ class RecentMemory:
     async def estimate_bytes(
         self, partitions: Sequence[tuple[Topic, int]], states: Sequence[PartitionStatus | None]
     ) -> list[int | None]:
-        """Return the bytes of each partition: those of its batches in `states`, and its last measured overhead.
+        """Estimate the Redis memory of each partition: the bytes of its batches in `states`, plus its overhead.
+
+        The overhead is the memory that the partition needed beside its batches when it was last measured.
 
         The result is None if a partition has no state or was not measured yet, or if Redis refuses MEMORY USAGE. Each
         call measures up to `RENEWED_MAX` partitions: new ones first, then those with the oldest values.
@@ -129,11 +132,12 @@ class RecentMemory:
 
         async def measure(partition_id: tuple[UUID, int]) -> None:
             topic_id, index = partition_id
-            overheads.pop(partition_id, None)
+            overheads.pop(partition_id, None)  # so that the new value goes to the end of the dict
             try:
                 memory = await measure_partition(self._storage, self._prefix, topic_names[topic_id], index, FEW_SAMPLES)
                 overheads[partition_id] = max(0, memory.records + memory.delayed - batch_bytes[partition_id])
             except KafkaError as error:
+                # An error that is not retriable means that Redis refuses a command: stop measuring for a while.
                 self._refused_until_s = time.monotonic() + (0 if error.retriable else REFUSED_S)
 
         for chunk in split_into_chunks(ids_to_measure, AT_ONCE):

@@ -116,9 +116,9 @@ class Pressure:
         return int(settings.throttle_ms_max * min(1.0, max(0.01, fraction)))
 
     def get_excess_bytes(self, key: bytes) -> int:
-        """Return how many bytes of records that the bucket has should leave the master of this key now.
+        """Return how many bytes the master of this key should free, by removing records that the bucket has, too.
 
-        This is 0, or at least `RELIEF_BYTES_MIN`.
+        This is 0 if the master has enough free memory, and otherwise at least `RELIEF_BYTES_MIN`.
         """
         if not self.filling.is_set():
             return 0
@@ -127,7 +127,7 @@ class Pressure:
         return max(excess_bytes, RELIEF_BYTES_MIN) if excess_bytes else 0
 
     def note_freed(self, key: bytes, nbytes: int) -> None:
-        """Subtract bytes that have left the master of this key from its excess, until the next check measures it."""
+        """Subtract freed bytes from what the master of this key should still free. The next check measures it anew."""
         address = str(self._storage.master_of(key))
         self._excess_bytes[address] = max(0, self._excess_bytes.get(address, 0) - nbytes)
 
@@ -169,7 +169,10 @@ class Pressure:
         self._update_excess(shares, limits)
 
     def _update_levels(self, shares: dict[str, float]) -> None:
-        """Store the used share and the level of each master, log changes of level, and set or clear `short`."""
+        """Store the used share of maxmemory and the level (NORMAL, THROTTLING or REJECTING) of each master.
+
+        Log each change of a level. The event `short` is set while any master is not NORMAL.
+        """
         levels = {address: self._compute_level(address, share) for address, share in shares.items()}
         for address, level in levels.items():
             if level != self.levels.get(address, NORMAL):
@@ -187,9 +190,11 @@ class Pressure:
             self.short.clear()
 
     def _update_excess(self, shares: dict[str, float], limits: dict[str, int]) -> None:
-        """Store how far each master is from the share at which copied records leave Redis, and set or clear `filling`.
+        """Store how many bytes each master should free, by removing records that the bucket has, too.
 
-        `limits` has the `maxmemory` of each master.
+        These are its bytes above `relief_share` of its maxmemory, a little below the share at which producers are
+        throttled. The event `filling` is set while any master is above it. `shares` has the used share of each master,
+        and `limits` its maxmemory.
         """
         relief_share = self._settings.memory_throttle_share - RELIEF_SHARE
         self._free_bytes_min = math.inf
@@ -205,9 +210,10 @@ class Pressure:
             self.filling.clear()
 
     async def _update_evictable(self, address: str, reply: bytes) -> None:
-        """Update `evictable` for one master, from its reply to INFO.
+        """Update how many bytes one master could free by evicting keys, from its reply to INFO.
 
-        Only a master with a `volatile-…` policy is listed. What it can evict is measured only while it fills up.
+        `evictable` lists only masters with a `volatile-…` policy. The bytes are measured only while the master is close
+        to the share at which producers are throttled, or above it. Otherwise they count as 0.
         """
         info = parse_info(reply)
         share = parse_memory_share(reply) or 0

@@ -109,10 +109,11 @@ class ClusterStatus:
     async def count_records(
         self, ranges: Sequence[tuple[Topic, int, int, int]], calls_max: int = COUNT_CALLS_MAX
     ) -> list[RecordCount | None]:
-        """Count the records in each (topic, partition, start offset, end offset), without those that transactions hide.
+        """Count the records that consumers would receive in each (topic, partition, start offset, end offset).
 
-        After `calls_max` calls for a partition, each of the other offsets counts as a record. The result is None for a
-        partition that cannot be read.
+        Transaction markers and aborted records are not counted. One script call counts a limited number of batches. If
+        `calls_max` calls do not reach the end of a range, each remaining offset counts as one record. The result is
+        None for a partition that cannot be read.
         """
         counts: list[RecordCount | None] = [NOTHING_COUNTED] * len(ranges)
         uncounted: dict[int, CountedRange] = {}  # by the index in `ranges`
@@ -185,7 +186,7 @@ class ClusterStatus:
 
 def _parse_partition_status(topic: Topic, fields: Sequence[bytes | None] | None) -> PartitionStatus | None:
     """Parse the values of `FIELDS`. Return None if they are missing, damaged, or of another topic with this name."""
-    if fields is None or fields[0] != topic.hex:
+    if fields is None or fields[0] != topic.hex:  # the first field is the topic id
         return None
     try:
         start, end, epoch, written, trimmed, batches, newest_ms = (int(field or 0) for field in fields[1:8])
@@ -194,6 +195,7 @@ def _parse_partition_status(topic: Topic, fields: Sequence[bytes | None] | None)
         return None
     if first is not None:  # older records are in the bucket
         start = first
+    # Both values count the bytes ever appended: up to the end of the records in the bucket, and up to their start.
     bucket_bytes = 0 if first_written is None else (copied_written or 0) - first_written
     return PartitionStatus(
         log_start_offset=start,
@@ -210,7 +212,7 @@ def _parse_first_timestamp(header: bytes | None) -> int | None:
     """Return the time of the first record from the batch header that count_records.lua returns, or None."""
     if not header:
         return None
-    if len(header) < HEADER_BYTES:  # a time, because the record is only in the bucket
+    if len(header) < HEADER_BYTES:  # for a batch that is only in the bucket, the script returns a time in ms instead
         return int(header)
     parsed = read_header(header)
     return parsed.max_timestamp if parsed.log_append_time else parsed.first_timestamp

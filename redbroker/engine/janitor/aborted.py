@@ -29,8 +29,9 @@ class AbortedTransactions:
     ) -> int:
         """Load the transactions with a marker from `first_offset` on. Return the offset below which all are known.
 
-        This is `end_offset`, or less if there are too many. It is after `first_dirty_offset` then, so that the
-        compaction makes progress.
+        Usually this is `end_offset`. If there are more than `LOADED_MAX` transactions, loading stops early and a
+        smaller offset is returned. That offset is always after `first_dirty_offset`, so that the compaction makes
+        progress.
         """
         loaded_count = 0
         while page := parse_aborted(await partitions.request_aborted(partition, first_offset, PAGE)):
@@ -52,5 +53,6 @@ class AbortedTransactions:
         if not header.transactional or header.producer_id not in self._by_producer:
             return False
         first_offsets, markers = self._by_producer[header.producer_id]
+        # Only the producer's first abort marker after the batch can end the transaction of the batch.
         index = bisect_right(markers, base_offset)
         return index < len(markers) and first_offsets[index] <= base_offset

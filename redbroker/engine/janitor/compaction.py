@@ -177,13 +177,13 @@ class Compaction:
         topic = self._partition.topic
         await self._partitions.confirm(self._partition)  # without readers, records with acks=1 may be unconfirmed
         args = (topic.hex, self._holder, self._lease_ms, *self._partitions.get_watermark_arguments(self._partition))
-        taken, *lease = await self._storage.run(script("take_lease"), (keys.state, *keys.compaction), args)
-        if not taken:
+        is_taken, *lease_fields = await self._storage.run(script("take_lease"), (keys.state, *keys.compaction), args)
+        if not is_taken:
             return False
         self._stats.leases_taken += 1
         started_s = time.monotonic()
         self._renewed_s = started_s
-        self._lease = Lease._make(lease)
+        self._lease = Lease._make(lease_fields)
         try:
             return await self._compact()
         except LeaseLost:
@@ -209,6 +209,7 @@ class Compaction:
         if end_offset <= first_dirty and not self._expired_tombstones_end:
             return False
         end_offset = max(end_offset, first_dirty)
+        # Each value is the newest offset of a key, shifted left by one bit that marks a tombstone.
         newest_offsets = array("q", sorted(packed >> 1 for packed in self._newest_by_key.values()))
         async for entry_id, last_offset, batch in self._read_entries(lease.log_start_offset, end_offset):
             self._last_read_id = entry_id
@@ -216,6 +217,7 @@ class Compaction:
                 batch, last_offset, newest_offsets if last_offset >= first_dirty else None
             )
             if kept_batch is not None:
+                # Note whether the record with the largest timestamp of the log stays: the swap must know if it is gone.
                 if last_offset == lease.max_timestamp_offset:
                     self._max_timestamp_kept = read_header(kept_batch).max_timestamp == read_header(batch).max_timestamp
                 await self._keep_batch(entry_id, last_offset, kept_batch)
@@ -251,10 +253,12 @@ class Compaction:
             for index, record in enumerate(await self._decode_records(header, batch)):
                 if record.key is not None:
                     offset = base_offset + record.offset_delta
+                    # The lowest bit marks a tombstone. One integer needs less memory than a tuple.
                     newest_by_key[digest_key(record.key)] = offset << 1 | record.is_tombstone
                 if index % SLICE_RECORDS == 0:
                     await self._pacer.pause()
             end_offset = last_offset + 1
+        # `end_offset_max` is below the last stable offset only if not all aborted transactions could be loaded.
         if end_offset_max == self._lease.last_stable_offset:
             return end_offset, False
         return end_offset_max, True
@@ -318,11 +322,11 @@ class Compaction:
     def _should_keep(self, offset: int, record: Slice, is_clean: bool) -> bool:
         """Return whether a record stays: its key has no newer record, and it is not an expired tombstone.
 
-        Only tombstones in the part that was compacted before (`is_clean`) can expire. Those that stay there are
-        counted.
+        `is_clean` is True for a record that an earlier compaction has kept. Only such tombstones can expire. If one
+        stays, this method counts it in `_clean_tombstones`.
         """
         assert record.key is not None
-        newest_offset = self._newest_by_key.get(digest_key(record.key), 0) >> 1
+        newest_offset = self._newest_by_key.get(digest_key(record.key), 0) >> 1  # without the tombstone bit
         if newest_offset > offset:
             return False
         if is_clean and record.is_tombstone:
@@ -332,13 +336,20 @@ class Compaction:
         return True
 
     def _find_expired_tombstones_end(self) -> int:
-        """Return the offset before which tombstones have existed for longer than `delete.retention.ms`, or 0."""
+        """Return the offset before which tombstones have existed for longer than `delete.retention.ms`, or 0.
+
+        The age of a tombstone counts from the first compaction that kept it. Each horizon is the end offset and the
+        time of an earlier compaction.
+        """
         cutoff_ms = self._lease.now_ms - self._partition.topic.delete_retention_ms
         horizons = parse_horizons(self._lease.horizons)
         return max((horizon.offset for horizon in horizons if horizon.time_ms <= cutoff_ms), default=0)
 
     async def _keep_batch(self, entry_id: bytes, last_offset: int, batch: bytes) -> None:
-        """Add a batch to the second stream, and now and then to its time index. Writes are buffered until `_flush`."""
+        """Add a batch to the second stream, and now and then to its time index. Writes are buffered until `_flush`.
+
+        The second stream collects the kept batches, and replaces the log at the end of the compaction.
+        """
         nbytes = len(batch)
         self._max_timestamp = max(self._max_timestamp, read_header(batch).max_timestamp)
         indexed_bytes = self._index[-1].kept_bytes if self._index else 0
@@ -346,31 +357,35 @@ class Compaction:
         self._kept_batches += 1
         if self._kept_batches % INDEX_BATCHES == 0 or self._kept_bytes - indexed_bytes >= INDEX_BYTES:
             self._index.append(IndexEntry(self._max_timestamp, last_offset, self._kept_bytes))
-        self._unwritten += (entry_id, batch)
+        self._unwritten += (entry_id, batch)  # two elements for each batch
         self._unwritten_bytes += nbytes
         if self._unwritten_bytes >= WRITE_BYTES or len(self._unwritten) >= 2 * WRITE_BATCHES:
             await self._flush()
 
     async def _flush(self) -> None:
-        """Write the buffered batches to the second stream. Raises LeaseLost."""
+        """Write the buffered batches to the second stream, which will replace the log. Raises LeaseLost."""
         if self._unwritten:
             await self._run_step("compact_write", (self._keys.compacted,), (self._last_written_id, *self._unwritten))
-            self._last_written_id = self._unwritten[-2]
+            self._last_written_id = self._unwritten[-2]  # the list alternates IDs and batches
             self._unwritten = []
             self._unwritten_bytes = 0
 
     # --- 3 and 4: the newest batches, and the swap -------------------------------------------------------------------
 
     async def _swap(self, end_offset: int) -> None:
-        """Copy the batches from `end_offset` on to the second stream, and replace the log with it. Raises LeaseLost."""
+        """Finish the compaction: replace the log with the second stream, which has the kept batches.
+
+        The batches from `end_offset` on are not compacted, and are first copied to that stream unchanged. Raises
+        LeaseLost.
+        """
         lease = self._lease
         keys = self._keys
-        # Both values are positions in the counter `written`: where the compacted part ends, and where it begins.
+        # Both values count the bytes ever appended: up to the end of the compacted part, and up to its beginning.
         cleaned_written = await self._copy_newest_batches()
         first_written = cleaned_written - self._kept_bytes
         indexed_offset = await self._copy_index(end_offset, first_written)
         max_timestamp_lost = lease.max_timestamp_offset < end_offset and not self._max_timestamp_kept
-        dirty_tombstones = sum(packed & 1 for packed in self._newest_by_key.values())
+        dirty_tombstones = sum(packed & 1 for packed in self._newest_by_key.values())  # the lowest bit marks them
         new_state = (
             end_offset,
             cleaned_written,
@@ -410,7 +425,7 @@ class Compaction:
         for _ in range(COPIES_MAX):
             args = (self._last_written_id, self._last_read_id or "0-0", COPY_ENTRIES, COPY_BYTES)
             reply = await self._run_step("compact_copy", (self._keys.compacted,), args, reads_log=True)
-            _, last_id, nbytes, written_at_end = reply
+            _has_lease, last_id, nbytes, written_at_end = reply
             self._last_written_id = last_id
             self._last_read_id = last_id
             copied_bytes += nbytes
@@ -421,10 +436,11 @@ class Compaction:
         return written - copied_bytes
 
     async def _copy_index(self, first_offset: int, first_written: int | None) -> int:
-        """Copy the time index of the log from `first_offset` on to the new index. Return the last offset that it
-        covers.
+        """Copy the time index of the log from `first_offset` on to the new index. Return the last indexed offset.
 
-        With `first_written`, the counter `written` at the first kept byte, also add the entries of the kept batches.
+        An entry has a timestamp as its score, and `<last offset>:<bytes ever appended>` as its member. If
+        `first_written` is not None, the entries for the compacted part are added, too: it is the number of bytes ever
+        appended before the first kept batch.
         """
         scores_and_members: list[Any] = []
         indexed_offset = first_offset - 1
@@ -447,9 +463,11 @@ class Compaction:
         return indexed_offset
 
     def _format_needed_horizons(self) -> str:
-        """Format the horizons (the ends of earlier compactions) that are still needed. The swap adds a new one.
+        """Format the horizons that are still needed, for the state of the partition.
 
-        These are the newest one whose tombstones have expired, and all later ones.
+        A horizon is the end offset and the time of an earlier compaction, from which the tombstones before that offset
+        age. Needed are the newest horizon whose tombstones have expired, and all later ones. The script that replaces
+        the log adds the horizon of this compaction.
         """
         cutoff_ms = self._lease.now_ms - self._partition.topic.delete_retention_ms
         horizons = parse_horizons(self._lease.horizons)
@@ -457,7 +475,7 @@ class Compaction:
         unexpired = [horizon for horizon in horizons if horizon.time_ms > cutoff_ms]
         needed = expired[-1:] + unexpired
         while len(needed) > HORIZONS_MAX:  # a missing one only means that some tombstones stay longer
-            del needed[1::2]
+            del needed[1::2]  # every second one
         return "".join(f"{offset}:{time_ms} " for offset, time_ms in needed)
 
     # --- Redis -----------------------------------------------------------------------------------------------------
@@ -504,12 +522,13 @@ class Compaction:
                     return
                 yield entry_id, last_offset, parse_entry(entry_id, fields).batch
                 await self._pacer.pause()
-                if time.monotonic() - self._renewed_s > self._lease_ms / 3000:
+                if time.monotonic() - self._renewed_s > self._lease_ms / 3000:  # a third, in seconds
                     # A write without batches only renews the lease.
                     await self._run_step("compact_write", (self._keys.compacted,), (self._last_written_id,))
             if not entries:
                 return
-            start_id = b"(" + entries[-1][0]
+            last_id, _ = entries[-1]
+            start_id = b"(" + last_id  # "(" excludes this ID
 
     async def _release_lease(self) -> None:
         """Release the lease. If that fails, it expires by itself."""

@@ -64,6 +64,7 @@ class FinishedJobs:
         if log_start_offset >= end_offset or not all_in_redis:
             return
 
+        # Finished jobs after an unfinished one remain. Estimate whether a compaction is worth its cost.
         progress = await share.describe()
         end_offset = min(end_offset, progress.next_offset)
         first_offset = max(log_start_offset, state.first_dirty_offset) + 1
@@ -77,7 +78,8 @@ class FinishedJobs:
         required_gain = GAIN_IF_FULL if is_full else 1
         if deleted_count < max(1, copied_count * required_gain):
             return
-        if end_offset == state.log_end_offset and not is_full:  # a log must end with a batch
+        # A compaction never removes the last batch of a log. Append a filler, so that the last job can be removed.
+        if end_offset == state.log_end_offset and not is_full:
             filler = Append.of(topic, partition_index, build_filler_batch(now_ms - keep_ms))
             [appended] = await self._log.append([filler], acks=ACKS_ALL, timeout_ms=self._settings.storage_timeout_ms)
             value_or_raise(appended)
@@ -107,9 +109,11 @@ class FinishedCompaction(Compaction):
         self._unfinished_ranges: list[tuple[int, int]] = []
 
     async def _read_keys(self, first_offset: int, end_offset_max: int) -> tuple[int, bool]:
-        """Load the ranges of unfinished jobs instead of keys. Return where the compaction ends, and that none follows.
+        """Load the offset ranges of the unfinished jobs. This compaction needs no keys.
 
-        They are loaded again under the lease, because a failover can undo what was finished before.
+        Return the offset at which the compaction ends, and False, because no second compaction is needed. The caller
+        has loaded the ranges before, but they are loaded again under the lease: a failover can make a finished job
+        unfinished again.
         """
         end_offset = min(self._end_offset, end_offset_max, self._lease.last_stable_offset - 1)
         self._end_offset, self._unfinished_ranges = await self._share.load_unfinished(end_offset)
@@ -123,8 +127,9 @@ class FinishedCompaction(Compaction):
             return None
         if last_offset >= self._end_offset:
             return batch
-        begun_ranges = bisect_right(self._unfinished_ranges, last_offset, key=lambda offset_range: offset_range[0])
-        if not begun_ranges:
+        # The ranges are sorted, so only the last one that begins in or before this batch needs to be checked.
+        begun_range_count = bisect_right(self._unfinished_ranges, last_offset, key=lambda offset_range: offset_range[0])
+        if not begun_range_count:
             return None
-        _, last_unfinished = self._unfinished_ranges[begun_ranges - 1]
+        _, last_unfinished = self._unfinished_ranges[begun_range_count - 1]
         return batch if last_unfinished >= base_offset else None

@@ -162,10 +162,10 @@ class Janitor:
     async def trim(self) -> None:
         """Run retention once, by age and by size, and delete finished jobs."""
         await self.retention.run(await self.list_led_partitions())
-        keep_of = self._topics.configs.find_queue_retention
-        for partition in await self.list_led_partitions(lambda topic: keep_of(topic.name) is not None):
+        find_keep_rule = self._topics.configs.find_queue_retention
+        for partition in await self.list_led_partitions(lambda topic: find_keep_rule(topic.name) is not None):
             try:
-                keep_rule = keep_of(partition.topic.name)  # it may have changed meanwhile
+                keep_rule = find_keep_rule(partition.topic.name)  # it may have changed meanwhile
                 if keep_rule is not None:
                     queue, keep_ms = keep_rule
                     now_ms = int(time.time() * 1000)
@@ -207,9 +207,10 @@ class Janitor:
         )
         state = DirtyState._make(reply)
         horizons = parse_horizons(state.horizons)
+        # The last horizon has the time of the last compaction. The tombstones that it has kept age from then on.
         if state.tombstones and horizons and state.now_ms - horizons[-1].time_ms > topic.delete_retention_ms:
             return state.ratio
-        if state.first_ms < 0:
+        if state.first_ms < 0:  # no batch can be compacted
             return None
         is_overdue = state.first_ms and state.now_ms - state.first_ms > topic.max_compaction_lag_ms
         has_enough_bytes = state.dirty_bytes >= self._settings.compaction_dirty_bytes_min
@@ -229,6 +230,7 @@ class Janitor:
         if keys_bytes := self._topics.configs.broker.get("log.cleaner.dedupe.buffer.size"):
             settings = settings.model_copy(update={"compaction_keys_bytes_max": int(keys_bytes)})
         try:
+            # `run` returns True if not all keys fitted into memory, so that another compaction must follow.
             while await Compaction(self._storage, self._partitions, partition, settings, self.stats).run():
                 pass
         except KafkaError as error:

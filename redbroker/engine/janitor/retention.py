@@ -63,7 +63,8 @@ class Retention:
         """Delete the expired batches of these partitions. Without `by_age`, only `retention.bytes` applies.
 
         Between two steps, Redis serves other requests. A partition that needs more steps goes to the end of the queue.
-        The partitions of an unreachable node are skipped. After `retention_check_ms`, the next round does the rest.
+        The partitions of an unreachable node are skipped. The call ends after `retention_check_ms` (at least
+        `ROUND_S_MIN`), and leaves the rest to the next call.
         """
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + max(ROUND_S_MIN, self._settings.retention_check_ms / 1000)
@@ -133,8 +134,9 @@ class Retention:
         Return how many entries were removed, and whether another step is needed. `copied_end_offset` is the first
         offset that is not in the bucket.
 
-        The records there are deleted only if the topic's configs say so in Redis. What this process knows may be
-        outdated. And if Redis was restored from an old backup, the topic may be from before it was tiered.
+        The records in the bucket are deleted only if the topic has remote.log.delete.on.disable=true. That tiering is
+        off is not enough, because Redis may have been restored from a backup from before the topic was tiered. The
+        configs are read from Redis, because the ones that this process has cached may be outdated.
         """
         current_topic = await self._topics.load_current(partition.topic)
         if current_topic is None or current_topic.tiered:
@@ -144,15 +146,15 @@ class Retention:
         keys = (partition.keys.state, *partition.keys.tier)
         topic_id = partition.topic.hex
         while await self._storage.run(script("tier_leave"), keys, (topic_id, copied_end_offset)):
-            copied_end_offset = 0
+            copied_end_offset = 0  # more objects remain, and the first call has removed this offset from the state
         log.info("%s is not tiered any more. Its records in the bucket will be deleted in an hour.", partition.name)
         return 0, True
 
     async def _run_tiered_step(self, partition: Partition, *, by_age: bool) -> tuple[int, bool]:
-        """Run one step for a partition with records in the bucket. If memory is short, copied records leave Redis
-        early.
+        """Delete some expired batches of a partition that has records in the bucket.
 
-        Return how many entries were removed, and whether another step is needed.
+        If Redis fills up, records that the bucket has already are removed from Redis before their time. Return how many
+        entries were removed, and whether another step is needed.
         """
         topic = partition.topic
         keys = partition.keys

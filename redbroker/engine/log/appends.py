@@ -68,8 +68,9 @@ class Appended(NamedTuple):
 class PendingBatches:
     """Batches that a producer has sent one after another, and their results.
 
-    `done` is called with this object when each batch has a result. Usually all are stored, and `offsets` has their
-    first offsets. Otherwise `offsets` is empty, and only `results` returns what has happened.
+    The callback `done` is called with this object when every batch has a result. In the usual case all batches are
+    stored, and `offsets` has the first offset of each. In any other case `offsets` is empty. `results` works in both
+    cases.
     """
 
     __slots__ = ("_done", "_missing_results", "_results", "batches", "leader_epoch", "log_start_offset", "offsets")
@@ -100,7 +101,7 @@ class PendingBatches:
         self._call_done()
 
     def set_result(self, index: int, result: Appended | KafkaError) -> None:
-        """Set the result of one batch, unless it has one. Call `done` if it was the last one that was missing."""
+        """Set the result of one batch, unless it has one already. Call the `done` callback once all have one."""
         if not self._results:
             self._results = [None] * len(self.batches)
         if self._results[index] is None:
@@ -117,11 +118,14 @@ class PendingBatches:
             self.set_result(index, error)
 
     def single_batch(self, index: int) -> PendingBatches:
-        """Return one batch, to be sent again. Its result is passed on to this object."""
+        """Return a new group with only the batch at `index`, so that it can be sent again.
+
+        When the new group has its result, that result is also set for the batch in this group.
+        """
         return PendingBatches([self.batches[index]], lambda retried: self.set_result(index, retried.results()[0]))
 
     def _call_done(self) -> None:
-        """Call `done`. If it raises an exception, report that to the event loop."""
+        """Call the `done` callback. An exception from it goes to the exception handler of the event loop."""
         try:
             self._done(self)
         except Exception as error:  # it must not affect the batches of others
@@ -229,8 +233,10 @@ class Appends:
     ) -> None:
         """Collect batches, to be appended in the next iteration of the event loop.
 
-        All batches of the group have a producer id, or none has. Without one, they are sent to Redis only once, because
-        a duplicate could not be detected.
+        `copies` is how many copies of the log must have the batches, or 0 to wait only for the master.
+
+        Either all batches of the group have a producer id, or none has. Batches without one are sent to Redis only
+        once, because a duplicate could not be detected.
         """
         if not self._collected:
             self._loop.call_soon(self._flush)
@@ -281,15 +287,15 @@ class Appends:
         partition.last_failure = (partition.append_calls, self._clock())
 
     def note_worker_gone(self) -> None:
-        """Note that a worker has stopped or hangs, perhaps before this one started.
+        """Note that another worker has stopped or hangs, perhaps before this worker started.
 
-        It may still have sent earlier batches to Redis. So for `WORKER_GONE_S`, sequence errors become retriable
-        errors.
+        A producer may have sent its earlier batches to that worker, and they may still reach Redis after the later ones
+        that it sends to this worker. So for `WORKER_GONE_S`, sequence errors are returned as retriable errors.
         """
         self._worker_gone_until_s = self._clock() + WORKER_GONE_S
 
     async def close(self) -> None:
-        """End all appends that were not sent. The storage ends the others."""
+        """Fail all appends that wait in this process. Those that were sent to Redis end when the storage closes."""
         await cancel_and_wait(*(opening.task for opening in self._opening.values()))
         for calls in self._out_of_order.values():
             for call in calls.values():
@@ -303,7 +309,9 @@ class Appends:
         if call.transaction:
             script_keys = (*script_keys, *keys.transactional, keys.stable)
             step, _, transactional_id = call.transaction.split(b" ", 2)
-            if b":" in step:  # a marker that is sent together with its outcome
+            # "commit:<token>" or "abort:<token>": the script writes this marker only if the outcome of the transaction
+            # is stored, so it needs the key of the transaction, too.
+            if b":" in step:
                 outcome_key = TransactionKeys(self._settings.key_prefix, transactional_id.decode()).transaction
                 script_keys = (*script_keys, outcome_key)
         return script_keys
@@ -313,8 +321,9 @@ class Appends:
     ) -> list[Argument]:
         """Return the arguments of append.lua that come before the batches.
 
-        A high watermark that Redis does not have yet is among them, and counts as stored afterwards. With
-        `any_sequence`, a producer that the partition does not know may begin with any sequence number.
+        If this process knows a high watermark that Redis has not stored yet, it is included, and later calls do not
+        include it again. With `any_sequence`, a producer that the partition does not know may begin with any sequence
+        number.
         """
         replicas = self._watermark.count_required_replicas(partition)
         watermark = partition.take_unstored_watermark() if replicas else NO_WATERMARK
@@ -345,8 +354,10 @@ class Appends:
     def _send(self, call: AppendCall, *, opened: bool = False, retried_number: int | None = None) -> None:
         """Send a call to Redis, or queue it while the log of its partition is being created.
 
-        `opened` means that the call has waited for this creation. With `retried_number`, the batches came out of order
-        in the pending call with this number, and are sent again under the same number.
+        `opened` is True if the call was queued while the log was being created, and is sent now.
+
+        Each call to a partition gets a number. `retried_number` is set if Redis has rejected these batches as out of
+        order: they are sent again under the number of their first call, which is still pending.
         """
         partition = call.partition
         is_retry = retried_number is not None
@@ -383,8 +394,9 @@ class Appends:
     ) -> None:
         """Set the results of the batches of a call that has ended, or prepare to send them again.
 
-        With `is_final`, batches that are out of order fail instead of being sent again. `has_waited` means that the
-        call was held back before: if the log is missing now, it is not created.
+        With `is_final`, batches that are out of order fail instead of being sent again. `has_waited` is True for a
+        retry, and for a call that has waited for the creation of the log. If such a call finds the log missing, it
+        fails. Any other call creates the log and is sent again.
         """
         partition = call.partition
         error = None if reply.cancelled() else reply.exception()
@@ -413,7 +425,11 @@ class Appends:
         self._finish_call(partition, call_number)
 
     def _finish_call(self, partition: Partition, call_number: int) -> None:
-        """Remove a call from the pending ones, and start what has waited for its end."""
+        """Remove a call from the pending calls of its partition, and start the work that had to wait for it.
+
+        That is the retry of batches that came out of order. After the last pending call, it is also the confirmation of
+        the log end by replicas, and the calls that were queued while the log was being created.
+        """
         partition.pending_calls.discard(call_number)
         if partition in self._out_of_order:
             self._resend_out_of_order(partition)
@@ -438,13 +454,14 @@ class Appends:
     def _may_follow_failed(self, call: AppendCall, call_number: int | None) -> bool:
         """Return whether a batch of this call may be the successor of a batch that has failed.
 
-        `call_number` is None if the call has no number yet. What counts is when it was sent: the reply may be late
-        because Redis was unreachable.
+        This is the case if the call was sent before the last failure of the partition, within `FAILED_S` after it, or
+        soon after another worker has stopped. The time of sending counts and not that of the reply, which may be late
+        because Redis was unreachable. `call_number` is None if the call has no number yet.
         """
         if call.sent_s < self._worker_gone_until_s:
             return True
         newest_call_at_failure, failed_s = call.partition.last_failure
-        if not newest_call_at_failure:
+        if not newest_call_at_failure:  # no call has failed so far
             return False
         sent_before_failure = call_number is not None and call_number <= newest_call_at_failure
         return sent_before_failure or call.sent_s - failed_s < FAILED_S
@@ -461,10 +478,10 @@ class Appends:
         # A result is the first offset of a batch, a list with that offset for a duplicate, or the name of an error.
         log_start_offset, epoch, _, _, _, *results = reply
         # If no batch was stored, the WAIT after the script has covered an older write, and `acked` means nothing.
-        wrote = not all(isinstance(result, bytes) for result in results)
+        wrote = not all(isinstance(result, bytes) for result in results)  # errors are bytes
         self._watermark.handle_append(partition, reply, acked if wrote else 0)
         if epoch != partition.leader_epoch:
-            partition.subscription = 0  # the next read must ask Redis
+            partition.subscription = 0  # marks the cached state as outdated, so the next read asks Redis
         if wrote and acked + 1 < call.copies:
             error = self._build_too_few_copies_error(call, acked)
             self.note_failure(partition)  # after a failover, the next batches may come without this one
@@ -489,7 +506,7 @@ class Appends:
                     out_of_order.append(group.single_batch(index))
                 else:
                     group.set_result(index, self._handle_rejection(call, call_number, batch, result))
-        if all_stored:  # only now, because the producers wait for their responses
+        if all_stored:  # copy the batches last, so that this does not delay the responses to the producers
             batches = [batch for group in call.groups for batch in group.batches]
             self._keep_recent(partition, epoch, results[0], batches)
         return out_of_order
@@ -518,7 +535,8 @@ class Appends:
         follows_failed = error_name in SEQUENCE_ERRORS and self._may_follow_failed(call, call_number)
         if error_name == b"UNKNOWN_PRODUCER_ID" or follows_failed:
             if self._clock() - call.sent_s > FAILED_S:
-                self.note_failure(partition)  # its producer has sent more meanwhile
+                # The reply is late, and the producer has sent more batches meanwhile. They get this error, too.
+                self.note_failure(partition)
             message = f"{partition.name}: the batch before this one has failed; send both again, in order."
             return KafkaError(ErrorCode.NOT_LEADER_OR_FOLLOWER, message)
         header = read_header(batch)
@@ -529,7 +547,10 @@ class Appends:
         )
 
     def _resend_out_of_order(self, partition: Partition) -> None:
-        """Send the batches of the oldest pending call again, if they came out of order."""
+        """Send the batches of the oldest pending call again, if they came out of order.
+
+        Only the oldest call is retried, because a batch can be stored only after all earlier calls have ended.
+        """
         calls = self._out_of_order[partition]
         oldest = min(partition.pending_calls)
         call = calls.pop(oldest, None)
@@ -539,10 +560,13 @@ class Appends:
             self._send(call, retried_number=oldest)
 
     def _retry_after_creating_log(self, call: AppendCall) -> None:
-        """Create the log of a partition whose creator has failed before that, then send the call again.
+        """Begin to create the missing log of a partition in a task, which then sends the call again.
 
-        Until no earlier call is pending, other appends of the partition wait. A producer that the partition does not
-        know may begin with any sequence: if its second batch came first, the first one could never be stored.
+        A log is missing if, for example, the process that created the topic failed before it had created all logs.
+
+        Other appends to the partition are queued until no earlier call is pending, so that they keep their order. This
+        matters because a new producer may begin with any sequence: if its second batch were stored first, its first one
+        could never be stored.
         """
         partition = call.partition
         opening = self._opening.get(partition)
@@ -557,6 +581,7 @@ class Appends:
 
         If the log cannot be created, or this task is cancelled before that, the waiting calls fail.
         """
+        # This error remains if the task is cancelled before the log exists.
         failure: KafkaError | None = build_closed_error()
         try:
             try:

@@ -35,7 +35,11 @@ class AutoCompression:
         self._skipped = 0
 
     def should_try(self, nbytes: int) -> bool:
-        """Return whether to compress the next batch, which has `nbytes`. If it is skipped, count it."""
+        """Return whether to compress the next batch, which has `nbytes`.
+
+        Small batches are never compressed. After a batch that did not shrink, a number of batches are skipped; this
+        method counts them.
+        """
         if nbytes < SMALL_BYTES:
             return False
         if self._skipped < self._batches_to_skip:
@@ -70,10 +74,11 @@ def build_compressed_batch(
 ) -> bytes:
     """Build a batch of `count` encoded records. The topic's compression.type overrides `codec`.
 
-    `last_delta` is the offset of the last record in the batch, if the offsets have gaps.
+    `last_delta` is the offset of the last record relative to the first one. It is needed only if the offsets have gaps.
+    `fields` are passed on to `build_batch_from_payload`.
 
-    A batch that compression makes too large for the topic (random bytes grow) stays uncompressed. With `auto`, so does
-    a batch that does not shrink enough. `fields` are for `build_batch_from_payload`.
+    The batch stays uncompressed if it would be too large for the topic after compression (random bytes grow). With the
+    codec `auto`, it also stays uncompressed if it does not shrink enough.
     """
     level = topic.codec_level
     if topic.codec is not None:
@@ -88,6 +93,6 @@ def build_compressed_batch(
     if codec == "none":
         return batch
     too_large = len(batch) > topic.max_message_bytes
-    if too_large or (is_auto and not compression.judge_result(len(payload), len(batch))):
+    if too_large or (is_auto and not compression.judge_result(before=len(payload), after=len(batch))):
         return build_batch_from_payload(payload, count, last_delta, first_ms, max_ms, **fields)
     return batch

@@ -27,7 +27,8 @@ REPLY_ITERATIONS = 2
 class Follower(Waiter):
     """One wait for new records.
 
-    `done` is called once, but not before the next iteration of the event loop, and not after `cancel`.
+    The callback `done` is called once, with the results of the reads, or with None if the caller must read from Redis.
+    It is not called before the next iteration of the event loop, nor after `cancel`.
     """
 
     __slots__ = ("_done", "_loop", "_notifications", "_readings", "_timer")
@@ -66,7 +67,11 @@ class Follower(Waiter):
         self._readings = ()
 
     def _expire(self) -> None:
-        """End the wait at its timeout. If the state of a log is too old to be returned, `done` gets None."""
+        """End the wait at its timeout, usually with empty results.
+
+        If the cached state of a log is older than `STATE_VALID_S`, the `done` callback gets None instead, so that the
+        caller reads from Redis.
+        """
         if all(reading.state_age_s < STATE_VALID_S for reading in self._readings):
             self.wake(result=False)
         else:
@@ -74,10 +79,11 @@ class Follower(Waiter):
             self._done(None)
 
     def _deliver_results(self, bytes_min: int, retries: int) -> None:
-        """Call `done` with what the readers get without a request to Redis, or with None if that is not enough.
+        """Call the `done` callback with results from memory, or with None if the caller must read from Redis.
 
-        It is enough if each reader has a result, and these have at least `bytes_min`. While an append of this process
-        has no reply yet, try again in the next iteration of the event loop, at most `retries` times.
+        Memory is enough if it has a result for every partition, and these have at least `bytes_min` together. The
+        notification of an append by this process can arrive just before the reply of that append. In that case, try
+        again in the next iteration of the event loop, at most `retries` times.
         """
         if not self._readings:
             return  # cancelled
@@ -91,7 +97,8 @@ class Follower(Waiter):
             if result is None:
                 break
             results.append(result)
-        # If a counter went back, the log has lost records, and only Redis knows its end.
+        # `gained` is how many bytes each log has grown during the wait. If that is negative, the log has lost records,
+        # and only Redis knows its end.
         has_lost_records = min(self.gained.values(), default=0) < 0
         if has_lost_records:
             for reading in self._readings:
@@ -100,4 +107,4 @@ class Follower(Waiter):
         try:
             self._done(results if is_enough and not has_lost_records else None)
         finally:
-            self._notifications.leave(self)  # only now, because the consumer waits for its response
+            self._notifications.leave(self)  # last, so that it does not delay the response to the consumer

@@ -94,7 +94,11 @@ class Bounds(NamedTuple):
 
 
 class EpochEnd(NamedTuple):
-    """The end of the newest leader epoch up to the requested one, and the current epoch; -1, -1 if unknown."""
+    """Where a leader epoch ends, as OffsetForLeaderEpoch returns it.
+
+    `epoch` is the newest leader epoch that is not after the requested one, and `end_offset` is its end. Both are -1 if
+    they are unknown. `leader_epoch` is the current epoch of the partition.
+    """
 
     epoch: int
     end_offset: int
@@ -150,13 +154,19 @@ class Log:
         self._appends = Appends(storage, self._watermark, self.partitions.reopen, settings, choice)
 
     def keep_recent(self, bytes_max: int) -> RecentRecords:
-        """Keep the newest records that this process appends, for reads with `Read.recent`."""
+        """Begin to cache the newest records that this process appends, up to `bytes_max`, and return the cache.
+
+        Reads with `Read.recent` are then served from it. A `bytes_max` of 0 turns the cache off.
+        """
         records = RecentRecords(bytes_max)
         self._appends.recent = records if bytes_max else None
         return records
 
     def note_worker_gone(self) -> None:
-        """Note that another worker has stopped: new batches may follow batches that were sent to it."""
+        """Note that another worker has stopped, whose last batches may still be on their way to Redis.
+
+        For a while, a batch that is out of order then gets a retriable error instead of a sequence error.
+        """
         self._appends.note_worker_gone()
 
     async def close(self) -> None:
@@ -197,7 +207,8 @@ class Log:
         """
         partition = self.partitions.get(entry.topic, entry.partition)
         result: asyncio.Future[Appended | KafkaError] = asyncio.get_running_loop().create_future()
-        if entry.topic.mirror_source and not entry.header.control:  # a marker without records before it adds nothing
+        # A marker does no harm in a mirror: the records of its transaction were rejected here.
+        if entry.topic.mirror_source and not entry.header.control:
             error = entry.topic.mirror_error()
             self._folded_log.add(entry.topic.name, logging.WARNING, "%s", error.message)
             result.set_result(error)
@@ -222,16 +233,17 @@ class Log:
     def submit_repeated(
         self, topic: Topic, partition_index: int, group: PendingBatches, *, acks: int, timeout_ms: int
     ) -> None:
-        """Begin to store the batches of Produce requests that repeat an earlier request with new records.
+        """Begin to store a group of batches, and report the results through its callback instead of futures.
 
-        This does not check the free memory of Redis: call it only if Redis is not nearly full.
+        This is the fast path for Produce requests that differ from an earlier request only in their records. It does
+        not check the free memory of Redis: call it only if Redis is not nearly full.
         """
         partition = self.partitions.get(topic, partition_index)
         copies = self._count_copies(topic, partition.slot) if acks == ACKS_ALL else 0
         self._appends.submit(partition, group, copies, timeout_ms)
 
     async def append_due(self, topic: Topic, partition_index: int) -> int:
-        """Append records that have waited for their time (`engine.delayed`), and return their number.
+        """Append the delayed records whose time has come (`engine.delayed`), and return their number.
 
         One call appends a limited number. Raises KafkaError.
         """
@@ -259,11 +271,11 @@ class Log:
         first one with records may exceed `max_bytes`, by one batch. So no batch is too large to be read.
 
         With `allow_cached`, a reader at the end gets an empty result without a request to Redis if a subscription would
-        have reported new records. Use it if `wait` and another read follow. With `after_wait`, this read follows it:
-        then records that this process has just appended need no request either.
+        have reported new records. Use it if `wait` and another read follow. Set `after_wait` in the read that follows
+        `wait`: records that this process has just appended are then returned from memory, also without a request.
 
-        Records from the bucket can take a while. With `allow_arriving`, their results are empty and have `arriving`,
-        which ends the next `wait`. Without it, this method waits for them.
+        Records from the bucket can take a while. By default, this method waits for them. With `allow_arriving`, it
+        returns an empty result whose future `arriving` ends when they are loaded. That also ends the next `wait`.
 
         Errors: OFFSET_OUT_OF_RANGE, FENCED_LEADER_EPOCH, UNKNOWN_LEADER_EPOCH, UNKNOWN_TOPIC_OR_PARTITION,
         UNKNOWN_TOPIC_ID, NOT_LEADER_OR_FOLLOWER, REQUEST_TIMED_OUT. If one of several masters hangs, its partitions
@@ -286,7 +298,7 @@ class Log:
                 readings.append(reading)
             for result in await self._read(readings, allow_cached, after_wait):
                 if isinstance(result, ReadResult):
-                    if bytes_left < max_bytes:  # not the first one with records
+                    if bytes_left < max_bytes:  # an earlier partition has returned records, so the limit is strict
                         result = result.limit_to(bytes_left)
                     bytes_left = max(0, bytes_left - result.nbytes)
                 results.append(result)
@@ -297,6 +309,7 @@ class Log:
                     results[index] = arrived
                     if isinstance(arrived, ReadResult):
                         bytes_left = max(0, bytes_left - arrived.nbytes)
+        # Add to the bytes that the current request has loaded, if they are being counted.
         if loads := LOADS.get():
             loads.nbytes += sum(result.nbytes for result in results if isinstance(result, ReadResult))
         return results
@@ -367,7 +380,8 @@ class Log:
         for read in reads:
             reading = PartitionRead(self.partitions, read, read.max_bytes)
             partition = reading.partition
-            if partition.first_open_offset >= 0 or not reading.is_caught_up(self._notifications):
+            has_open_transaction = partition.first_open_offset >= 0
+            if has_open_transaction or not reading.is_caught_up(self._notifications):
                 return None
             readings.append(reading)
             known_counters[partition.keys.tail] = partition.written
@@ -384,11 +398,12 @@ class Log:
     ) -> Sequence[int]:
         """Wait until `missing_bytes` were appended to all these partitions together.
 
-        `reads` has each read with its last result. If an open transaction holds a reader up, only markers end its wait.
-        Records that arrive from the bucket end it, too. `also` has other channels that end it, with their last known
-        counters.
+        `reads` has each read with its last result. A read_committed reader that has stopped at an open transaction is
+        woken only by a transaction marker. The wait also ends when requested records arrive from the bucket. `also` has
+        more pub/sub channels that can end the wait, each with the last counter that the caller has seen on it.
 
-        Return the indexes of the reads that may have new records, perhaps too early. At the timeout, return none.
+        Return the indexes of the reads that may have new records; a read can still find none. At the timeout, return an
+        empty sequence.
         """
         partitions = [self.partitions.get(read.topic, read.partition) for read, _ in reads]
         for partition in partitions:
@@ -396,7 +411,8 @@ class Log:
         counters: dict[bytes, int] = {}
         for partition, (read, result) in zip(partitions, reads, strict=True):
             if read.committed and result.last_stable_offset < result.high_watermark:
-                counters[partition.keys.stable] = result.written - max(1, missing_bytes) + 1  # any marker is enough
+                # Lower the known counter so far that one more byte, and so any marker, reaches `missing_bytes`.
+                counters[partition.keys.stable] = result.written - max(1, missing_bytes) + 1
             else:
                 counters[partition.keys.tail] = result.written
         all_counters = {**counters, **also} if also else counters
@@ -416,7 +432,8 @@ class Log:
             for index, channel in enumerate(counters)
             if self._notifications.has_advanced(channel, counters[channel])
         ]
-        return moved or range(len(counters))  # no notification: some may have been missed
+        # If no channel has advanced, notifications may have been missed. Then any of the reads may have new records.
+        return moved or range(len(counters))
 
     # --- look up ---------------------------------------------------------------------------------------------
 
@@ -467,11 +484,12 @@ class Log:
         try:
             if self._storage.mixes_slots and len(state_keys) >= STEP_LOGS:
                 epochs = await self._storage.run(script("read_leader_epochs"), state_keys, topic_ids)
-            elif state_keys and not self._storage.service:
+            elif state_keys and not self._storage.service:  # `service`: a hosted Redis that restricts INFO
                 epochs = await self._read_stored_epochs(state_keys, topic_ids)
         except KafkaError as error:
             if error.retriable:
                 return [error] * len(partitions)
+        # Those that are still `UNKNOWN_EPOCH` (0) are loaded one by one.
         unknown_indexes = [index for index, epoch in enumerate(epochs) if not epoch]
         all_bounds = await self.bounds([partitions[index] for index in unknown_indexes])
         for index, bounds in zip(unknown_indexes, all_bounds, strict=True):
@@ -484,7 +502,8 @@ class Log:
         """Read leader epochs from the state hashes of partitions on one master, without a script.
 
         An epoch is `UNKNOWN_EPOCH` if it cannot be read or may be outdated: the hash belongs to another topic, has
-        another replication id than the master, or has the field `bumped`.
+        another replication id than the master, or has the field `bumped`, which marks a new epoch that replicas have
+        not confirmed yet.
         """
         calls = [self._storage.call(key, "HMGET", key, "id", "rid", "bumped", "epoch") for key in state_keys]
         info = parse_info(await self._storage.call(state_keys[0], "INFO", "replication"))
@@ -561,7 +580,8 @@ class Log:
             first_open_offsets = dict(zip(open_transactions[::2], map(int, open_transactions[1::2]), strict=True))
             producers = []
             for hex_id, entry in zip(stored_producers[::2], stored_producers[1::2], strict=True):
-                if not hex_id.startswith(b"before "):  # such a field is a mark, not a producer's entry
+                # "before <id>" only records that a producer has written to a deleted topic with the same name.
+                if not hex_id.startswith(b"before "):
                     producers.append(_parse_producer(hex_id, entry, first_open_offsets.get(hex_id, -1)))
             return producers
 
@@ -578,7 +598,10 @@ class Log:
         return int(first_sequence), int(last_sequence)
 
     async def expect_sequence(self, topic: Topic, partition_index: int, producer_id: int, sequence: int) -> None:
-        """Let a producer continue with this sequence although the batches before are lost. Its epoch must be 0."""
+        """Make a partition accept `sequence` as the next one of a producer, although its earlier batches are lost.
+
+        This stores a made-up last batch that ends just before `sequence`. The epoch of the producer must be 0.
+        """
         key = self.partitions.get(topic, partition_index).keys.producers
         last_sequence = (sequence - 1) % (1 << 31)
         # The entry is `<epoch> <time> <first sequence>:<last sequence>:<offset>`, as lib/producers.lua stores it.
@@ -586,11 +609,13 @@ class Log:
         await self._storage.call(key, "HSET", key, b"%016x" % producer_id, entry)
 
     async def claim(self, topic: Topic, partition_index: int, epoch: int, *, last: bool = False) -> tuple[int, int]:
-        """Let a mirror continue a partition. `epoch` is that of its last claim, or -1.
+        """Make the calling mirror the only one that may append to a partition, by beginning a new producer epoch.
 
-        After the `last` claim, no mirror can append any more.
+        `epoch` is the producer epoch that the caller's previous claim returned, or -1 for its first claim. With `last`,
+        mirroring of the partition ends: all later claims and batches of mirrors are rejected.
 
-        Returns the log end offset and the new producer epoch. INVALID_PRODUCER_EPOCH: another mirror has claimed it.
+        Return the log end offset and the new producer epoch. Raises INVALID_PRODUCER_EPOCH if another mirror has
+        claimed the partition since the caller did.
         """
         partition = self.partitions.get(topic, partition_index)
         await self.partitions.load_state(partition, fail_fast=True)  # opens it if it is new
@@ -640,7 +665,7 @@ class Log:
 
 
 async def _wait_for_any(waiting: Coroutine[Any, Any, bool], futures: Iterable[asyncio.Future[None]]) -> bool:
-    """Wait until one of the futures ends, or `waiting` does. Returns True, or the result of `waiting`."""
+    """Wait until `waiting` or one of the futures ends. Return the result of `waiting` if it has ended, else True."""
     task = asyncio.create_task(waiting)
     try:
         awaited: list[asyncio.Future[Any]] = [task, *futures]

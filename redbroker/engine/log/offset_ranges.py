@@ -47,11 +47,13 @@ class OffsetRanges:
         index = self._find_range_after(offset)
         first = offset
         last = offset
-        if index < len(self._ranges) and self._ranges[index][0] == offset + 1:
-            last = self._ranges.pop(index)[1]
-        if index and self._ranges[index - 1][1] == offset - 1:
+        touches_next_range = index < len(self._ranges) and self._ranges[index][0] == offset + 1
+        if touches_next_range:
+            _, last = self._ranges.pop(index)
+        touches_previous_range = index > 0 and self._ranges[index - 1][1] == offset - 1
+        if touches_previous_range:
             index -= 1
-            first = self._ranges.pop(index)[0]
+            first, _ = self._ranges.pop(index)
         self._ranges.insert(index, (first, last))
 
     def count(self, start: int, end: int) -> int:
@@ -79,7 +81,7 @@ async def load_resent(storage: Storage, partition: Partition) -> OffsetRanges:
 
 
 async def save_resent(storage: Storage, partition: Partition, resent: OffsetRanges) -> None:
-    """Store the resent records of a partition. Its log must exist."""
+    """Store the offsets of the dead letters in a partition that were resent. The log of the partition must exist."""
     key = partition.keys.state
     await storage.call(key, "HSET", key, RESENT, str(resent))
 

@@ -189,8 +189,8 @@ class Partition:
     def set_high_watermark(self, epoch: int, offset: int, written: int, *, stored: bool = True) -> None:
         """Set the high watermark and the leader epoch in which replicas confirmed it (0 without replicas).
 
-        `written` is the number of bytes ever appended up to it. Unless Redis has it `stored` already, the next append
-        sends it.
+        `written` is the number of bytes ever appended up to `offset`. Pass `stored=False` if Redis does not have this
+        high watermark yet: the next append then sends it along.
         """
         self.watermark_epoch = epoch
         self.high_watermark = offset
@@ -204,7 +204,8 @@ class Partition:
     def take_unstored_watermark(self) -> tuple[int, bytes]:
         """Return the high watermark as arguments of append.lua if Redis lacks it; otherwise `NO_WATERMARK`.
 
-        Each value is returned only once, because storing it again would cost every copy a little.
+        Each high watermark is returned only once, because storing it again would be a needless write on the master and
+        on every replica.
         """
         unstored = self._unstored_watermark
         self._unstored_watermark = NO_WATERMARK
@@ -215,9 +216,11 @@ class Partition:
     def estimate_entry_count(self, nbytes: int, overshoot: int, now: float) -> int:
         """Return the COUNT for an XRANGE that should return about `nbytes`.
 
-        If each batch were as large as the largest, it would return at most `overshoot` bytes more.
+        The count is based on the average size of a batch. It is limited so that the reply exceeds `nbytes` by at most
+        `overshoot` bytes, even if every batch is as large as the largest one so far.
 
-        Sizes older than a second are not used, because the log may have other batches by now. Each then counts 1 MiB.
+        If the known sizes are older than a second, the log may have other batches by now. Each batch is then assumed to
+        have 1 MiB.
         """
         average = BATCH_BYTES_UNKNOWN
         largest = BATCH_BYTES_UNKNOWN
@@ -243,6 +246,7 @@ class Partition:
             return False
         if offset >= self.epoch_start_offset:
             return True
+        # An older offset needs the table of epochs, which is valid only if it was loaded in the current epoch.
         return self._epochs_loaded_in == (self.leader_epoch, self.epoch_start_offset)
 
     def get_epoch(self, offset: int) -> int:

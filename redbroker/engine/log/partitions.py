@@ -201,8 +201,10 @@ class Partitions:
         return self._storage.run(self._read_state_script, (keys.state, keys.epochs), args, fail_fast=fail_fast)
 
     def update(self, partition: Partition, reply: Sequence[Any]) -> LogState:
-        """Store the reply of `request_state` in the partition, and return it as consumers see the log."""
-        if len(reply) < len(LogState._fields) - 1:  # it ends before the first value that is not a number
+        """Cache the reply of `request_state` in the partition. Return it as a LogState, with the high watermark."""
+        # The reply has all fields of LogState except the high watermark. Redis cuts it off at a value that the script
+        # could not read as a number.
+        if len(reply) < len(LogState._fields) - 1:
             raise KafkaError(
                 ErrorCode.CORRUPT_MESSAGE, f"{partition.name}: the state of this log is damaged. fix: restore a backup"
             )
@@ -278,7 +280,8 @@ class Partitions:
     async def open(self, topic: Topic, partition_index: int, *, again: bool = False) -> bool:
         """Create an empty log if this topic has none for the partition, and return whether it was created.
 
-        `again` means that the log should have existed already.
+        Pass `again` if the log should have existed already. It then gets a leader epoch from the clock instead of 1, so
+        that clients notice that the log has changed.
         """
         keys = _list_keys_to_clear(self.get(topic, partition_index).keys)
         args = (topic.hex, topic.created_ms, int(again))
@@ -295,7 +298,7 @@ class Partitions:
                 all_keys += _list_keys_to_clear(PartitionKeys(self._prefix, TopicPartition(topic.name, index)))
             keys_per_partition = len(all_keys) // len(indexes)
             args = (topic.hex, topic.created_ms, keys_per_partition)
-            with contextlib.suppress(KafkaError):  # one by one, they work or give the reason
+            with contextlib.suppress(KafkaError):  # the single calls below then succeed, or raise the error
                 created = await self._storage.run(script("open_new_partitions"), tuple(all_keys), args)
                 indexes = [index for index, is_new in zip(indexes, created, strict=True) if not is_new]
         await asyncio.gather(*(self.open(topic, index) for index in indexes))

@@ -40,7 +40,11 @@ class ReadRounds:
         self._turns: WeakValueDictionary[Address, asyncio.Semaphore] = WeakValueDictionary()
 
     async def run(self, readings: Sequence[PartitionRead], results: Results) -> None:
-        """Send one round of requests for these partitions. Add those that need no further round to `results`."""
+        """Send one round of requests for these partitions. Add those that need no further round to `results`.
+
+        A small round is sent in one pipeline. A large one is split into parts of about `PART_BYTES` per master, so that
+        other commands of this process need not wait for all its replies.
+        """
         sizes = [reading.estimate_bytes(self._notifications) for reading in readings]
         if sum(sizes) <= SMALL_BYTES:
             await self._read_at_once(readings, results)
@@ -61,20 +65,22 @@ class ReadRounds:
             await asyncio.gather(*coroutines)
 
     async def _read_in_turns(self, master: Address, parts: list[list[PartitionRead]], results: Results) -> None:
-        """Read the parts of one master one after another, taking turns with other readers.
+        """Read the parts of one master one after another. Each part is a list of partitions for one pipeline.
 
-        A part waits at most `TURN_S` for its turn. If the master does not reply, all later parts are sent at once.
+        A semaphore per master lets all readers of this process send only `PARTS_AT_ONCE` parts at a time. A part that
+        has waited `TURN_S` for it is sent anyway, because the master may hang. If the master does not reply to a part,
+        all later parts are sent together.
         """
-        turns = self._turns.setdefault(master, asyncio.Semaphore(PARTS_AT_ONCE))
+        semaphore = self._turns.setdefault(master, asyncio.Semaphore(PARTS_AT_ONCE))
         for index, part in enumerate(parts):
-            async with contextlib.AsyncExitStack() as turn:
+            async with contextlib.AsyncExitStack() as exit_stack:
                 with contextlib.suppress(TimeoutError):
                     async with timeout(TURN_S):
-                        await turn.enter_async_context(turns)
+                        await exit_stack.enter_async_context(semaphore)
                 await self._read_at_once(part, results)
             part_results = [results.get(reading) for reading in part]
             if any(isinstance(result, KafkaError) and result.code in NO_REPLY for result in part_results):
-                # The others must not time out one after another.
+                # Sent one by one, each remaining part would wait for a timeout of its own.
                 remaining = list(chain.from_iterable(parts[index + 1 :]))
                 await self._read_at_once(remaining, results)
                 return

@@ -95,9 +95,10 @@ def parse_aborted(reply: Sequence[bytes]) -> list[AbortedTransaction]:
 
 
 def page_ends_before(reply: Sequence[bytes], marker: int) -> bool:
-    """Return whether a page of aborted transactions ends before the offset `marker`, although it is not full.
+    """Return whether a page of aborted transactions is the last one, and still does not reach the offset `marker`.
 
-    Then the page is older than this marker, or a compaction has removed the marker.
+    This happens if the page was read before that abort marker was written, or if a compaction has removed the marker.
+    The last element of `reply` is the offset of the last marker in the page.
     """
     is_full = len(reply) >= 2 * ABORTED_MAX  # a member and a score for each transaction
     if is_full:
@@ -196,7 +197,7 @@ class PartitionRead:
 
     @property
     def in_bucket(self) -> bool:
-        """Whether Redis does not have the records any more. It never gets them again."""
+        """Whether the next offset to read has left Redis, and is only in the bucket. Records never move back."""
         return 0 <= self._offset < self.partition.local_start_offset
 
     @property
@@ -220,7 +221,11 @@ class PartitionRead:
         )
 
     def read_recent(self, now_s: float) -> ReadResult | None:
-        """Return records that this process has just appended, from its memory. Return None if Redis must be asked."""
+        """Return records that this process has just appended, from its memory. Return None if Redis must be asked.
+
+        Memory is used without asking Redis only for `PROVEN_S` after an append, whose reply has shown the current state
+        of the log.
+        """
         partition = self.partition
         recent = self._recent
         if recent is None or now_s - recent.proven_s > PROVEN_S:
@@ -229,7 +234,7 @@ class PartitionRead:
             return None  # a compaction may have changed the records before the last append
         if not self._can_read_recent() or partition.first_open_offset >= 0:
             return None
-        if self.read.leader_epoch not in (-1, recent.epoch):
+        if self.read.leader_epoch not in (-1, recent.epoch):  # -1: the client knows no epoch
             return None
         if self.read.committed and recent.end < partition.high_watermark:
             return None  # the records that others have appended may be in a transaction
@@ -265,7 +270,7 @@ class PartitionRead:
         partition = self.partition
         return (
             self._offset == partition.high_watermark
-            and self.read.leader_epoch in (-1, partition.leader_epoch)
+            and self.read.leader_epoch in (-1, partition.leader_epoch)  # -1: the client knows no epoch
             and notifications.is_unchanged(partition.keys.tail, self._offset, partition.subscription)
         )
 
@@ -296,10 +301,11 @@ class PartitionRead:
         return min(records_behind * partition.record_bytes, self._max_bytes - self._nbytes + partition.batch_bytes)
 
     def send(self, notifications: Notifications) -> None:
-        """Send the requests of one round.
+        """Send the requests of one round: the state of the log and, if needed, aborted transactions and records.
 
-        There is no XRANGE if the reader is at the end, held up by an open transaction, or reads from the bucket. Nor if
-        the epoch of the offset is unknown, because another read has found a new leader epoch since `load_epochs`.
+        No records are requested if they are in memory or in the bucket, if the reader is at the end of the log, or if
+        it has stopped at an open transaction. They are also not requested if the leader epoch of the offset is unknown,
+        which happens if another read has found a new epoch since `load_epochs`.
         """
         partition = self.partition
         epoch = (partition.leader_epoch, partition.epoch_start_offset)
@@ -356,8 +362,10 @@ class PartitionRead:
             self._restart()  # there was a failover, perhaps between the two requests
             return None
         end_offset = state.last_stable_offset if self.read.committed else state.high_watermark
+        # There is nothing more to read, or no room for it.
         if self._offset >= end_offset or self._max_bytes <= 0:
             return self._build_result(state)
+        # `send` has found the records in the memory of this process, and has not requested them.
         if self._recent is not None:
             if self._can_read_recent():  # since `send`, a whole transaction may have been added
                 slices = self._recent.read(self._offset, end_offset, self._max_bytes)
@@ -365,13 +373,15 @@ class PartitionRead:
                     return self._build_result(state, slices)
             self._recent = None
         if self.in_bucket:
+            # Batches that earlier rounds have read from Redis are returned first; the next read uses the bucket.
             return self._build_result(state) if self._batches else self._read_from_bucket(state)
         self._needs_more_aborted = False
+        # A read_committed reader gets records only as far as the aborted transactions among them are loaded.
         if self.read.committed and state.newest_aborted >= self._aborted_from:
             has_new_abort = state.newest_aborted != self._newest_aborted
             self._newest_aborted = state.newest_aborted
             if aborted_page is None or (has_new_abort and page_ends_before(aborted_page, state.newest_aborted)):
-                return None  # the next round reads the aborted transactions after this state
+                return None  # the page is missing or older than `state`, so the next round reads it again
             end_offset = min(end_offset, self._add_aborted(aborted_page, end_offset))
             self._needs_more_aborted = end_offset <= self._offset
         if entries is None or self._needs_more_aborted:
@@ -420,8 +430,9 @@ class PartitionRead:
     def _add_aborted(self, aborted_page: Sequence[bytes], end_offset: int) -> int:
         """Add a page of aborted transactions, and return the offset below which all of them are known now.
 
-        That is `end_offset`, unless the page is full and more may follow. Those begin at or after the last stable
-        offset behind the last marker of the page.
+        That offset is `end_offset` if the page is the last one. After a full page, more transactions may follow. None
+        of them can begin before the last stable offset that the log had after the last marker of the page, so that
+        offset is returned.
         """
         transactions = parse_aborted(aborted_page)
         self._aborted += transactions
@@ -434,7 +445,8 @@ class PartitionRead:
     def _detect_new_gap(self, first_entry: Any) -> bool:
         """Return True if the first entry begins after the offset to read, but only the first time for this offset.
 
-        So the next round accepts a gap that is still there.
+        Such a gap can mean that the records have just moved to the bucket, so the caller reads again. If the gap is
+        still there in the next round, it is accepted.
         """
         entry_id, fields = first_entry
         base_offset = parse_last_offset(entry_id) - unpack_int32(fields[1], LAST_OFFSET_DELTA_AT)[0]
@@ -446,7 +458,8 @@ class PartitionRead:
     def _read_from_bucket(self, state: LogState) -> ReadResult | KafkaError | None:
         """Return records from the bucket. If they must be loaded first, the result is empty and has `arriving`.
 
-        All records there are committed, or belong to an aborted transaction. None means that another round is needed.
+        The bucket has no open transactions, so a read_committed reader needs only the list of aborted ones, which comes
+        with the records. Return None if another round is needed.
         """
         if not self._may_load:
             return self._build_result(state)
@@ -504,9 +517,10 @@ class PartitionRead:
     def _select_aborted(self) -> list[AbortedTransaction] | None:
         """Return the aborted transactions that have records in the batches, sorted by their first offset.
 
-        Between the requests, a compaction may have removed a transaction with its marker. It is not returned, because a
-        reader that never finds the marker would skip later records of the producer. If the batches have records of it
-        from an earlier round, the result is None, and the read must begin again.
+        A compaction may have removed a transaction and its abort marker after the list of aborted transactions was
+        read. Such a transaction is left out: a reader that never sees the marker would also skip later records of that
+        producer. If an earlier round has already read records of such a transaction, return None: the read must then
+        begin again.
         """
         last_offsets = {batch.next_offset - 1 for batch in self._batches}
         transactions = []
@@ -534,7 +548,7 @@ class PartitionRead:
             return None
         end_offset = state.last_stable_offset if self.read.committed else state.high_watermark
         more = self._offset < end_offset
-        if not more and end_offset < state.high_watermark:
+        if not more and end_offset < state.high_watermark:  # the reader has stopped at an open transaction
             self._partitions.held_up.add(self.partition)
         return ReadResult(
             log_start_offset=state.log_start_offset,

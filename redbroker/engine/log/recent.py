@@ -76,6 +76,8 @@ class Run:
         """Return up to `nbytes` of the batches from `offset` on that end at or before `end_offset`, or None.
 
         With `at_least_one`, the first batch is returned even if it is larger than `nbytes`.
+
+        `first` and `last` are indexes of batches in this run; `start` is a position in its buffer.
         """
         first = bisect_right(self.next_offsets, offset)
         start = self.ends[first - 1] if first else 0
@@ -108,7 +110,10 @@ class Recent:
         return bool(self.runs) and self.runs[0].base_offset <= offset < self.end
 
     def read(self, offset: int, end_offset: int, nbytes: int) -> list[Slice]:
-        """Return the batches from `offset` on that end at or before `end_offset`: up to `nbytes`, or a larger one."""
+        """Return the batches from `offset` on that end at or before `end_offset`, as one slice for each buffer.
+
+        They have at most `nbytes` together, but the first batch is returned even if it is larger.
+        """
         runs = self.runs
         slices: list[Slice] = []
         index = bisect_right(runs, offset, key=attrgetter("base_offset")) - 1
@@ -137,7 +142,11 @@ class RecentRecords:
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, recent: Recent, epoch: int, base_offset: int, batches: list[Buffer]) -> None:
-        """Keep neighbouring batches that were appended. Nothing else may write to their buffers."""
+        """Add consecutive batches that were just appended to `recent`, the cache of their partition.
+
+        The cache has no gaps and only one leader epoch. So if the batches do not continue it, its older batches are
+        dropped. A large batch may be kept without a copy, so the caller must not change the buffers afterwards.
+        """
         size = len(batches[0]) if len(batches) == 1 else sum(map(len, batches))
         if size >= LARGE_BYTES and len(batches) > 1:
             for batch in batches:
@@ -146,7 +155,7 @@ class RecentRecords:
             return
         if recent.end != base_offset or recent.epoch != epoch:
             if epoch < recent.epoch or (epoch == recent.epoch and base_offset < recent.end):
-                return  # a late reply
+                return  # the reply of this append is late, and the cache has newer batches already
             self._forget(recent)
             recent.epoch = epoch
         if size >= LARGE_BYTES:
@@ -156,11 +165,15 @@ class RecentRecords:
         attributes = batches[0][ATTRIBUTES_AT + 1]  # the low byte has these flags
         if attributes & (TRANSACTIONAL | CONTROL):
             recent.transactional_end = recent.end
+        # The reply of this append has shown the state of the log, so for a moment readers need not ask Redis.
         recent.proven_offset = base_offset
         recent.proven_s = self._loop.time()
 
     def _add_small(self, recent: Recent, epoch: int, base_offset: int, batches: list[Buffer], size: int) -> None:
-        """Copy small batches, which have `size` bytes together, to the end of the last run or into a new one."""
+        """Copy small batches, which have `size` bytes together, to the end of the last run or into a new one.
+
+        A run is one buffer with consecutive batches. `recent` is the cache of the partition.
+        """
         run = recent.runs[-1] if recent.runs else None
         start = run.ends[-1] if run is not None else 0
         if run is None or start + size > len(run.buffer):
@@ -178,9 +191,10 @@ class RecentRecords:
         recent.end = next_offsets[-1]
 
     def _add_large(self, recent: Recent, epoch: int, base_offset: int, batch: Buffer) -> None:
-        """Keep a large batch as a run of its own, and write its offset and leader epoch into its header.
+        """Cache a large batch in a buffer (a run) of its own, and write its offset and leader epoch into its header.
 
-        It stays where it was received, unless that buffer is read-only or much larger than the batch.
+        The batch is not copied, unless its buffer is read-only, or is part of a much larger one that it would keep in
+        memory.
         """
         buffer = memoryview(batch)
         header = read_header(batch)
@@ -194,7 +208,10 @@ class RecentRecords:
         run.records.append(header.count)
 
     def _add_run(self, recent: Recent, buffer: memoryview, base_offset: int) -> Run:
-        """Add a run with this buffer to a partition, and return it. Delete the oldest runs beyond `bytes_max`."""
+        """Add a run (a buffer for consecutive batches) to the cache of a partition, and return the run.
+
+        If the caches of all partitions then exceed `bytes_max`, their oldest runs are deleted.
+        """
         run = Run(recent, buffer, base_offset, self._loop.time())
         recent.runs.append(run)
         self._runs[run] = None
@@ -214,6 +231,7 @@ class RecentRecords:
         recent.transactional_end = -1
 
     def _delete_oldest(self) -> None:
+        """Delete the oldest buffer of batches among all partitions. It is also the first one of its own partition."""
         run, _ = self._runs.popitem(last=False)
         self.nbytes -= len(run.buffer) + OVERHEAD_BYTES
         run.owner.runs.popleft()

@@ -29,7 +29,11 @@ class TimeSearch:
     async def find_first(
         self, topic: Topic, partition_index: int, timestamp: int, *, fail_fast: bool
     ) -> TimedOffset | None:
-        """Return the first readable record with this timestamp (ms) or a later one, or None."""
+        """Return the first readable record with this timestamp (ms) or a later one, or None.
+
+        Records are readable if they are below the high watermark. The bucket has the older records of a tiered topic,
+        so it is searched before Redis.
+        """
         partition = self._partitions.get(topic, partition_index)
         state = await self._partitions.load_confirmed_state(partition, fail_fast)
         first_offset = state.log_start_offset
@@ -54,7 +58,7 @@ class TimeSearch:
         keys = partition.keys
         next_offset = first_offset
         while True:
-            has_match, next_offset, _, *entry = await self._storage.run(
+            has_match, next_offset, _leader_epoch, *entry = await self._storage.run(
                 script("find_timestamp"),
                 (keys.log, keys.state, keys.epochs, keys.times),
                 (partition.topic.hex, timestamp, next_offset, ENTRIES_PER_CALL),
@@ -81,7 +85,7 @@ class TimeSearch:
             state = await self._partitions.load_confirmed_state(partition)
             if state.local_start_offset == searched_state.local_start_offset:
                 return record
-            # Meanwhile, records have left Redis, perhaps before this process has looked there.
+            # Records have moved from Redis to the bucket during the search, which may have missed them. Search again.
 
     async def _find_latest_in_state(self, partition: Partition, state: LogState) -> TimedOffset | None:
         """Return the record with the largest timestamp, assuming that the log is still in this state."""
@@ -99,7 +103,8 @@ class TimeSearch:
                 await self._partitions.load_epochs(partition, state.max_timestamp_offset)
             entries = await self._partitions.request_entries(partition, state.max_timestamp_offset, nbytes=1, count=1)
             batches = [parse_entry(*entry) for entry in entries]
-            if all(batch.base_offset >= state.log_start_offset for batch in batches):
+            is_untrimmed = all(batch.base_offset >= state.log_start_offset for batch in batches)
+            if is_untrimmed:
                 return find_latest_record(batches, state.log_start_offset)
         # The record with the largest timestamp may be trimmed, or not confirmed.
         return await self._scan_for_latest(partition, state, latest)

@@ -53,14 +53,22 @@ STORE_S = 1.0
 
 
 class Round(NamedTuple):
-    """A round at one Redis node: its start, the number of appends until then, and the shortest time to the next one."""
+    """One round of confirmations, in which the replicas of a Redis master are asked to confirm its log ends.
+
+    `appends` is the total number of unconfirmed appends of this process when the round started. `interval_s` is the
+    shortest time until the next round.
+    """
 
     started_s: float
     appends: int
     interval_s: float
 
     def next(self, now_s: float, appends: int) -> Round:
-        """Return the round that starts now. The more appends there were since this one, the longer is its interval."""
+        """Return the next round of confirmations, which starts at `now_s`. `appends` is a running total.
+
+        The more appends per second there were since this round, the longer is the interval of the next one, so that
+        confirmations take less time from a busy master.
+        """
         calls_per_s = (appends - self.appends) / max(now_s - self.started_s, ROUND_S)
         interval_multiplier = max(1.0, calls_per_s / BUSY_CALLS_PER_S)
         return Round(now_s, appends, min(ROUND_S * interval_multiplier, BUSY_ROUND_S))
@@ -105,7 +113,7 @@ class Watermark:
         notifications.gate = self._hold_back_notification
 
     async def close(self) -> None:
-        """Stop all rounds, and store the last high watermarks. This takes at most `STORE_S` if a master hangs."""
+        """Stop confirming, and store the last high watermarks in Redis. This gives up after `STORE_S`."""
         self._closed = True
         await cancel_and_wait(*self._round_tasks.values(), self._store_task)
         with contextlib.suppress(TimeoutError):
@@ -115,8 +123,9 @@ class Watermark:
     def count_required_replicas(self, partition: Partition) -> int:
         """Return how many replicas must have a record before consumers can read it.
 
-        With voters (`keeps_in_sync`), this is at least 1, even if acks=all needs no replica: the in-sync copies must
-        confirm the record.
+        This is usually the number of copies that acks=all waits for, minus the master. But if voters keep a list of the
+        in-sync copies (`keeps_in_sync`), it is at least 1, because those copies must confirm each record even if
+        acks=all needs no replica.
         """
         replicas = self._count_copies(partition.topic, partition.slot) - 1
         if replicas == 0 and self._storage.keeps_in_sync:
@@ -144,20 +153,21 @@ class Watermark:
         return state._replace(high_watermark=high_watermark, written=min(written, state.written))
 
     def _merge_with_stored(self, partition: Partition, state: LogState) -> tuple[int, int]:
-        """Update the high watermark of this process from the one that Redis has stored.
+        """Update the high watermark that this process knows from the one that Redis has stored, `state.confirmed`.
 
         Return the offset that applies to `state`, and the bytes written up to there. A state from an older leader epoch
         changes nothing.
         """
         if state.confirmed:
             offset, written = map(int, state.confirmed.split()[:2])
-        else:  # no append since there are replicas
+        else:  # nothing was appended since the log has replicas, so all of it counts as confirmed
             offset = state.log_end_offset
             written = state.written
-        if partition.watermark_epoch < state.leader_epoch:
+        if partition.watermark_epoch < state.leader_epoch:  # the first read, or the first one after a failover
             partition.log_end_offset = state.log_end_offset
             if partition.watermark_epoch and offset < partition.high_watermark <= state.epoch_start_offset:
-                # All copies had these records, so the failover has kept them.
+                # This process knows a later high watermark than Redis, from before the new epoch. It is still valid:
+                # all copies had these records, so the failover has kept them.
                 offset = partition.high_watermark
                 written = partition.written
                 self._move(partition, state.leader_epoch, offset, written, stored=False)
@@ -203,7 +213,11 @@ class Watermark:
         self._move(partition, epoch, end_offset, written, stored=False)
 
     def _move(self, partition: Partition, epoch: int, offset: int, written: int, *, stored: bool) -> None:
-        """Move the high watermark and wake waiting readers. Unless Redis has it, it will be stored there."""
+        """Move the high watermark, and wake waiting readers.
+
+        `written` is the number of bytes ever appended up to `offset`. With `stored=False`, Redis does not have this
+        high watermark yet, and a background task stores it later.
+        """
         partition.set_high_watermark(epoch, offset, written, stored=stored)
         self._notifications.advance(partition.keys.tail, offset, written)
         if not stored:
@@ -221,7 +235,7 @@ class Watermark:
             return False
         truncated = end_offset < partition.notified_end_offset
         partition.notified_end_offset = end_offset
-        if truncated:  # readers must notice it
+        if truncated:  # the log has lost records: wake its readers at once, so that they notice
             return False
         if end_offset > partition.high_watermark:
             partition.log_end_offset = max(end_offset, partition.log_end_offset)
@@ -232,7 +246,11 @@ class Watermark:
     # --- storing it ----------------------------------------------------------------------------------------------
 
     async def _store_all(self) -> None:
-        """Store each high watermark when it has stopped moving; return when all are stored."""
+        """Store each high watermark when it has stopped moving; return when all are stored.
+
+        `_moved` has the partitions whose high watermark has moved in the current interval of `STORE_S`, and `_unstored`
+        those of the interval before. A partition that is only in `_unstored` has stopped moving.
+        """
         while self._unstored or self._moved:
             await self._store(self._unstored - self._moved)
             # The sets change only after the call: if it is cancelled, `close` stores both.
@@ -242,9 +260,10 @@ class Watermark:
         self._store_task = None
 
     async def _store(self, partitions: Iterable[Partition]) -> None:
-        """Store these high watermarks. If Redis is unreachable, the next call tries again.
+        """Store the high watermarks of these partitions in Redis. Those that fail are marked for the next call.
 
-        An append may have sent one and failed, so the script checks which are new.
+        An append may have sent a high watermark along and then failed. So this process cannot know which ones Redis
+        has: it sends all, and the script stores those that are new.
         """
         store_watermark = script("store_watermark")
         confirmed_partitions = [partition for partition in partitions if partition.watermark_epoch]
@@ -271,7 +290,7 @@ class Watermark:
         Return the replication id of the master, or None if the call failed or too few replicas have confirmed in time.
         """
         keys = partition.keys
-        # With voters, this is 0 if the master may be the only copy.
+        # This can be 0 although `replicas` is 1: if voters keep the list of in-sync copies, the master may be alone.
         replicas_min = self._count_copies(partition.topic, partition.slot) - 1
         non_replicas = self._storage.non_replicas(partition.slot)
         args = (partition.topic.hex, replicas, replicas_min, non_replicas, *partition.pack_watermark())
@@ -288,7 +307,7 @@ class Watermark:
         return bytes(replication_id)
 
     async def _confirm_all(self, partitions: Sequence[Partition]) -> list[Partition]:
-        """Confirm these log ends with as few calls as possible; returns the partitions where that failed.
+        """Let replicas confirm the log ends of these partitions, in few calls. Return the partitions that failed.
 
         If this process has appended the last known record of a log, it knows the log end and the master's replication
         id. Replicas receive all writes of a master in order. So if they confirm one partition, they have confirmed all
@@ -306,9 +325,10 @@ class Watermark:
         return failed
 
     def _group_confirmations(self, partitions: Sequence[Partition]) -> list[SharedConfirmation]:
-        """Group partitions that one call can confirm: this process knows their ends, and they need as many replicas.
+        """Group partitions so that one call to the replicas can confirm the log ends of a whole group.
 
-        Each other partition needs a call of its own.
+        Partitions can share a call if they need the same number of replicas, and if this process has appended their
+        last known record, so that it knows their log ends. Every other partition is a group of its own.
         """
         confirmations = []
         by_replicas: dict[int, list[tuple[Partition, LogEnd | None]]] = {}
@@ -326,20 +346,23 @@ class Watermark:
     def _apply_confirmation(self, confirmation: SharedConfirmation, replication_id: bytes | None) -> list[Partition]:
         """Move the high watermarks of the partitions that a call has confirmed, and return the others.
 
-        `replication_id` is that of the master that has replied, or None if the call failed.
+        The call was made for the first partition of the group, and has moved its high watermark already if it
+        succeeded. It also confirms the other log ends that the same master has stored, because replicas receive the
+        writes of a master in order. `replication_id` is that of the master that has replied, or None if the call
+        failed.
         """
         failed = []
         for index, (partition, end) in enumerate(confirmation.members):
-            was_called = index == 0
+            is_first = index == 0
             if end is not None and end.replication_id == replication_id:
                 self._accept_confirmed_end(
                     partition, end.log_start_offset, end.leader_epoch, end.log_end_offset, end.written
                 )
             elif replication_id is None:
                 failed.append(partition)
-                if was_called:
+                if is_first:
                     partition.unconfirmed = None  # its log may be deleted: ask Redis next time
-            elif not was_called:
+            elif not is_first:
                 failed.append(partition)
                 partition.unconfirmed = None  # another master has stored that end: ask Redis next time
         return failed
@@ -350,7 +373,10 @@ class Watermark:
             self.confirm_soon(partition)
 
     def confirm_soon(self, partition: Partition) -> None:
-        """Confirm the log end in the next round. While readers wait, it is tried until it succeeds."""
+        """Schedule a partition for the next round in which the replicas of its master confirm log ends.
+
+        This starts the task for that master if none runs. A failed confirmation is repeated while readers wait.
+        """
         if self._closed or partition.confirmation_scheduled:
             return
         partition.confirmation_scheduled = True

@@ -107,7 +107,9 @@ class Bucket:
         await self.delete([path])
         if read_back != data or path not in listed_paths:
             raise _build_setup_error(f"{self.url} does not return what was written to it. fix: use another tier_url")
-        return version not in (None, "null") and self._scheme != "gs"  # there, each object has a version
+        has_version = version not in (None, "null")
+        # Google Cloud Storage gives each object a version, even if the bucket keeps no old ones.
+        return has_version and self._scheme != "gs"
 
     async def put(self, path: str, data: Buffer) -> str | None:
         """Write an object durably. Return its version, or None if the bucket keeps no versions.
@@ -116,10 +118,10 @@ class Bucket:
         """
         async with self._guard_call(path):
             _, store = self._open()
-            written = await store.put_async(path, data, use_multipart=False)
+            put_result = await store.put_async(path, data, use_multipart=False)
             if self._folder:
                 await asyncio.to_thread(_sync_to_disk, self._folder / path, self._folder)
-            return written["version"]
+            return put_result["version"]
 
     async def get(self, path: str, start: int, end: int) -> memoryview:
         """Return the bytes from `start` to `end` (exclusive), or fewer if the object ends before."""
@@ -132,7 +134,7 @@ class Bucket:
         for chunk in split_into_chunks(paths, PAGE):
             try:
                 await self._delete(chunk)
-            except MissingObject:  # only S3 ignores them
+            except MissingObject:  # only S3 ignores missing objects; elsewhere, delete the chunk one by one
                 for path in chunk:
                     with suppress(MissingObject):
                         await self._delete([path])
@@ -164,6 +166,7 @@ class Bucket:
             files: Page = []
             if self._folder:  # obstore does not sort the files of a local folder
                 files = sorted(_build_page(await pages.collect_async()))
+        # A local folder was listed completely above. A cloud bucket is listed page by page in the second loop.
         for first in range(0, len(files), PAGE):
             yield files[first : first + PAGE]
         while not self._folder:
@@ -210,7 +213,9 @@ class Bucket:
         from obstore.store import LocalStore
 
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if folder.stat().st_mode & 0o007 == 0o005:  # if others may also write, they are workers with other users
+        # Write permission for others suggests that workers run as different users, so that case gets no warning.
+        others_can_only_read = folder.stat().st_mode & 0o007 == 0o005
+        if others_can_only_read:
             log.warning("Every user of this machine can read the records in %s. fix: chmod o= %s", folder, folder)
         store = LocalStore(folder, automatic_cleanup=True)
         return store, store
@@ -248,7 +253,10 @@ class Bucket:
             raise self._translate_error(error, path) from None
 
     def _translate_error(self, error: Exception, path: str) -> KafkaError:
-        """Return the error for callers. Its message has the reason, but no request: that can contain a signature."""
+        """Return the KafkaError for an exception of `obstore`. It is a StorageError if the setup is wrong.
+
+        Its message has the reason, but not the failed request, because that can contain a signature.
+        """
         message = str(error)
         if isinstance(error, TimeoutError):
             return KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, f"{self.url} did not answer within {TIMEOUT_S:g} s.")
@@ -269,14 +277,14 @@ class Bucket:
         return _build_setup_error(f"{self.url} refused a request: {_extract_reason(message)}. fix: {fix}")
 
 
-def _build_setup_error(sentence: str) -> StorageError:
+def _build_setup_error(message: str) -> StorageError:
     """Return an error that the user must correct: the credentials, the permissions or the bucket are wrong."""
-    return StorageError(ErrorCode.KAFKA_STORAGE_ERROR, sentence)
+    return StorageError(ErrorCode.KAFKA_STORAGE_ERROR, message)
 
 
-def _build_url_error(sentence: str) -> StorageError:
-    """Return an error that waiting does not change: a worker does not try to start again."""
-    return StorageError(ErrorCode.INVALID_CONFIG, sentence)
+def _build_url_error(message: str) -> StorageError:
+    """Return the error for an unusable `tier_url`. After this error, a worker does not try to start again."""
+    return StorageError(ErrorCode.INVALID_CONFIG, message)
 
 
 def _extract_reason(error_message: str) -> str:
@@ -302,7 +310,10 @@ def _build_page(objects: Sequence[ObjectMeta]) -> Page:
 
 
 def _delete_unfinished(paths: Iterable[Path]) -> None:
-    """Delete what a process that was killed while it wrote these files has left. `obstore` does not list it."""
+    """Delete the temporary files `<name>#1` of these paths.
+
+    `obstore` leaves such a file if its process is killed during a write, and never lists it.
+    """
     for path in paths:
         path.with_name(f"{path.name}#1").unlink(missing_ok=True)
 

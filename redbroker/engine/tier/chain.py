@@ -48,7 +48,9 @@ class Chain(NamedTuple):
 def build_chain(objects: Iterable[LogObject]) -> Chain:
     """Select the objects that make up the log of a partition, from all its objects in any order.
 
-    The chain ends with the last object of the newest leader epoch, and continues backwards until there is a gap.
+    The bucket can have several objects with the same offsets, for example from before and after a failover. The newer
+    leader epoch wins. The chain ends with the last object of the newest epoch, and continues backwards until there is a
+    gap.
     """
     ordered = sorted(objects, key=lambda log_object: (log_object.last_offset, log_object))
     if not ordered:
@@ -56,6 +58,7 @@ def build_chain(objects: Iterable[LogObject]) -> Chain:
     predecessors: dict[LogObject, LogObject] = {}
     chain_starts: dict[LogObject, int] = {}  # the first offset of the chain that ends with an object
     by_next_offset: dict[int, list[LogObject]] = {}
+    # Link each object to the best one that ends just before it, and is not of a newer epoch.
     for log_object in ordered:
         adjacent = by_next_offset.get(log_object.first_offset, ())
         candidates = [other for other in adjacent if other.leader_epoch <= log_object.leader_epoch]
@@ -67,6 +70,7 @@ def build_chain(objects: Iterable[LogObject]) -> Chain:
             chain_starts[log_object] = chain_starts[predecessor]
         by_next_offset.setdefault(log_object.last_offset + 1, []).append(log_object)
 
+    # Choose the last object: the newest epoch first, then the latest end, then the longest chain. Follow its links.
     last_object = max(ordered, key=lambda other: (other.leader_epoch, other.last_offset, -chain_starts[other], other))
     linked = [last_object]
     while linked[-1] in predecessors:

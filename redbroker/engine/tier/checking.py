@@ -174,9 +174,9 @@ class Checking:
         if losses:
             first = losses[0].first_offset
             last = losses[0].last_offset
-            sentence = f"{partition.name}: the bucket lacks records, for example with the offsets {first} to {last}"
-            stats.note_failure("check", sentence)
-            log.error("%s. fix: `redbroker tier check %s` shows all of them.", sentence, partition.name.topic)
+            message = f"{partition.name}: the bucket lacks records, for example with the offsets {first} to {last}"
+            stats.note_failure("check", message)
+            log.error("%s. fix: `redbroker tier check %s` shows all of them.", message, partition.name.topic)
 
     async def _count_objects_by_topic(self) -> Counter[str]:
         """Return the number of objects in the bucket by topic id."""
@@ -207,6 +207,7 @@ class Checking:
         before = await self._load_redis_view(topic, keys)
         sizes_by_path = await self._bucket.list_sizes(folder)
         sizes = {path.removeprefix(folder): size for path, size in sizes_by_path.items()}
+        # A gap means that Redis may have evicted names of objects. Store them again from the listing.
         if before is not None and any(find_gaps(before, before)):
             await add_names(self._storage, keys, topic.id, parse_names(list(sizes)))
             before = await self._load_redis_view(topic, keys)
@@ -233,7 +234,7 @@ class Checking:
         return CheckResult(partitions=1, objects=len(sizes), nbytes=sum(sizes.values()), problems=problems)
 
     async def _confirm_absence(self, folder: str, unlisted: Sequence[Problem]) -> list[Problem]:
-        """Return those problems of unlisted objects whose object cannot be read either."""
+        """Try to read each object that the listing of the bucket lacked. Return the problems of those that are gone."""
         confirmed = []
         for chunk in split_into_chunks(unlisted, PAGE):
             results = await asyncio.gather(*(self._exists(folder + problem.name) for problem in chunk))
@@ -282,7 +283,7 @@ class Checking:
         updated = []
         is_scheduled = False
         for problem in sorted(problems, key=Problem.order):
-            if problem.name and not is_scheduled:
+            if problem.name and not is_scheduled:  # a problem without a name is a gap, not an object
                 is_scheduled = await self._storage.run(
                     script("tier_copy_again"), (keys.state, *keys.tier), (topic.hex, problem.name)
                 )
@@ -306,6 +307,7 @@ class Checking:
         if copying:
             transient_names.add(copying.decode())
         return RedisView(
+            # `start` is the first offset in Redis. `first` is set only if the log begins earlier, in the bucket.
             log_start_offset=int(first or start),
             local_start_offset=int(start),
             copied_end_offset=int(copied or 0),
@@ -314,7 +316,11 @@ class Checking:
         )
 
     async def _load_names(self, key: bytes) -> list[str]:
-        """Return all names in a sorted set, the last ones first: meanwhile, others are removed at its beginning."""
+        """Return all members of a sorted set, in reverse order.
+
+        The pages are read from the end because workers remove members at the beginning meanwhile, which would shift the
+        ranks.
+        """
         names: list[str] = []
         while page := await self._storage.call(key, "ZRANGE", key, len(names), len(names) + PAGE - 1, "REV"):
             names += [name.decode() for name in page]

@@ -74,8 +74,13 @@ class Cleaning:
         self._now_s = now_s
 
     async def run(self, own_partitions: OwnPartitions, is_controller: Callable[[], bool]) -> None:
-        """Delete what is due, about once a minute. Never returns. One worker, the controller, deletes topics."""
+        """Delete the objects that are no longer needed and whose time has come, about once a minute. Never returns.
+
+        Each worker does this for the partitions that it leads. Only the controller deletes the objects of deleted
+        topics.
+        """
         while True:
+            # Now and then, check the other partitions, too: their topics may have been tiered before.
             includes_untiered = random.random() < UNTIERED_SHARE
             if includes_untiered:
                 partitions = await own_partitions(lambda _: True)
@@ -98,7 +103,11 @@ class Cleaning:
             log.exception("Old objects were not deleted from the bucket")
 
     async def clean_all(self, partitions: Iterable[Partition]) -> None:
-        """Delete what is due in these partitions. Raises the last error, after at most `FAILURES_MAX`."""
+        """Delete the objects of these partitions whose time for deletion has come.
+
+        An error of one partition does not stop the others, until there are `FAILURES_MAX` errors. The last error is
+        raised at the end.
+        """
         shuffled = list(partitions)
         random.shuffle(shuffled)  # errors of some partitions must not stop the others for ever
         queue: deque[Partition] = deque()
@@ -135,6 +144,7 @@ class Cleaning:
         """Delete up to `DELETED_AT_ONCE` objects of a partition that are due. Returns whether there may be more."""
         keys = partition.keys
         topic = partition.topic
+        # Wait for the replicas: if they still used one of these objects, a failover could bring it back into the log.
         now_ms, names = await self._durability.write(
             self._storage, "tier_due", (keys.state, *keys.tier), (topic.hex, DELETED_AT_ONCE), required=True
         )
@@ -151,6 +161,7 @@ class Cleaning:
         keys = (self._keys.waste, self._keys.topics)
         args = (TOPICS_AT_ONCE,)
         while True:
+            # First look without waiting for replicas. Only if something is due, repeat the call and wait for them.
             _, due_entries = await self._storage.run(script("tier_due_topics"), keys, args)
             if not due_entries or not await self._may_write():
                 return
@@ -161,10 +172,10 @@ class Cleaning:
                 await self._clean_topic(entry, now_ms)
 
     async def _clean_topic(self, entry: bytes, now_ms: int) -> None:
-        """Delete the objects of the topic in an entry of `waste`, which is `<topic id> <name>`.
+        """Delete the objects of a deleted topic. `entry` is `<topic id> <name>`, from the sorted set of such topics.
 
-        The entry is removed only if there was no object. Otherwise it is due again later, because an upload may still
-        end.
+        An upload can end after its topic was deleted. So if there were objects, the entry is scheduled for another look
+        later. It is removed only when no object is found.
         """
         key = self._keys.waste
         topic_id, _, name = entry.decode().partition(" ")

@@ -121,9 +121,10 @@ class Copying:
                         await self._pressure.filling.wait()
 
     async def copy_all(self, partitions: Iterable[Partition], end_s: float = math.inf) -> None:
-        """Copy what is due in these partitions. The next object of a partition waits for those of the others.
+        """Copy the records of these partitions that are due to the bucket, `AT_ONCE` objects at a time.
 
-        No copy begins after `end_s`, because other partitions may be due by then.
+        After each object, its partition goes to the end of the queue, so that one partition cannot delay the others. No
+        copy begins after the monotonic time `end_s`, because other partitions may be due by then.
         """
         queue = deque(partitions)
 
@@ -188,10 +189,10 @@ class Copying:
             ),
         )
         if not taken:
-            held = reply[0]
-            if held < 0:  # the log is missing
+            obstacle = reply[0]  # 0 if too few records wait, or another worker has the lease
+            if obstacle < 0:  # the log is missing
                 await self._partitions.tier.restore(partition)
-            elif held:  # there are records that replicas have not confirmed
+            elif obstacle > 0:  # there are records that replicas have not confirmed
                 await self._partitions.confirm(partition)
             return False
         try:
@@ -236,13 +237,15 @@ class Copying:
         )
         name = str(log_object)
         path = format_partition_path(self._cluster_id, topic.id, partition.name.partition) + name
+        # Store the name before the upload, so that the object is deleted later if this process dies.
         has_lease = await self._storage.run(script("tier_write"), (keys.state, keys.janitor), (*lease_args, name))
         if not has_lease:
             return False
         await self._bucket.put(path, data)
         await self._verify(path, data)
         data.release()
-        self._buffers.append(buffer)  # not after an error: the upload may still use it
+        # Reuse the buffer only after a success. After an error, a thread of the upload may still read from it.
+        self._buffers.append(buffer)
         has_more_records = last_offset + 1 < copy_range.end_offset
         recorded = await self._storage.run(
             script("tier_record"),
@@ -274,7 +277,7 @@ class Copying:
                 stored_batch = parse_entry(entry_id, fields)
                 writer.add(stored_batch.batch, stored_batch.base_offset, stored_batch.next_offset)
                 last_offset = stored_batch.next_offset - 1
-                start_id = f"({entry_id.decode()}"
+                start_id = f"({entry_id.decode()}"  # "(" excludes this ID
                 if writer.nbytes >= self._settings.tier_object_bytes:
                     break
         return last_offset

@@ -74,6 +74,7 @@ class Listing:
                 f"{partition.name}: Redis knows no object in the bucket with offset {offset}; fix: run `redbroker tier"
                 " check`.",
             )
+        # Replace the cached objects in the range of the loaded ones, which keeps the list sorted.
         cached = list(self._cache.use((partition, epoch)) or [])
         start = bisect_left(cached, objects[0].first_offset, key=attrgetter("first_offset"))
         end = bisect_right(cached, objects[-1].last_offset, key=attrgetter("first_offset"))

@@ -20,7 +20,10 @@ V = TypeVar("V")
 
 
 class Loads(Generic[K, V]):
-    """Running tasks, and the outcomes of the last ones."""
+    """Tasks that load something, by key, so that readers that need the same thing share one task.
+
+    A task stays for a moment after its end, so that all readers that have waited for it can get its outcome.
+    """
 
     def __init__(self) -> None:
         self._tasks: dict[K, asyncio.Task[V]] = {}
@@ -42,7 +45,7 @@ class Loads(Generic[K, V]):
         return key in self._tasks
 
     def start(self, key: K, work: Coroutine[Any, Any, V]) -> None:
-        """Begin to load something that is not loading yet."""
+        """Run `work` in a task under this key. The caller must check first that the key has no task."""
         task = asyncio.create_task(work)
         self._tasks[key] = task
         self.running += 1

@@ -106,7 +106,11 @@ class Owner:
             return self.owned
 
     async def check(self) -> None:
-        """Compare the tokens, and replace them if it is time. Update `owned` and `is_paused`, and log a change."""
+        """Check whether this cluster owns its part of the bucket. Update `owned` and `is_paused`, and log a change.
+
+        It does if the random token in the bucket is one that Redis has. The check also replaces the token if it is
+        time.
+        """
         ownership = await self.compare()
         is_planned_pause = ownership in (WAITING, ONLY_READ)
         if is_planned_pause:
@@ -124,7 +128,9 @@ class Owner:
         self._checked_s = time.monotonic()
 
     async def compare(self) -> int:
-        """Compare the token in the bucket with those in Redis, and replace it if it is time.
+        """Compare the owner token in the bucket with the newest tokens in Redis, and replace it if it is time.
+
+        The token is a random value that the owning cluster keeps replacing, so a copy of its Redis data soon lacks it.
 
         Return `OWNED`, or another result that `explain` describes. Nothing is logged, and `owned` does not change.
         Raises StorageError if Redis has another cluster id than this process.
@@ -146,8 +152,13 @@ class Owner:
         return int(ownership)
 
     async def claim(self) -> None:
-        """Make this cluster the owner. Others with the same id stop writing within a minute."""
+        """Make this cluster the owner of the records in the bucket, by storing a new owner token there and in Redis.
+
+        Other clusters with the same id do not know that token, and stop writing within a minute.
+        """
         token = create_owner_token()
+        # `tokens` is "<time of the last change> <token> …". `run` identifies the Redis master of the last check.
+        # Removing it ends the wait that follows a change of the master.
         await self._storage.call(self._keys.tier, "HSET", self._keys.tier, "tokens", f"0 {token}")
         await self._storage.call(self._keys.tier, "HDEL", self._keys.tier, "run")
         await self._bucket.put(self._path, token.encode())
@@ -155,18 +166,24 @@ class Owner:
         self._checked_s = time.monotonic()
 
     async def make_read_only(self) -> None:
-        """Let this cluster only read the bucket: it gets a token that the bucket never has."""
+        """Let this cluster only read the bucket, by giving Redis an owner token that the bucket never has.
+
+        The stored value is `<time of the last change> <token>`.
+        """
         await self._storage.call(self._keys.tier, "HSET", self._keys.tier, "tokens", "0 only-read")
         self.owned = False
 
     async def read_token_time_ms(self) -> int:
-        """Return when the token in the bucket was created, or 0 without one. A living cluster keeps replacing it."""
+        """Return when the owner token in the bucket was created, or 0 if there is none.
+
+        A running cluster keeps replacing its token, so a recent time shows that the owner still runs.
+        """
         token = await self._read_token()
         created_ms = token.partition(b"-")[0]
         return int(created_ms) if created_ms.isdigit() else 0
 
     async def is_own_token(self) -> bool:
-        """Return whether the token in the bucket is one of those that Redis has."""
+        """Return whether Redis knows the owner token in the bucket, which means that this cluster wrote it."""
         stored = await self._storage.call(self._keys.tier, "HGET", self._keys.tier, "tokens") or b""
         tokens = stored.split()[1:]  # the first word is the time of the last change
         return await self._read_token() in tokens
@@ -195,7 +212,7 @@ class Owner:
                 f"This is a test cluster, restored with --only-read. Another one owns {self._bucket.url}.",
                 "fix: none. Delete this cluster after the test.",
             )
-        if ownership < 0:
+        if ownership < 0:  # -1: Redis has no tokens at all
             return (
                 f"Redis has lost its data, but {self._bucket.url} has records of this cluster.",
                 "fix: redbroker tier recover",
@@ -217,7 +234,7 @@ async def list_clusters(bucket: Bucket) -> list[str]:
     token_paths = await bucket.list_sizes(OWNERS)
     cluster_ids = {path.removeprefix(OWNERS) for path in token_paths}
     other_folders = set(await bucket.list_folders()) - cluster_ids
-    for folder in other_folders:  # the first token follows after the first snapshot
+    for folder in other_folders:  # a new cluster can have a snapshot before it has a token
         if await bucket.list_sizes(format_meta_path(folder)):
             cluster_ids.add(folder)
     return sorted(cluster_ids)

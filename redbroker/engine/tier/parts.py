@@ -29,7 +29,11 @@ class Part(NamedTuple):
         return self.head.get_block_end_offset(self.end_block - 1)
 
     def read(self, offset: int, nbytes: int) -> Slice:
-        """Return the batches from `offset` on: up to `nbytes`, but at least one."""
+        """Return the batches from `offset` on: up to `nbytes`, but at least one.
+
+        Whole blocks are taken while they fit, which needs no parsing of batches. `start` and `end` are positions in
+        `data`.
+        """
         blocks = self.head.blocks
         data_position = blocks[self.first_block].position  # where `data` begins in the object
         index = self.head.find_block_index(offset)
@@ -58,9 +62,10 @@ class Part(NamedTuple):
             position += header.nbytes
 
     def _fit_batches(self, start: int, limit: int, nbytes: int) -> tuple[int, int]:
-        """Return the position and the offset after the batches from `start` on that fit into `nbytes`.
+        """Find the end of the batches that begin at the position `start` in `data`, and fit into `nbytes`.
 
-        At least one batch counts, and none after the position `limit`.
+        Return the position after them, and the offset after them. The first batch is included even if it is too large.
+        No batch from the position `limit` on is included.
         """
         end = start
         next_offset = -1

@@ -86,7 +86,7 @@ class TierReader(SearchedTier):
 
     @property
     def nbytes(self) -> int:
-        """The memory for parts."""
+        """The bytes of the records from the bucket that are cached in memory."""
         return self._parts.weight
 
     async def close(self) -> None:
@@ -137,7 +137,11 @@ class TierReader(SearchedTier):
         return self._parts.use((path, find_part_index(head, offset)))
 
     def _read_ahead(self, partition: Partition, offset: int) -> None:
-        """Begin to load about `AHEAD_BYTES` of records from this offset on, unless other readers use all requests."""
+        """Begin to load about `AHEAD_BYTES` of records from `offset` on, before the reader asks for them.
+
+        Records are loaded in parts: pieces of an object of about 4 MiB. This stops when `REQUESTS_MAX` loads are
+        running, or when it is unknown at which offset the next part begins.
+        """
         bytes_left = AHEAD_BYTES
         while bytes_left > 0 and offset < partition.local_start_offset and self._offset_loads.running < REQUESTS_MAX:
             part = self._find_cached_part(partition, offset)
@@ -164,7 +168,11 @@ class TierReader(SearchedTier):
     # --- loading -------------------------------------------------------------------------------------------------
 
     async def _load(self, partition: Partition, offset: int) -> Part:
-        """Load the part with this offset. If its object is missing, retention may have deleted it: look again once."""
+        """Load and return the part (a piece of an object, of about 4 MiB) that has this offset.
+
+        If the bucket lacks the object, its cached name may be outdated, for example after retention. So the name is
+        read from Redis again, once. A KafkaError is counted and logged before it is raised.
+        """
         try:
             log_object = self._listing.find(partition, offset) or await self._listing.look_up(partition, offset)
             try:
@@ -180,7 +188,9 @@ class TierReader(SearchedTier):
     def _warn(self, partition: Partition, offset: int, error: KafkaError) -> None:
         """Log that a partition cannot be read from the bucket, at most once in `WARN_AGAIN_S`."""
         now_s = time.monotonic()
-        if now_s - self._warned_s.get(partition, -WARN_AGAIN_S) >= WARN_AGAIN_S:
+        last_warned_s = self._warned_s.get(partition, -WARN_AGAIN_S)  # the default always counts as long enough ago
+        if now_s - last_warned_s >= WARN_AGAIN_S:
+            # Drop the old entries, so that the dictionary stays small.
             self._warned_s = {
                 other: warned_s for other, warned_s in self._warned_s.items() if now_s - warned_s < WARN_AGAIN_S
             }
@@ -215,7 +225,7 @@ class TierReader(SearchedTier):
         if has_one_part and head.blocks[-1].end <= len(data):
             records = data[head.blocks[0].position :]
             check_blocks(head.blocks, records)
-            self._parts.keep((path, 0), build_part(head, 0, records))
+            self._parts.keep((path, 0), build_part(head, part_index=0, data=records))
         return self._heads.keep(path, head)
 
     async def _fetch_part(self, path: str, head: Head, part_index: int) -> Part:

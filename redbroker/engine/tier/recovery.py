@@ -88,12 +88,12 @@ async def choose_cluster(bucket: Bucket, storage: Storage, keys: MetaKeys) -> st
     Raises StorageError if the bucket has no cluster, or several.
     """
     recovery = await storage.call(keys.tier, "HGET", keys.tier, RECOVERY) or b""
-    if recovery.startswith(UNFINISHED):  # it was killed, and runs again
+    if recovery.startswith(UNFINISHED):  # an earlier recovery was killed: continue with its cluster
         return recovery.removeprefix(UNFINISHED).decode()
     candidates = await list_clusters(bucket)
     current_id = await storage.call(keys.cluster, "GET", keys.cluster)
     if current_id is not None and not await storage.call(keys.topics, "HLEN", keys.topics):
-        # A worker that was started after the loss has created this id.
+        # Redis has an id but no topics, so a worker has probably created this id after Redis lost its data.
         other_ids = [cluster_id for cluster_id in candidates if cluster_id != current_id.decode()]
         candidates = other_ids or candidates
     if len(candidates) == 1:
@@ -172,6 +172,7 @@ class Recovery:
                 " --missing to keep them and restore the rest."
             )
         self._skipped_topics = set(other_topics)
+        # A running cluster keeps replacing its owner token in the bucket.
         silent_ms = time.time() * 1000 - await self._owner.read_token_time_ms()
         return silent_ms < ALIVE_MS and not await self._owner.is_own_token()
 
@@ -209,7 +210,7 @@ class Recovery:
         await self._restore_groups(report, dry_run=dry_run)
         if not dry_run:
             await self._restore_topics(topics)
-            # Meanwhile, a worker may have deleted offsets of topics that it did not know.
+            # Restore the offsets again: until the topics existed, a worker may have deleted their offsets as obsolete.
             unused_report = Recovered(cluster_id="", snapshot_ms=0)
             await self._restore_groups(unused_report, dry_run=False)
             await self._finish(only_read=only_read)
@@ -221,10 +222,14 @@ class Recovery:
         """Raise StorageError if a live worker uses another cluster id than the one to restore."""
         keys = self._keys
         current_id = await self._storage.call(keys.cluster, "GET", keys.cluster)
-        _, workers, _ = await self._storage.run(
-            script("live_workers"), (keys.workers, keys.beats, keys.versions), ("", self._settings.worker_timeout_ms)
+        no_known_version = ""
+        _version, workers, _changed = await self._storage.run(
+            script("live_workers"),
+            (keys.workers, keys.beats, keys.versions),
+            (no_known_version, self._settings.worker_timeout_ms),
         )
-        # Workers that were started before the loss still have the old id. A command can have stored a new one.
+        # Prefer the id that each worker reports. One that was started before Redis lost its data still uses the old
+        # id, even if a command has stored a new one in Redis since.
         default_id = (current_id or self._cluster_id.encode()).decode()
         cluster_ids = [orjson.loads(worker).get("settings", {}).get(CLUSTER_ID, default_id) for worker in workers]
         other_ids = [cluster_id for cluster_id in cluster_ids if cluster_id != self._cluster_id]
@@ -278,19 +283,20 @@ class Recovery:
         snapshot = self._snapshot
         if only_read and await self._owner.is_own_token():
             raise _build_refusal("This Redis owns the bucket; fix: use --only-read with another, empty Redis.")
-        url = (await self._storage.run(script("tier_open"), (keys.tier,), (self._bucket.url, ""))).decode()
+        expected_url = ""  # the script stores our URL only if Redis has none, and returns the one that Redis has then
+        url = (await self._storage.run(script("tier_open"), (keys.tier,), (self._bucket.url, expected_url))).decode()
         if url.rstrip("/") != self._bucket.url:
             raise _build_refusal(
                 f"The workers use {url}, not {self._bucket.url}; fix: set tier_url to the bucket to restore."
             )
-        if snapshot.needs:
+        if snapshot.needs:  # the format level of the data, and the first version of RedBroker that can open it
             level_keys = (keys.needs, keys.versions, keys.changes)
             await self._durability.write(self._storage, "raise_level", level_keys, snapshot.needs, required=True)
         await self._storage.call(keys.tier, "HSET", keys.tier, RECOVERY, UNFINISHED + self._cluster_id.encode())
         await self._storage.call(keys.cluster, "SET", keys.cluster, self._cluster_id)
         if only_read:
             await self._owner.make_read_only()
-        elif await self._owner.compare() != OWNED or not await self._owner.read_token_time_ms():
+        elif await self._owner.compare() != OWNED or not await self._owner.read_token_time_ms():  # 0: no token yet
             await self._owner.claim()
         await self._restore_security()
         await self._restore_deleted_topics()
@@ -320,7 +326,8 @@ class Recovery:
         snapshot = self._snapshot
         for name, due_ms in snapshot.waste.items():
             await self._storage.call(keys.waste, "ZADD", keys.waste, "NX", due_ms, name)
-        for name, stored in snapshot.topics.items():  # it may have been deleted after an older snapshot
+        # A restored topic may have been deleted after this snapshot was written. Its objects must stay now.
+        for name, stored in snapshot.topics.items():
             topic_id = orjson.loads(stored)["id"]
             await self._storage.call(keys.waste, "ZREM", keys.waste, f"{topic_id} {name}")
             await self._storage.call(keys.deleted, "HDEL", keys.deleted, topic_id)
@@ -336,7 +343,8 @@ class Recovery:
             if snapshot.hashes.get(name) and not await self._storage.call(key, "HLEN", key):
                 script_keys = key, keys.versions, keys.changes, keys.journal
                 await self._storage.run(script("set_configs"), script_keys, (orjson.dumps(snapshot.hashes[name]),))
-        if not only_read and await self._owner.compare() != OWNED:  # the old cluster has written its token once more
+        # If the old cluster still runs, it may have written its owner token to the bucket again during the recovery.
+        if not only_read and await self._owner.compare() != OWNED:
             await self._owner.claim()
         await record_without_engine(
             self._storage, self._settings, "restore from the bucket", cluster_id=self._cluster_id
@@ -386,10 +394,11 @@ class Recovery:
         name = TopicPartition(topic.name, partition_index)
         logs = self._snapshot.logs.get(topic.id.hex, ())
         last_known = logs[partition_index] if partition_index < len(logs) else UNKNOWN_LOG
-        if last_known.log_end < 0:  # its master was lost before the rest
+        if last_known.log_end < 0:  # the log was missing already at this snapshot, so look in older ones
             last_known = await self._restoring.find_last_known_state(topic.id.hex, partition_index)
         plan = plan_restore(objects, last_known)
         existing = await self._load_existing_log(topic, name)
+        # If the log in Redis is from a backup and may be replaced, `older_end` is its end offset.
         older_end = NO_OLDER_LOG
         if existing:
             has_later_records = plan.chain.end > existing.log_end
@@ -397,7 +406,7 @@ class Recovery:
             if has_later_records and has_all_earlier_records:
                 older_end = existing.log_end
         if dry_run:
-            outcome = "done" if existing is None or older_end >= 0 else "exists"
+            outcome = "done" if existing is None or older_end != NO_OLDER_LOG else "exists"
         else:
             outcome = await store_restored_log(
                 self._storage,
@@ -479,7 +488,7 @@ class Recovery:
 
     async def _restore_groups(self, report: Recovered, *, dry_run: bool) -> None:
         """Restore the missing committed offsets of all groups, list the groups, and count both in the report."""
-        # Share groups have no offsets there.
+        # Groups without committed offsets, such as share groups, are skipped.
         groups = [(group, offsets) for group, offsets in self._snapshot.groups.items() if offsets]
         groups_max = max(self._settings.groups_max, len(groups))
 
@@ -494,6 +503,7 @@ class Recovery:
                 return
             stored_count = await self._storage.run(script("tier_restore_offsets"), (key,), args)
             report.offsets += stored_count
+            # Add the group to the list of groups. "unlisted" leaves it unchanged if it is listed already.
             list_keys = (self._keys.groups, self._keys.changed_groups)
             await self._storage.run(
                 script("store_group_summary"), list_keys, (group, encode_summary(None), "unlisted", groups_max)
@@ -510,7 +520,7 @@ class Recovery:
         restored_log = self._restored_logs.get(parse_partition_field(partition_name.encode()))
         if restored_log is None:
             return entry
-        offset, _, *other_values = orjson.loads(entry)
+        offset, _leader_epoch, *other_values = orjson.loads(entry)
         if restored_log.log_start <= offset <= restored_log.log_end:
             return entry
         if offset > restored_log.log_end:
@@ -520,5 +530,5 @@ class Recovery:
         return orjson.dumps([clamped_offset, unknown_leader_epoch, *other_values])
 
 
-def _build_refusal(sentence: str) -> StorageError:
-    return StorageError(ErrorCode.KAFKA_STORAGE_ERROR, sentence)
+def _build_refusal(message: str) -> StorageError:
+    return StorageError(ErrorCode.KAFKA_STORAGE_ERROR, message)

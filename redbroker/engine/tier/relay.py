@@ -119,11 +119,12 @@ class RelayedTier(SearchedTier):
             await self._notifications.listen(self._channel, self._handle_response)
         async with self._request_slots:
             size, response = await self._request_piece(partition, offset, nbytes, position=0)
+            # The response is larger than one message: request its other pieces.
             if len(response) < size:
                 pieces = bytearray(response)
                 while len(pieces) < size:
                     size_now, piece = await self._request_piece(partition, offset, nbytes, position=len(pieces))
-                    if size_now != size or not piece:
+                    if size_now != size or not piece:  # the worker's response has changed between two pieces
                         decode_response(piece, partition, offset)  # raises the worker's error if it has sent one
                         raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"{partition.name}: the records were moved.")
                     pieces += piece
@@ -146,7 +147,7 @@ class RelayedTier(SearchedTier):
             for attempt in range(int(WAIT_S / ASK_AGAIN_S)):
                 if not self._workers.any_tiered():
                     await self._workers.refresh()  # they may have been removed for a moment
-                if attempt and not self._workers.any_tiered():
+                if attempt > 0 and not self._workers.any_tiered():
                     raise KafkaError(
                         ErrorCode.KAFKA_STORAGE_ERROR,
                         f"{partition.name}: offset {offset} is in the bucket, and no worker runs that can read it; fix:"
@@ -168,15 +169,17 @@ class RelayedTier(SearchedTier):
     async def _drain_channel(self, response: asyncio.Future[Any]) -> None:
         """Wait until all messages that were sent to this process have arrived, or are lost with the subscription.
 
-        For that, send an empty message to the own channel, which arrives after them. Return earlier if `response`
-        arrives.
+        A request is repeated only after this, so that large responses do not pile up in Redis on a slow link. To find
+        out, this process publishes an empty response (an echo) to its own channel, which arrives after all earlier
+        messages. Return earlier if `response` arrives.
         """
         subscription = self._notifications.get_subscription(self._channel)
         token = secrets.token_hex(8).encode()
         echo = asyncio.get_running_loop().create_future()
         self._echoes[token] = echo
         try:
-            await self._storage.call(self._channel, "SPUBLISH", self._channel, token + b" 0 ")
+            empty_response = token + b" 0 "  # `<token> <size> <piece>`
+            await self._storage.call(self._channel, "SPUBLISH", self._channel, empty_response)
             while subscription and subscription == self._notifications.get_subscription(self._channel):
                 done, _ = await asyncio.wait([response, echo], timeout=ASK_AGAIN_S, return_when=asyncio.FIRST_COMPLETED)
                 if done:
@@ -210,7 +213,7 @@ class RelayedTier(SearchedTier):
             echo.set_result(None)
         request = self._requests.get(token)
         if request is not None and not request.response.done():
-            piece_start = len(token) + len(size) + 2
+            piece_start = len(token) + len(size) + 2  # and two spaces
             request.response.set_result((int(size), memoryview(message)[piece_start:]))
 
 
@@ -264,7 +267,7 @@ class Relay:
                 nbytes=min(int(nbytes), BYTES_MAX),
                 position=int(position),
             )
-        except (ValueError, KafkaError):  # an empty message: some may be missing
+        except (ValueError, KafkaError):  # also for an empty message, which only means that some may have been missed
             return
         task = asyncio.create_task(responding)
         self._response_tasks[token] = task
@@ -288,7 +291,7 @@ class Relay:
                 records = self._reader.read(partition, offset, nbytes)
             response = encode_response(records)
             if isinstance(records, KafkaError):
-                position = 0
+                position = 0  # an error is sent from its beginning, whichever piece was requested
             piece = b"%s %d %s" % (token.encode(), len(response), response[position : position + PIECE_BYTES])
             await self._storage.run(script("tier_answer"), (channel.encode(),), (piece,))
         except KafkaError as error:  # the other process asks again
@@ -298,7 +301,11 @@ class Relay:
 
 
 def encode_response(records: TierRecords | KafkaError) -> bytes:
-    """Encode records, or an error, as a response."""
+    """Encode records, or an error, as a response.
+
+    A response is "E" and the message of an error, or "R", the number of aborted transactions in 4 bytes, these
+    transactions, and the batches.
+    """
     if isinstance(records, KafkaError):
         return b"E" + str(records.message).encode()
     packed_aborted = b"".join(ABORTED.pack(*transaction) for transaction in records.aborted)
@@ -306,7 +313,11 @@ def encode_response(records: TierRecords | KafkaError) -> bytes:
 
 
 def decode_response(response: memoryview, partition: Partition, offset: int) -> TierRecords:
-    """Return the records in the response to a read from `offset`. Raise its error instead if it has one."""
+    """Return the records in the response to a read from `offset`. Raise its error instead if it has one.
+
+    A response is "E" and the message of an error, or "R", the number of aborted transactions in 4 bytes, these
+    transactions, and the batches.
+    """
     if response[0] != ord("R"):
         reason = bytes(response[1:]).decode(errors="replace")
         raise KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, f"{partition.name}: {reason}")
@@ -317,4 +328,4 @@ def decode_response(response: memoryview, partition: Partition, offset: int) -> 
     next_offset = offset
     for header in iter_batch_headers(batches):
         next_offset = header.base_offset + header.last_offset_delta + 1
-    return TierRecords(Slice(batches, next_offset, next_offset - offset), aborted)
+    return TierRecords(Slice(batches, next_offset, records=next_offset - offset), aborted)

@@ -68,10 +68,11 @@ class RestoredLog(NamedTuple):
 def plan_restore(objects: Iterable[LogObject], last_known: SavedLog) -> RestoredLog:
     """Decide which log to restore from the objects of a partition.
 
-    What was deleted in `last_known` stays deleted.
+    `last_known` is the state of the log in a snapshot. Records before its log start offset had been deleted, and stay
+    deleted.
 
-    Without an object that has later records, the log is empty and begins where the lost one ended, so no offset is used
-    twice.
+    If no object has records after that offset, the restored log is empty. It then begins where the lost log ended, so
+    that no offset is used twice.
     """
     objects = list(objects)
     chain = build_chain(objects)
@@ -86,8 +87,8 @@ def plan_restore(objects: Iterable[LogObject], last_known: SavedLog) -> Restored
 def estimate_first_written(objects: Sequence[LogObject]) -> int:
     """Estimate how many bytes were ever appended to the log before its first object.
 
-    A name has this counter only for the end of its object. So the size of the first object is estimated from the
-    average size of a record.
+    An object knows this total (`written`) only for its end. So the size of the first object is estimated from the
+    average size of a record, and subtracted.
     """
     if not objects or not objects[0].first_offset:
         return 0
@@ -155,6 +156,7 @@ async def store_restored_log(
             break
     all_objects = [*plan.deleted, *plan.chain.objects]
     chunks = list(split_into_chunks(all_objects, NAMES_AT_ONCE)) or [[]]  # an empty log needs one call, too
+    # The names are sent in several calls. "again" means that another process has begun the same: start over.
     for _ in range(ATTEMPTS):
         added_count = 0
         result = b""
@@ -250,10 +252,10 @@ class Restoring:
         name = partition.name
         folder = format_partition_path(self._cluster_id, topic.id, name.partition)
         missing_before = await add_names(self._storage, partition.keys, topic.id)
-        if not missing_before:
+        if missing_before == 0:  # nothing is missing
             return True
         paths = list(await self._bucket.list_sizes(folder))
-        if missing_before > 0:
+        if missing_before > 0:  # the log exists, but the names of its objects before this offset are lost
             still_missing_before = await add_names(self._storage, partition.keys, topic.id, parse_names(paths))
             outcome = "They are restored."
             if still_missing_before:
@@ -265,6 +267,7 @@ class Restoring:
                 outcome,
             )
             return True
+        # Redis has lost the whole log.
         if not paths:
             if await self._snapshots.owner.compare() == EMPTY:
                 raise KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, " ".join(self._snapshots.owner.explain(EMPTY)))
@@ -302,6 +305,6 @@ class Restoring:
                     log.warning("A snapshot is ignored: %s", error)
                     self._snapshot_logs[time_ms] = {}
             logs = self._snapshot_logs[time_ms].get(topic_id, ())
-            if partition_index < len(logs) and logs[partition_index].log_end >= 0:
+            if partition_index < len(logs) and logs[partition_index].log_end >= 0:  # -1: Redis had no log then
                 return logs[partition_index]
         return UNKNOWN_LOG

@@ -36,6 +36,7 @@ class SearchedTier:
     async def find_time(self, partition: Partition, timestamp: int, first_offset: int) -> TimedOffset | None:
         """Return the first record in the bucket, from `first_offset` on, with this timestamp or a later one."""
         async for log_object in self._iterate_objects(partition, first_offset):
+            # The records of an object that is not `timed` have the timestamp -1, so only a negative one can match.
             if log_object.max_timestamp >= timestamp and (log_object.timed or timestamp < 0):
                 record = await self._search_object(partition, log_object, timestamp, first_offset)
                 if record is not None:

@@ -108,6 +108,7 @@ class Snapshot:
         kind = next(iter(line))
         if kind == "topic":
             self.topics[line["topic"]] = orjson.dumps(line["value"])
+            # SavedLog has five fields. A later version may add values.
             self.logs[line["value"]["id"]] = [SavedLog(*values[:5]) for values in line["logs"]]
         elif kind == "group":
             self.groups[line["group"]] = {name: orjson.dumps(entry) for name, entry in line["offsets"].items()}
@@ -143,15 +144,17 @@ class Snapshots:
         """
         times = await self.find()
         time_ms = now_ms
-        if times:  # a clock may have been ahead
+        if times:  # the new snapshot must be the newest, even if the clock of an earlier writer was ahead
             time_ms = max(now_ms, max(times) + 1)
         recovery = await self._read_recovery_mark()
         data, digest = await self._collect(time_ms)
         if digest == self._last_digest:
             return False
-        await self.owner.check()  # only now: Redis may have been emptied meanwhile
+        # Check the ownership after reading: if Redis was emptied meanwhile, the snapshot must not be written.
+        await self.owner.check()
         if not self.owner.owned:
             return False
+        # The data is incomplete if a recovery was running when the reading began, or has begun since.
         if (recovery or b"").startswith(UNFINISHED) or recovery != await self._read_recovery_mark():
             raise KafkaError(
                 ErrorCode.KAFKA_STORAGE_ERROR,
@@ -219,8 +222,12 @@ class Snapshots:
         keys = self._keys
         security = SecurityKeys(self._prefix)
         topic_keys = (keys.topics, keys.configs, keys.group_configs, keys.deleted, keys.versions, keys.lost, keys.needs)
-        loaded = await self._storage.run(script("load_topics"), (*topic_keys, keys.journal), ("", 1, LEVEL))
-        _, _, topics, _, configs, group_configs = loaded
+        known_position = ""  # none, so that the script returns all topics and not only changes
+        check_lost = 1  # fail if Redis has lost its topics
+        loaded = await self._storage.run(
+            script("load_topics"), (*topic_keys, keys.journal), (known_position, check_lost, LEVEL)
+        )
+        _position, _complete, topics, _deleted, configs, group_configs = loaded
         if needs := await self._storage.call(keys.needs, "GET", keys.needs):
             yield _encode_line({"needs": needs.decode()})
         for name, stored in sorted(parse_hash(topics).items()):
@@ -259,6 +266,8 @@ class Snapshots:
                 start, end, written, batches, largest = (int(counter or -1) for counter in counters)
                 logs.append(
                     SavedLog(
+                        # `start` is the first offset in Redis, and `first` that in the bucket. `lost` is set if a
+                        # restored log begins late because objects were missing: it is the earlier start.
                         log_start=int(lost or first or start),
                         log_end=end,
                         batch_bytes=written // max(1, batches),
@@ -271,13 +280,16 @@ class Snapshots:
         return logs
 
     async def _read_share_progress(self, partition: TopicPartition) -> dict[str, int]:
-        """Return the first offset that each share group has not finished. Jobs that finish meanwhile may run again."""
+        """Return the first offset that each share group has not finished, by group.
+
+        The values are not read atomically. So after a recovery, a job that finishes meanwhile may run again.
+        """
         key = PartitionKeys(self._prefix, partition).shares
         stored_groups = parse_hash(await self._storage.call(key, "HGETALL", key))
         first_unfinished = {}
         for group, stored in sorted(stored_groups.items()):
             offset, in_flight = map(int, stored.split()[:2])
-            if in_flight:
+            if in_flight:  # jobs before `offset` were handed out and are not finished: find the first of them
                 held_key = ShareKeys(self._prefix, partition, group).held
                 first_held_ranges = await self._storage.call(held_key, "ZRANGE", held_key, 0, 0)
                 if first_held_ranges:
@@ -297,11 +309,12 @@ def select_superfluous(times: Iterable[int]) -> Iterator[int]:
     for time_ms in newest_first:
         age_ms = newest_first[0] - time_ms
         if age_ms < HOUR_MS:
-            slot_ms = 1
+            slot_ms = 1  # each snapshot has a slot of its own, so all stay
         elif age_ms < DAY_MS:
             slot_ms = HOUR_MS
         else:
             slot_ms = DAY_MS
+        # A slot is a period of time. Only the newest snapshot in each slot stays.
         slot = slot_ms, time_ms // slot_ms
         if slot in filled_slots or age_ms > 7 * DAY_MS:
             yield time_ms

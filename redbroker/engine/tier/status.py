@@ -97,14 +97,16 @@ def compute_overdue(status: TierStatus, topic: Topic, settings: Settings) -> Ove
     late_s = max(0.0, waited_s - compute_upload_ms(topic, settings) / 1000)
     if not topic.copying or (not late_s and waiting_bytes <= object_bytes):
         return Overdue(nbytes=0, seconds=0.0)
-    if waiting_bytes > object_bytes:  # the first object was complete when this share of the time was over
+    if waiting_bytes > object_bytes:
+        # If records have arrived at a steady rate, the first object was full after `object_bytes / waiting_bytes` of
+        # the time. It has been due for the rest.
         late_s = max(late_s, waited_s * (1 - object_bytes / waiting_bytes))
     return Overdue(waiting_bytes, late_s)
 
 
 def compute_upload_ms(topic: Topic, settings: Settings) -> int:
     """Return how long records may wait until they are copied: at most half the time that Redis keeps them."""
-    local_ms = topic.local_retention_ms
+    local_ms = topic.local_retention_ms  # negative if Redis keeps them for ever
     return settings.tier_upload_ms if local_ms < 0 else min(settings.tier_upload_ms, local_ms // 2)
 
 

@@ -95,8 +95,8 @@ class WorkerTier:
     async def _load_stored_url(self) -> str:
         """Return the URL that Redis has for all workers, or an empty string if there is none or it may be replaced.
 
-        The setting `tier_url` may replace it while no topic and no worker needs it. Otherwise a different `tier_url`
-        raises StorageError.
+        If the setting `tier_url` differs from the stored URL, it may replace that URL only while no topic is tiered and
+        no worker uses the bucket. Otherwise this raises StorageError.
         """
         reply = await self._storage.call(self._keys.tier, "HGET", self._keys.tier, "url")
         stored_url = (reply or b"").decode()
@@ -130,7 +130,7 @@ class WorkerTier:
             if not stored_url:
                 raise
             log.error("Records in the bucket cannot be read or copied until this is fixed: %s", error.message)
-        if not stored_url:  # a wrong URL is not stored, so that it can be corrected
+        if not stored_url:  # store the URL only after the check, so that a wrong one can still be corrected
             replaced_url = await self._storage.call(self._keys.tier, "HGET", self._keys.tier, "url") or b""
             await self._storage.run(script("tier_open"), (self._keys.tier,), (bucket.url, replaced_url))
         await self._start_parts(bucket)
@@ -140,9 +140,9 @@ class WorkerTier:
         storage = self._storage
         partitions = self._partitions
         settings = self._settings
-        failed = partial(self.stats.note_failure, "copy")
+        report_failure = partial(self.stats.note_failure, "copy")
         self.owner = Owner(
-            storage, self._keys, bucket, self._cluster_id, self._workers.is_controller, report_failure=failed
+            storage, self._keys, bucket, self._cluster_id, self._workers.is_controller, report_failure=report_failure
         )
         self._snapshots = Snapshots(storage, settings.key_prefix, bucket, self._cluster_id, self.owner)
         restoring = Restoring(storage, settings.key_prefix, bucket, self._cluster_id, self._snapshots)
@@ -171,6 +171,7 @@ class WorkerTier:
         await self._relay.start(self._notifications)
         self.bucket = bucket
         partitions.tier = self.reader
+        # Show other processes that this worker can read the bucket, and which one, by a checksum of its URL.
         self._workers.tiered = crc32c(bucket.url.encode())
 
     async def _warn_of_loss(self, bucket: Bucket) -> None:
