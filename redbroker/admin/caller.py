@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 
 class Caller:
-    """The one who asks or changes something. Subclasses check its permissions, and write its audit log.
+    """The user or process that makes a request. Subclasses check its permissions, and write to the audit log.
 
-    This base class has all permissions and no audit log. That suits calls through the Kafka port, where the worker
-    does both.
+    This base class permits everything and logs nothing. Commands that use the Kafka port use it, because there the
+    worker checks the permissions and writes the audit log.
     """
 
     __slots__ = ()
@@ -55,9 +55,11 @@ class Caller:
     async def audit_block(self, change: str, **subject: str) -> AsyncIterator[dict[str, str]]:
         """Write the change that the block makes to the audit log, when the block ends.
 
-        The block gets the fields of the line. It may add its results, or clear them if nothing has changed: then no
-        line is written. After an error, a line is only written if the change may be stored in spite of it, or if the
-        block has changed the fields already. That line has the error.
+        The block gets the fields of the audit line as a dict, which begins as a copy of `subject`. It may add its
+        results to the dict, or clear it if nothing has changed: then no line is written.
+
+        If the block raises, a line with the error is written in two cases: the change may be stored in spite of the
+        error, or the block has already changed the dict, which shows that a part of the change was made.
         """
         fields = dict(subject)
         try:
@@ -79,15 +81,18 @@ class Caller:
     async def audit_failure(self, change: str, **subject: str) -> AsyncIterator[None]:
         """Write to the audit log only if the block fails, and its change may be stored in spite of that.
 
-        After a success, the caller must log each part that has changed.
+        Nothing is written after a success. The code that uses this must then call `audit_change` for what has changed.
         """
         async with self.audit_block(change, **subject) as fields:
             yield
-            fields.clear()
+            fields.clear()  # `audit_block` writes no line without fields
 
 
 class ThisProcess(Caller):
-    """A command or an app with the password of Redis. It stores audit lines in Redis, and a worker logs them."""
+    """The caller for a command or an app that connects to Redis directly, and so has all permissions.
+
+    It stores its audit lines in Redis, from where a worker writes them to the audit log.
+    """
 
     is_audited_by_scripts = True
 

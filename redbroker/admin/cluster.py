@@ -32,11 +32,11 @@ QueueChange = Literal["cancel", "run", "pause", "resume", "empty"]
 
 
 class RefusedError(UsageError):
-    """A change would damage data. `force=True` makes it all the same."""
+    """A change was refused because it would damage data. Pass `force=True` to make it anyway."""
 
 
 class MovedMeanwhileError(UsageError):
-    """A plan no longer fits, because another process has committed an offset."""
+    """A group's offsets were not moved, because another process has committed one since the move was planned."""
 
     def __init__(self, partition: TopicPartition) -> None:
         super().__init__(
@@ -64,7 +64,10 @@ class Cluster(Protocol):
     # --- topics ---------------------------------------------------------------------------------------------------
 
     def get_topics(self) -> Mapping[str, Topic]:
-        """Return the topics by name, as they were last read. Only those from `find_topic` surely have their configs."""
+        """Return the topics by name, as they were last read, without a request.
+
+        A topic in the result may lack its configs. Use `find_topic` if you need them.
+        """
 
     async def reload_topics(self) -> None:
         """Read the topics again."""
@@ -76,12 +79,19 @@ class Cluster(Protocol):
         """
 
     def get_default_config(self, name: str) -> str:
-        """Return the value of a config for a new topic. If the caller may not know it, one that limits nothing."""
+        """Return the value that a new topic gets for the config `name`.
+
+        If the caller may not see the defaults of the cluster, return a value that sets no limit, such as -1 for
+        retention.ms.
+        """
 
     async def create_topic(
         self, name: str, partitions: int | None, configs: Mapping[str, ConfigValue], *, validate_only: bool = False
     ) -> Topic:
-        """Create a topic. Its number of partitions is 0 if that is the default, and the caller may not know it."""
+        """Create a topic, and return it. With `partitions=None`, it gets the cluster's default number of partitions.
+
+        If the caller may not see that default, the returned `Topic` can have `partitions == 0`, which means unknown.
+        """
 
     async def ensure_topic(self, name: str) -> Topic:
         """Return a topic. If it does not exist, create it with the defaults."""
@@ -103,7 +113,10 @@ class Cluster(Protocol):
         """Return whether the caller may `read` the records of a topic."""
 
     async def require_readable(self, name: str) -> None:
-        """Raise unless the caller may read a topic. An empty topic is never read, so reading alone would not fail."""
+        """Raise unless the caller may read the records of a topic.
+
+        Call this before reading. No read is sent for an empty topic, so a missing permission would go unnoticed there.
+        """
 
     async def load_bounds(
         self, topic: Topic, partitions: Iterable[int], *, fail_fast: bool = False
@@ -128,7 +141,10 @@ class Cluster(Protocol):
         """Delete the records before an offset of each partition. Returns the new log start offsets."""
 
     async def remove_delayed(self, partitions: Iterable[TopicPartition], queue: str = "") -> int:
-        """Cancel the delayed jobs of these partitions, and return their number. With `queue`, only of that queue."""
+        """Cancel the delayed jobs of these partitions, and return their number. With `queue`, only of that queue.
+
+        This default cancels nothing, because Kafka's requests cannot remove delayed jobs. `OverRedis` overrides it.
+        """
         return 0
 
     # --- groups and transactions ----------------------------------------------------------------------------------
@@ -150,20 +166,25 @@ class Cluster(Protocol):
         *,
         share: bool,
     ) -> None:
-        """Set offsets of a group without members. Those of a `share` group change one after another.
+        """Set offsets of a group without members. With `share`, it is a share group, and the change is not atomic.
 
-        `planned` is empty, or has the committed offsets that a person has seen before confirming the change. Over
-        Redis, `MovedMeanwhileError` is raised if they differ now. Kafka's requests and share groups cannot check that.
+        `planned` has the committed offsets that a person saw before confirming the change, or is empty to skip this
+        check. `OverRedis` raises `MovedMeanwhileError` if another process has changed one of them since. Through the
+        Kafka port, and for share groups, `planned` is ignored.
         """
 
     async def change_queue(self, queue: str, change: QueueChange, job: str = "") -> str:
-        """Change a queue, or one of its jobs. Return the outcome.
+        """Pause, resume or empty a queue, or cancel or run its `job`. Return the outcome as a string.
 
-        That is `no queue`, `unchanged`, or a `Changed` of `jobs/changes.py`. For `empty`, it is the number of jobs.
+        The outcome is `done`, `no queue`, `unchanged` (already paused or resumed), `running` (the job has begun), or
+        `unknown` (there is no such job). For `empty`, the number of removed jobs replaces `done`.
         """
 
     async def abort_transaction(self, transactional_id: str, number: int) -> bool:
-        """Abort the transaction with this number, and never a later one. False if it is no longer open."""
+        """Abort the open transaction of a transactional id. Return False if it is no longer open.
+
+        `number` identifies one transaction of this id, so that a later one is never aborted by mistake.
+        """
 
 
 class ClusterSecurity(Protocol):

@@ -47,11 +47,11 @@ WORDS: Mapping[WorkKind, _Words] = {
     "source": _Words("The stream application", "unread record"),
     "internal": _Words("The stream application", "unread record"),
 }
-HIDDEN_OWNER = "A queue, group or application that you may not see can lose work in {}."
+HIDDEN_OWNER_WARNING = "A queue, group or application that you may not see can lose work in {}."
 
 
 class _Impact(NamedTuple):
-    """What a change does to the work of one owner in one topic."""
+    """What a change does to the records that one queue, group or stream application has in one topic."""
 
     lost: int
     """Records that are not done, and are deleted or skipped."""
@@ -75,10 +75,11 @@ async def describe_effects(
 ) -> list[str]:
     """Return sentences about what a change of the topic or group `name` would do to jobs, retries and streams.
 
-    A `KafkaError` becomes the last sentence, so that it prevents no change.
+    `offsets` are the offsets that a trim deletes up to, or that a seek moves to. `emptied` are those of their
+    partitions for which the user has asked for "end". For "configure", `after` is the topic with its new configs, or
+    None if they are not known.
 
-    `offsets` are the targets of a trim or seek, and `emptied` are its partitions whose target is "end". For
-    "configure", `after` is the topic with its new configs, if they are known.
+    A `KafkaError` is not raised, but described in the last sentence: a failed warning must not prevent the change.
     """
     sentences: list[str] = []
     try:
@@ -105,8 +106,9 @@ async def describe_effects(
 async def load_work(
     cluster: Cluster, topic: Topic, ranges: Mapping[int, tuple[int, int]] | None = None
 ) -> dict[tuple[WorkKind, str | None], WorkRow]:
-    """Return the work in a topic by (kind, owner). The owner is None if the caller may not see it.
+    """Count what each queue, group or stream application still has to do in a topic, and what it has done.
 
+    The keys of the result are (kind of work, name of its owner). The name is None if the caller may not see it.
     `ranges` has the start and end offset of each partition whose records are counted. None means the whole topic.
     """
     if ranges is None:
@@ -133,7 +135,10 @@ async def _describe_added_partitions(cluster: Cluster, topic_name: str) -> list[
 async def _list_affected_topics(
     cluster: Cluster, change: Change, name: str, offsets: Mapping[TopicPartition, int] | None
 ) -> list[str]:
-    """Return the existing topics whose work a change of the topic or group `name` touches, sorted by name."""
+    """Return the sorted names of the existing topics that a change of the topic or group `name` affects.
+
+    `offsets` are the target offsets of a trim or seek, and None for other changes.
+    """
     if offsets is not None:
         names = {partition.topic for partition in offsets}
     elif change == "delete group":
@@ -147,21 +152,23 @@ async def _list_affected_topics(
 async def _describe_lost_work(
     cluster: Cluster, change: Change, name: str, topic: Topic, targets: Mapping[int, int], emptied: Collection[int]
 ) -> AsyncIterator[str]:
-    """Yield sentences about the work in one topic that a deletion, trim or seek loses or repeats.
+    """Yield sentences about the jobs, retries and stream records in a topic that a change loses or repeats.
 
-    `targets` has the offset of each partition for a trim or seek, and is empty for a deletion. A change of the group
-    `name` touches only the jobs and retries of this group.
+    `name` is the topic or group that is deleted, trimmed or moved. `targets` has the offset of each partition for a
+    trim or seek, and is empty for a deletion. `emptied` are the partitions whose target is "end".
     """
     is_group_change = change in GROUP_CHANGES
     ranges_before_targets = {partition: (0, offset) for partition, offset in targets.items()}
+    # A deletion has no targets. Then None counts the whole topic.
     all_work = await load_work(cluster, topic, ranges_before_targets or None)
     for (kind, owner), work in all_work.items():
         if is_group_change and kind == "source" and owner == name:
             yield f"The stream application {name} ignores this: its offsets of {topic.name} are stored with its state."
-        if is_group_change and (owner != name or kind not in ("jobs", "retries")):
+        belongs_to_group = owner == name and kind in ("jobs", "retries")
+        if is_group_change and not belongs_to_group:  # a change of a group affects only its own jobs and retries
             continue
         if owner is None:
-            yield HIDDEN_OWNER.format(topic.name)
+            yield HIDDEN_OWNER_WARNING.format(topic.name)
             continue
         impact = await _measure_impact(cluster, change, topic, work, targets=targets, emptied=emptied)
         for sentence in _describe_impact(change, topic, work, impact, keeps_schedules=bool(targets)):
@@ -171,41 +178,49 @@ async def _describe_lost_work(
 async def _measure_impact(
     cluster: Cluster, change: Change, topic: Topic, work: WorkRow, targets: Mapping[int, int], emptied: Collection[int]
 ) -> _Impact:
-    """Count what a change does to the work of one visible owner.
+    """Count the records that one queue, group or stream application loses, or handles again, after a change.
 
-    `work` is counted before the `targets` of a trim or seek, and otherwise in the whole topic.
+    For a trim or seek, `targets` has the new offset of each partition, and `work` counts the records before these
+    offsets. For a deletion, `work` counts the whole topic. `emptied` are the partitions whose target is "end".
     """
     kind = work["kind"]
     work_key = (kind, work["owner"])
     lost = work["open"]
     repeated = 0
+    restarts_at_end = kind == "jobs" and work["begins_at_end"]
     if change == "seek":
         ranges_after_targets = {partition: (offset, BEYOND_LOG_END) for partition, offset in targets.items()}
         work_after_targets = await load_work(cluster, topic, ranges_after_targets)
         repeated = work_after_targets[work_key]["done"]
-    elif change == "delete group" and not (kind == "jobs" and work["begins_at_end"]):  # it begins at the start again
+    elif change == "delete group" and not restarts_at_end:
+        # Without its offsets, the group reads the topic from the start. So it skips nothing, but repeats what is done.
         lost = 0
         repeated = work["done"]
 
-    # Delayed jobs and schedules wait outside of the log. They only matter if it is deleted or emptied.
+    # Delayed jobs and schedules wait outside of the log. So only deleting or emptying the topic affects them.
     delayed = 0
     schedules = 0
     if emptied and kind == "jobs":
-        empty_ranges = dict.fromkeys(emptied, (0, 0))
+        empty_ranges = dict.fromkeys(emptied, (0, 0))  # no records: only what waits outside of the log is counted
         work_outside_log = await load_work(cluster, topic, empty_ranges)
         delayed = work_outside_log[work_key]["delayed"]
         schedules = work_outside_log[work_key]["schedules"]
     elif change == "delete topic":
         delayed = work["delayed"]
         schedules = work["schedules"]
-    lost_delayed = delayed if change == "delete topic" or cluster.removes_delayed else 0
+    removes_delayed = change == "delete topic" or cluster.removes_delayed
+    lost_delayed = delayed if removes_delayed else 0
     return _Impact(lost, repeated, lost_delayed, kept_delayed=delayed - lost_delayed, schedules=schedules)
 
 
 def _describe_impact(
     change: Change, topic: Topic, work: WorkRow, impact: _Impact, *, keeps_schedules: bool
 ) -> Iterator[str]:
-    """Yield a sentence for each thing that the owner of `work` loses, keeps or handles again."""
+    """Yield a sentence for each thing that a queue, group or stream application loses, keeps or handles again.
+
+    `work` names that owner, and `impact` has the numbers. `keeps_schedules` is True for a trim or seek, which leave the
+    schedules of a queue in place, and False for a deletion.
+    """
     kind = work["kind"]
     owner = work["owner"]
     subject = f"{WORDS[kind].owner} {owner}"
@@ -232,27 +247,29 @@ def _describe_impact(
 
 
 async def _describe_config_change(cluster: Cluster, topic: Topic, after: Topic | None) -> AsyncIterator[str]:
-    """Yield sentences about the work that a new retention limit, or compaction, would delete from a topic.
+    """Yield sentences about the unfinished records that a new retention limit, or compaction, would delete.
 
-    `after` is the topic with its new configs. If they are not known (None), each owner gets a general warning.
+    `after` is the topic with its new configs. If they are not known (None), there is a general warning for each queue,
+    group or stream application that uses the topic.
     """
-    is_unknown = after is None
+    are_configs_unknown = after is None
     after = after or topic
     old_retention_ms, old_retention_bytes = _get_retention(topic)
     retention_ms, retention_bytes = _get_retention(after)
     has_new_time_limit = retention_ms not in (UNLIMITED, old_retention_ms)
     has_new_size_limit = retention_bytes not in (UNLIMITED, old_retention_bytes)
     begins_compaction = after.compacted and not topic.compacted
-    if not (is_unknown or has_new_time_limit or has_new_size_limit or begins_compaction):
+    may_delete_records = are_configs_unknown or has_new_time_limit or has_new_size_limit or begins_compaction
+    if not may_delete_records:
         return
     all_work = await load_work(cluster, topic)
     for (kind, owner), work in all_work.items():
         if owner is None:
-            yield HIDDEN_OWNER.format(topic.name)
+            yield HIDDEN_OWNER_WARNING.format(topic.name)
             continue
         records = _format_count(work["open"], WORDS[kind].record, topic, delayed=work["delayed"])
         backlog = f"{WORDS[kind].owner} {owner} has {records}."
-        if is_unknown:
+        if are_configs_unknown:
             yield f"{backlog} Retention and compaction delete these, too."
         if has_new_time_limit:
             expired_work = await _load_work_older_than(cluster, topic, retention_ms)
@@ -278,7 +295,7 @@ def _get_retention(topic: Topic) -> tuple[int, int]:
 async def _load_work_older_than(
     cluster: Cluster, topic: Topic, age_ms: int
 ) -> dict[tuple[WorkKind, str | None], WorkRow]:
-    """Return the work in those records of a topic that are older than `age_ms`, by (kind, owner)."""
+    """Return the counts of `load_work` for only those records of a topic that are older than `age_ms`."""
     now_ms = time.time_ns() // 1_000_000
     limit = Position("time", max(0, now_ms - age_ms))
     ends = await resolve_position(cluster, topic, limit, range(topic.partitions))

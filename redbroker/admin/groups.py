@@ -67,9 +67,10 @@ async def load_snapshot(cluster: Cluster, name: str) -> GroupSnapshot:
 
 
 async def require_no_streams(cluster: Cluster, name: str, fix_command: str) -> None:
-    """Raise `RefusedError` if a group belongs to a stream application: its offsets are stored with its state.
+    """Raise `RefusedError` if the group `name` belongs to a stream application.
 
-    The message recommends `redbroker <fix_command>` instead.
+    Such an application stores its offsets together with its state, so they must not be changed alone. The message
+    recommends `redbroker <fix_command>` instead.
     """
     if await cluster.load_report(catalog.GROUP_IS_APPLICATION, name):
         raise RefusedError(
@@ -78,22 +79,24 @@ async def require_no_streams(cluster: Cluster, name: str, fix_command: str) -> N
 
 
 def select_retry_topics(cluster: Cluster, name: str, topics: Collection[str]) -> set[str]:
-    """Return those of the topics in which the apps of the group `name` retry records.
+    """Return those of `topics` that are retry topics of the group `name`.
 
-    If such a topic is read again, its records are handled again, in addition to those of the topic they came from.
+    A seek leaves them out by default: the group would otherwise handle a record twice, once from its original topic and
+    once from the retry topic.
     """
     # A retry topic is called STEM.retry-N, and its stem is made of the original topic and the group.
     stems = {stem for topic in cluster.get_topics() for stem in list_retry_stems(topic, name)}
     retry_topics = set()
     for topic in topics:
         stem = re.sub(r"\.retry-[0-9]+$", "", topic)
-        if stem != topic and stem in stems:
+        has_retry_suffix = stem != topic
+        if has_retry_suffix and stem in stems:
             retry_topics.add(topic)
     return retry_topics
 
 
 async def load_internal_topics(cluster: Cluster, name: str) -> list[str]:
-    """Return the existing repartition topics and changelogs of a streams group. They have its state."""
+    """Return the names of the existing repartition and changelog topics of a streams group. Other groups have none."""
     report = await cluster.load_report(catalog.GROUP_OFFSETS, name)
     if report is None:
         return []
@@ -135,10 +138,11 @@ async def _parse_selectors(cluster: Cluster, selectors: Iterable[str]) -> dict[s
 
 
 async def _find_partitions_of_group(cluster: Cluster, name: str) -> tuple[dict[str, set[int]], set[str]]:
-    """Return the partitions of existing topics in which a group has committed an offset, and its retry topics.
+    """Return the partitions in which a group has an offset, by topic, and separately the names of its retry topics.
 
-    The partitions leave out retry topics and the internal topics of a streams group, whose records would count twice.
-    For a queue, they include those in which no job has run yet.
+    The partitions leave out deleted topics. They also leave out retry topics and the internal topics of a streams
+    group: their records derive from other topics, so a seek in both would handle them twice. For a job queue, the
+    partitions in which no job has run yet are added.
     """
     offsets = await load_offsets(cluster, name)
     retry_topics = select_retry_topics(cluster, name, {topic for topic, _ in offsets})
@@ -161,8 +165,8 @@ async def plan_seek(
 ) -> list[Move]:
     """Return how a group's offset in each of these partitions would move to a position. This changes nothing.
 
-    A shift leaves out the partitions without a committed offset. Raises NON_EMPTY_GROUP if the group has members,
-    because they would overwrite the new offsets.
+    A position of the kind "shift" is relative to the committed offset, so partitions without one are left out. Raises
+    NON_EMPTY_GROUP if the group has members, because they would overwrite the new offsets.
     """
     await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)
     committed = _index_by_partition(await cluster.load_report(catalog.GROUP_OFFSETS, name))
@@ -178,7 +182,9 @@ async def plan_seek(
             old_offset = old_offsets.get(partition)
             change = None
             if old_offset is not None:
-                change = new_offset - max(old_offset, log_starts[partition])  # deleted records are not skipped now
+                # If retention has deleted the records at the old offset, the group would continue at the log start
+                # anyway. So those records do not count as skipped.
+                change = new_offset - max(old_offset, log_starts[partition])
             moves.append(
                 {"topic": topic_name, "partition": partition, "from": old_offset, "to": new_offset, "change": change}
             )
@@ -206,6 +212,7 @@ async def apply_plan(cluster: Cluster, name: str, plan: Collection[Move], *, rem
     report = await cluster.load_report(catalog.GROUP_OFFSETS, name)
     committed = _index_by_partition(report)
     for partition, new_offset in new_offsets.items():
+        # The new offset is accepted, too, so that this call can be repeated.
         if committed.get(partition) not in (old_offsets[partition], new_offset):
             raise MovedMeanwhileError(partition)
     await cluster.move_offsets(name, new_offsets, planned=old_offsets, share=_is_share_group(report))

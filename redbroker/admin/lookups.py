@@ -31,12 +31,13 @@ async def find_topic(cluster: Cluster, name: str) -> Topic:
     """
     if topic := await cluster.find_topic(name):
         return topic
-    return get_topic(cluster, name)  # for its error
+    return get_topic(cluster, name)  # raises the error that suggests a similar name
 
 
 def quote_name(name: str) -> str:
     """Return a name for an error message: in quotes if it has spaces.
 
-    A name can come from a link, and could otherwise add a whole sentence to the message.
+    A name can come from a crafted link to the console. Without quotes, a name with spaces could pass for a sentence of
+    the message.
     """
     return f'"{name}"' if " " in f"{name}" else name

@@ -18,9 +18,11 @@ UNITS_PER_MS = {16: 1_000, 19: 1_000_000}
 def parse_time_ms(word: str, zone: tzinfo | None = None) -> int:
     """Parse a time, and return it in milliseconds since 1970. Raises ValueError if the word is not a time.
 
-    It is an ISO time, such as `2026-01-31T12:00` or `20260131120000`, in `zone` (default: local time) if it has none;
-    or a time since 1970 in seconds, milliseconds, microseconds or nanoseconds. No log holds records of January 1970, so
-    the number of digits shows the unit.
+    Two forms are accepted. The first is an ISO time, such as `2026-01-31T12:00` or `20260131120000`. If it names no
+    time zone, it is in `zone` (default: local time).
+
+    The second is a Unix time, whose unit follows from its number of digits: 10 for seconds, 16 for microseconds, 19 for
+    nanoseconds, and 11 to 15 for milliseconds.
     """
     word = word.strip()
     if compact := re.fullmatch(r"(20\d{6})(\d{4}|\d{6})", word, re.ASCII):
@@ -44,12 +46,12 @@ def _parse_iso_ms(word: str, zone: tzinfo | None) -> int:
         moment = moment.replace(tzinfo=zone)
     try:
         return int(moment.timestamp() * 1_000)
-    except (OverflowError, OSError) as error:  # the year 1
+    except (OverflowError, OSError) as error:  # for extreme dates, such as in the year 1
         raise ValueError(str(error)) from None
 
 
 def is_future(time_ms: int) -> bool:
-    """Return whether a time has not come yet, also by a clock that is `SKEW_MS` ahead."""
+    """Return whether a time is more than `SKEW_MS` in the future. The margin allows for clocks that differ."""
     now_ms = time.time_ns() // 1_000_000
     return time_ms > now_ms + SKEW_MS
 

@@ -73,7 +73,8 @@ class OverRedis(Cluster):
         await self.engine.topics.reload()
 
     async def find_topic(self, name: str) -> Topic | None:
-        if not (isinstance(name, str) and name.isascii()):  # Redis would also find bytes, and the cache would keep them
+        # A name that is passed as bytes would be found in Redis, and would then stay in the cache of topics as bytes.
+        if not (isinstance(name, str) and name.isascii()):
             return None
         return await self.engine.topics.find(name)
 
@@ -95,13 +96,14 @@ class OverRedis(Cluster):
     async def delete_topic(self, name: str) -> None:
         """Delete a topic with its records. If it has the jobs of a queue, the unfinished ones get the result `lost`.
 
-        If it was the last thing left of a queue, the configs of that queue are deleted, too.
+        If the queue then has neither a topic nor a group left, its configs are deleted, too.
         """
         from redbroker.jobs.removed import end_results, load_unfinished_ids
 
         queue = None
         job_ids: list[str] = []
-        with suppress(KafkaError):  # then the results of its jobs expire later
+        # If the jobs cannot be listed, the topic is deleted anyway, and their stored results expire later.
+        with suppress(KafkaError):
             if topic := self.engine.topics.get(name):
                 queue = await find_queue_of_topic(self.engine, name)
                 if queue:
@@ -110,6 +112,7 @@ class OverRedis(Cluster):
             await self.engine.topics.delete(name)
         with suppress(KafkaError):
             await end_results(self.engine, queue or "", job_ids, "lost")
+        # `mails.high` can be a queue of its own, or a priority topic of the queue `mails`.
         for possible_queue in {name, queue_of(name)}:
             await self._delete_configs_if_queue_is_gone(possible_queue)
 
@@ -129,7 +132,8 @@ class OverRedis(Cluster):
     ) -> AbstractAsyncContextManager[object]:
         """Return a context that writes the change of a topic to the audit log.
 
-        It writes nothing if the change is only validated, or if the script that makes it stores the line itself.
+        The context does nothing if the change is only validated, or if the Lua script that makes the change also stores
+        the audit line for this caller.
         """
         if validate_only or self.caller.is_audited_by_scripts:
             return nullcontext()
@@ -141,7 +145,7 @@ class OverRedis(Cluster):
         return True
 
     async def require_readable(self, name: str) -> None:
-        """Do nothing: with the password of Redis, every topic can be read."""
+        """Do nothing: a process that connects to Redis directly may read every topic."""
 
     async def load_bounds(
         self, topic: Topic, partitions: Iterable[int], *, fail_fast: bool = False
@@ -164,6 +168,10 @@ class OverRedis(Cluster):
         await self.engine.log.wait(reads, missing_bytes, timeout_s)
 
     async def delete_records(self, topic: Topic, before: Mapping[int, int]) -> list[int | KafkaError]:
+        """Delete the records before an offset of each partition. Return the new log start offsets, or the errors.
+
+        The old log start offsets are loaded first, so that the audit line can say how many records were deleted.
+        """
         results = await self.load_bounds(topic, before)
         old_starts = {}
         for partition, bounds in zip(before, results, strict=True):
@@ -183,6 +191,9 @@ class OverRedis(Cluster):
         results: list[int | KafkaError] = []
         for chunk in split_into_chunks(targets, TRIMMED_AT_ONCE):
             results += await self.engine.log.trim(chunk)
+
+        # The rest writes the audit log. For each topic, one line has the partitions that were trimmed, and another one
+        # those that have returned an error but may be trimmed anyway.
         new_starts = defaultdict[str, dict[TopicPartition, int]](dict)
         perhaps_trimmed = defaultdict[str, list[str]](list)
         first_errors: dict[str, KafkaError] = {}
@@ -212,7 +223,8 @@ class OverRedis(Cluster):
         removed_count = 0
         for name, topic_partitions in partitions_by_topic.items():
             owning_queue = await find_queue_of_topic(self.engine, name)
-            if owning_queue is None or (queue and queue != owning_queue):
+            is_other_queue = bool(queue) and queue != owning_queue
+            if owning_queue is None or is_other_queue:
                 continue
             removed_count += await self._remove_delayed_of_topic(owning_queue, get_topic(self, name), topic_partitions)
         return removed_count
@@ -233,6 +245,7 @@ class OverRedis(Cluster):
                         break
                     removed_count += removed_now
                     audit_fields["jobs"] = str(removed_count)
+            # Without fields, no audit line is written.
             if not removed_count:
                 audit_fields.clear()
         return removed_count
@@ -261,6 +274,12 @@ class OverRedis(Cluster):
         *,
         share: bool,
     ) -> None:
+        """Set the offsets of a group without members, and write an audit line. With `share`, it is a share group.
+
+        `planned` has the committed offsets that a person saw before confirming the change. If it is not empty, and
+        another process has changed one of them since, `MovedMeanwhileError` is raised and nothing is moved. Share
+        groups ignore `planned`.
+        """
         if share:
             share_offsets = {
                 (get_topic(self, topic), partition): offset for (topic, partition), offset in offsets.items()
@@ -280,10 +299,10 @@ class OverRedis(Cluster):
     async def _load_planned_entries(
         self, name: str, offsets: Mapping[TopicPartition, int], planned: Mapping[TopicPartition, int | None]
     ) -> list[bytes]:
-        """Return a group's stored entry for each partition in `offsets`, or b"" if it has none.
+        """Return the bytes that Redis stores for a group's commit in each partition of `offsets`, or b"" without one.
 
-        The script that moves the offsets compares these entries again. Raises `MovedMeanwhileError` if a stored offset
-        is neither the old one, which is in `planned`, nor the new one.
+        The Lua script that moves the offsets gets these entries, and only moves if they are still the same. Raises
+        `MovedMeanwhileError` if a stored offset is neither the old one in `planned` nor the new one in `offsets`.
         """
         stored = {}
         for field, entry, commit in await self.engine.offsets.load_entries(name):
@@ -332,12 +351,15 @@ class OverRedis(Cluster):
             else:
                 outcome = "no queue"
             if outcome != "done":
-                audit_fields.clear()
+                audit_fields.clear()  # nothing has changed, so write no audit line
         return outcome
 
     async def _change_job(self, queue: str, change: QueueChange, job: str, *, queue_exists: bool) -> str:
-        """Cancel a job, or run it now. Return `no queue`, or a `Changed` of `jobs/changes.py`."""
-        from redbroker.jobs.changes import QueueChanges  # it loads pydantic
+        """Cancel a job, or run it now, and return the outcome.
+
+        The outcome is `done`, `no queue`, `running` (the job has begun), or `unknown` (there is no such job).
+        """
+        from redbroker.jobs.changes import QueueChanges  # imported late, because it loads pydantic
 
         changes = QueueChanges(self.engine, queue, JOB_CHANGE_S)
         if not queue_exists:
@@ -357,7 +379,7 @@ class OverRedis(Cluster):
         if configs.is_paused(queue) == paused:
             return "unchanged"
         put = {PAUSED: "true"} if paused else {}
-        await configs.change_group(queue, put, [PAUSED], audit=False)
+        await configs.change_group(queue, put, unset=[PAUSED], audit=False)  # `change_queue` writes the audit line
         return "done"
 
     async def _empty_queue(self, queue: str) -> int:
@@ -382,12 +404,16 @@ class OverRedis(Cluster):
     async def _delete_configs_if_queue_is_gone(self, name: str) -> None:
         """Delete the group configs of a queue if its share group and all its topics are deleted. Errors are logged.
 
-        Other groups keep their configs, as in Kafka. So the configs for consumer groups and streams groups stay.
+        As in Kafka, other types of groups keep their configs after they are deleted. So configs that begin with
+        `consumer.` or `streams.` stay: they are for such a group with the same name.
         """
         engine = self.engine
         configs = engine.topics.configs
         try:
-            if not configs.is_queue(name) or isinstance(await engine.groups.get(name), ShareGroup):
+            if not configs.is_queue(name):
+                return
+            has_share_group = isinstance(await engine.groups.get(name), ShareGroup)
+            if has_share_group:
                 return
             await engine.topics.reload()
             if any(engine.topics.get(topic) for topic in queues.list_queue_topics(self.get_topics(), name)):
@@ -403,16 +429,19 @@ class OverRedis(Cluster):
         async with self.caller.audit_block("abort transaction", transactional_id=transactional_id) as audit_fields:
             aborted = await self.engine.transactions.abort(transactional_id, number)
             if not aborted:
-                audit_fields.clear()
+                audit_fields.clear()  # nothing has changed, so write no audit line
         await wait_until_finished(self.engine, transactional_id)
         return aborted
 
     async def forget_worker(self, address: str) -> bool:
-        """Stop expecting that a missing worker returns. Return False if the worker with this address is not missing."""
+        """Stop reporting a worker as missing, that is, as one that has ended without being stopped.
+
+        Return False if the worker with this address is not missing.
+        """
         async with self.caller.audit_block("forget worker", worker=address) as audit_fields:
             forgotten = await self.engine.workers.forget(address)
             if not forgotten:
-                audit_fields.clear()
+                audit_fields.clear()  # nothing has changed, so write no audit line
         return forgotten
 
 

@@ -96,11 +96,12 @@ async def resolve_position(
 ) -> dict[int, int]:
     """Return the offset of a position in each of these partitions, between log start offset and high watermark.
 
-    A time after the last record means the end. A shift begins at the offsets in `current`. With `committed`, the last
-    N records are those before the first open transaction, where readers stop.
+    A time after the last record means the end. A shift is added to the offsets in `current`. With `committed`, "the
+    last N records" are counted back from the first open transaction, where read_committed consumers stop.
 
-    Raises `UsageError` for a partition that does not exist, and for an offset beyond all logs that looks like a time
-    without its `@`. With `until`, the position is where reading stops, and such an offset simply means the end.
+    Raises `UsageError` for a partition that does not exist. It also does for an offset beyond all logs that looks like
+    a timestamp, because the user has probably forgotten the `@` of a time. Set `until` if the position is where reading
+    stops: then such an offset is accepted, and means the end.
     """
     partitions = list(partitions)
     for partition in partitions:
@@ -122,6 +123,7 @@ async def resolve_position(
     if position.kind == "shift":
         current = current or {}
         return {partition: _clamp(current[partition] + position.value, log) for partition, log in logs.items()}
+    # What remains is the kind "offset".
     if not until:
         _reject_time_as_offset(topic, position.value, logs.values())
     return {partition: _clamp(position.value, log) for partition, log in logs.items()}
@@ -188,30 +190,34 @@ async def _resolve_last(cluster: Cluster, topic: Topic, count: int, logs: Mappin
     """
     ends = {partition: log.high_watermark for partition, log in logs.items()}
     offsets = {partition: _clamp(log.high_watermark - count, log) for partition, log in logs.items()}
-    unsettled = list(logs)
+    partitions_to_check = list(logs)
     for _ in range(STEPS_MAX):
+        # A partition whose offset has reached the log start cannot go further back.
         starts = {
             partition: offsets[partition]
-            for partition in unsettled
+            for partition in partitions_to_check
             if offsets[partition] > logs[partition].log_start_offset
         }
         record_counts = await count_records_between(cluster, topic, starts, ends)
-        unsettled = [partition for partition in starts if record_counts[partition] < count]
-        if not unsettled:
+        partitions_to_check = [partition for partition in starts if record_counts[partition] < count]
+        if not partitions_to_check:
             break
-        for partition in unsettled:
+        for partition in partitions_to_check:
             missing_count = count - record_counts[partition]
             offsets[partition] = max(logs[partition].log_start_offset, offsets[partition] - missing_count)
     return offsets
 
 
 def _cut_at_open_transaction(log: Bounds) -> Bounds:
-    """Return the bounds with a high watermark that is where the first open transaction begins, if there is one."""
+    """Return the bounds with the high watermark lowered to the start of the first open transaction, if there is one."""
     return log._replace(high_watermark=max(log.log_start_offset, log.last_stable_offset))
 
 
 def _reject_time_as_offset(topic: Topic, offset: int, logs: Iterable[Bounds]) -> None:
-    """Raise `UsageError` if all logs end before this offset, and the number is a time or a date of this century."""
+    """Raise `UsageError` if an offset is probably a time whose `@` the user has forgotten.
+
+    That is assumed if all logs end before the offset, and its digits are also a time or a date of this century.
+    """
     if any(offset <= log.high_watermark for log in logs):
         return
     try:

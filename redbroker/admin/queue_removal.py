@@ -30,14 +30,16 @@ class Deletion(NamedTuple):
 async def plan_deletion(cluster: Cluster, queue: str) -> Deletion:
     """Return what `delete_queue` would delete, also the rest of a half deleted queue. This changes nothing.
 
-    Raises GROUP_ID_NOT_FOUND if nothing is left, NON_EMPTY_GROUP while workers run, and if a permission is missing.
+    Raises GROUP_ID_NOT_FOUND if nothing of the queue exists, and NON_EMPTY_GROUP while its workers run. It also raises
+    if the caller may not delete the group or one of the topics.
     """
     await cluster.reload_topics()
     group_offsets = await cluster.load_report(catalog.GROUP_OFFSETS, queue)
     names = await _find_topics_of_queue(cluster, queue)
     has_group = False
     if group_offsets and group_offsets["share"]:
-        # A share group that has offsets, but no topic of a queue, reads other topics.
+        # The share group belongs to the queue if a topic of the queue exists, or if the group has no offsets left.
+        # Otherwise it is an ordinary share group that reads other topics, and must not be deleted.
         has_group = bool(names) or not group_offsets["offsets"]
     if not (names or has_group):
         raise await build_not_found_error(cluster, queue)
@@ -51,7 +53,11 @@ async def plan_deletion(cluster: Cluster, queue: str) -> Deletion:
 
 
 async def _find_topics_of_queue(cluster: Cluster, queue: str) -> list[str]:
-    """Return the topics with the dead letters and the jobs of a queue. A fitting name alone is not enough."""
+    """Return the topics with the dead letters and the jobs of a queue, in the order in which to delete them.
+
+    A name like `QUEUE.high` is not enough, because that topic could be a queue of its own. So each topic is checked for
+    whose jobs or dead letters it has.
+    """
     all_topics = cluster.get_topics()
     possible_names = [default_dlq_name(queue), *reversed(list_queue_topics(all_topics, queue))]
     existing_names = [name for name in possible_names if name in all_topics]
@@ -64,9 +70,10 @@ async def _find_topics_of_queue(cluster: Cluster, queue: str) -> list[str]:
 
 
 async def delete_queue(cluster: Cluster, queue: str) -> Deletion:
-    """Delete the topics and the group of a queue, and return what they were.
+    """Delete the topics and the group of a queue, and return what was deleted.
 
-    The group is deleted last: without it, finished jobs would run again.
+    The group is deleted last, because it knows which jobs are finished. If an interrupted call left a topic without the
+    group, those jobs would run again.
     """
     plan = await plan_deletion(cluster, queue)
     for name in plan.topics:

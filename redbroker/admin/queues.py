@@ -33,7 +33,10 @@ They are those that Kafka needs to finish a record, to append one (`run`), and t
 
 
 def list_required_permissions(change: str, queue: str, topics: Collection[str]) -> list[tuple[Permission, str]]:
-    """Return each (permission, group or topic) that a change of a queue needs. `topics` are all that exist."""
+    """Return each (permission, name of a group or topic) that a change of a queue needs.
+
+    `topics` are the names of all existing topics. They show which priority topics the queue has.
+    """
     group_permission, *topic_permissions = PERMISSIONS[change]
     required = [(group_permission, queue)]
     for permission in topic_permissions:
@@ -65,7 +68,7 @@ async def queue_snapshot(cluster: Cluster, queue: str) -> QueueSnapshot:
 
 
 async def load_jobs(cluster: Cluster, queue: str, state: str, after: str = "", limit: int = 50) -> JobPage:
-    """Return a page of a queue's jobs in one state. `after` is the `next` of the page before."""
+    """Return a page of a queue's jobs in one state. To get the next page, pass this page's `next` as `after`."""
     page = await cluster.load_report(catalog.QUEUE_JOBS, queue, state=state, after=after, limit=str(limit))
     if page is None:
         raise await build_not_found_error(cluster, queue)
@@ -85,9 +88,10 @@ async def cancel_job(cluster: Cluster, queue: str, name: str) -> None:
 
 
 async def run_job(cluster: Cluster, queue: str, name: str) -> None:
-    """Make a job due now, by ending its delay or its backoff before a retry. A schedule sends one more job.
+    """Make a job due now, by ending its delay or its backoff before a retry.
 
-    Raises `UsageError` if no job with this name waits.
+    If `name` is that of a schedule, the schedule sends one extra job. Raises `UsageError` if no job with this name
+    waits.
     """
     if await change_queue(cluster, queue, "run", name) == "running":
         raise UsageError(f"job {quote_name(name)} runs already")
@@ -106,8 +110,8 @@ async def resume_queue(cluster: Cluster, queue: str) -> bool:
 async def change_queue(cluster: Cluster, queue: str, change: QueueChange, name: str = "") -> str:
     """Check the permissions, change a queue or its job `name`, and return the outcome of `Cluster.change_queue`.
 
-    Raises `UsageError` if there is no such job, and GROUP_ID_NOT_FOUND if there is no such queue, except for `cancel`:
-    then that is a `UsageError`, too.
+    Raises `UsageError` if there is no such job. If there is no such queue, `cancel` raises `UsageError`, and the other
+    changes raise GROUP_ID_NOT_FOUND.
     """
     await cluster.reload_topics()
     for permission, resource in list_required_permissions(change, queue, cluster.get_topics()):

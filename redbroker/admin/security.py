@@ -27,7 +27,11 @@ class StoredSecurity(ClusterSecurity):
         self._caller = caller
 
     async def change(self, **tables: Fields) -> None:
-        """Set and remove fields of `users`, `acls` and `quotas`, all or none. Each has a line in the audit log."""
+        """Change the stored users, ACLs and quotas atomically, and write an audit line for each changed field.
+
+        The keywords are `users`, `acls` and `quotas`. Each maps fields of that Redis hash to their new values, and None
+        removes a field.
+        """
         failure: KafkaError | None = None
         try:
             await self._stored.change(**tables)
@@ -52,6 +56,7 @@ class StoredSecurity(ClusterSecurity):
         new_fields = build_password_fields(name, password, mechanisms)
         await self._stored.load()
         removed_fields = build_removal_fields(self._stored.users, [name])
+        # Remove all old credentials of the user in the same change, so that the old password cannot stay valid.
         await self.change(users=removed_fields | new_fields)
 
     async def delete_users(self, names: Collection[str]) -> None:
@@ -60,13 +65,14 @@ class StoredSecurity(ClusterSecurity):
 
     async def load_acls(self) -> list[AclBinding]:
         await self._stored.load()
-        return [acl for acl in unpack_acls(self._stored.acls).values() if acl]
+        return [acl for acl in unpack_acls(self._stored.acls).values() if acl]  # None: this version cannot read it
 
     async def add_acls(self, acls: Collection[AclBinding]) -> None:
+        # The name of the field is the whole ACL, so it needs no value.
         await self.change(acls={acl.pack(): "" for acl in acls})
 
     async def remove_acls(self, acls: Collection[AclBinding]) -> None:
-        await self.change(acls={acl.pack(): None for acl in acls})
+        await self.change(acls={acl.pack(): None for acl in acls})  # None removes a field
 
     async def load_quotas(self) -> Quotas:
         await self._stored.load()

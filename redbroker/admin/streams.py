@@ -18,10 +18,11 @@ if TYPE_CHECKING:
 async def reset_application(cluster: OverRedis, name: str, to: Position) -> dict[str, list[int]]:
     """Delete the state of a stream application without members, and let it begin anew at a position.
 
-    Return its first offsets: topic -> the offset of each partition. The topics of tables begin at their start, because
-    a row that has not changed since the position is still needed.
+    Return the offsets at which it will begin: topic -> the offset of each partition. Topics that it reads as tables
+    begin at their start instead of at `to`, because a table also needs the rows that were last changed before `to`.
     """
     application = await load_application(cluster.engine, name)
+    # This description replaces the stored one. It has no subtopologies, only the offsets at which to begin.
     reset = Application(id=name, tables=application.tables)
     source_topics = set(application.starts)
     for subtopology in application.parts:

@@ -63,7 +63,7 @@ async def count_all_records(cluster: Cluster, topic: Topic) -> int:
     results = await cluster.load_bounds(topic, range(topic.partitions))
     starts = {}
     ends = {}
-    unconfirmed_count = 0
+    unconfirmed_count = 0  # the offsets between the high watermarks and the log end offsets
     for partition, result in enumerate(results):
         if isinstance(result, KafkaError) and result.code in DAMAGE_ERRORS:
             continue
@@ -78,7 +78,8 @@ async def count_all_records(cluster: Cluster, topic: Topic) -> int:
 async def load_configs(cluster: Cluster, topic: Topic, *, readable: bool) -> list[ConfigDescription]:
     """Load all configs of a topic, with the values in effect.
 
-    With `readable`, they are for people: the default of min.insync.replicas says in words what acks=all waits for.
+    With `readable`, the result is meant for people: if min.insync.replicas is not set, its value is a phrase that says
+    which copies acks=all waits for.
     """
     report = await cluster.load_report(catalog.TOPIC_CONFIGS, topic.name)
     configs = describe_topic(topic.configs, report["dynamic"], report["static"])
@@ -153,7 +154,7 @@ async def create_topic(
 async def delete_topic(cluster: Cluster, name: str) -> None:
     """Delete a topic with its records. Callers first show what that does to jobs and streams (effects.py)."""
     cluster.caller.require_change(Permission.DELETE_TOPIC, name)
-    await find_topic(cluster, name)
+    await find_topic(cluster, name)  # raises a helpful error if it does not exist
     await cluster.delete_topic(name)
 
 
@@ -164,7 +165,9 @@ async def alter_configs(
     cluster.caller.require_change(Permission.ALTER_CONFIGS_TOPIC, name)
     topic = await find_topic(cluster, name)
     for config in unset:
-        if config not in topic.configs:  # one that a later version has set can be removed, although it is unknown here
+        # Check the name only if the config is not set. One that a newer release has set is unknown to this one, but
+        # must still be removable.
+        if config not in topic.configs:
             check_topic_config(config)
     return await cluster.alter_configs(name, without_units(put), unset, validate_only=dry_run)
 
@@ -199,7 +202,7 @@ async def _require_no_stream_state(cluster: Cluster, name: str) -> None:
 
 
 def require_deletable_records(topic: Topic) -> None:
-    """Raise `RefusedError` if a topic is only compacted. Kafka's DeleteRecords refuses such topics, too."""
+    """Raise `RefusedError` if cleanup.policy is `compact` without `delete`, as Kafka's DeleteRecords does."""
     if topic.compacted and not topic.deleting:
         raise RefusedError(
             f"{topic.name} is compacted: it keeps the newest record of each key; fix: set its config cleanup.policy to"
@@ -236,8 +239,11 @@ async def trim(
 ) -> dict[TopicPartition, int]:
     """Delete the records before these offsets, and return the new log start offsets.
 
-    The partitions in `emptied` also lose their delayed jobs. All topics are checked first, so a refused call deletes
-    nothing. If a partition fails, its error is raised after all topics were trimmed.
+    The partitions in `emptied` also lose their delayed jobs. `force` allows topics whose cleanup.policy is only
+    `compact`.
+
+    All topics are checked first, so a refused call deletes nothing. If a partition fails, its error is raised after all
+    topics were trimmed.
     """
     offsets_by_topic = defaultdict[str, dict[int, int]](dict)
     for (name, partition), offset in before.items():

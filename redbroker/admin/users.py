@@ -12,7 +12,7 @@ PASSWORD_BYTES_MAX = 4_096
 
 
 def check_password(password: str, nbytes: int) -> None:
-    """Raise `UsageError` if clients cannot log in with this password. `nbytes` is the size of the input."""
+    """Raise `UsageError` if clients could not log in with this password. `nbytes` is its size before decoding."""
     if not password or nbytes > PASSWORD_BYTES_MAX:
         raise UsageError(f"the password must have 1 to {PASSWORD_BYTES_MAX} bytes")
     if not password.isprintable():
@@ -20,9 +20,10 @@ def check_password(password: str, nbytes: int) -> None:
 
 
 def build_password_fields(name: str, password: str, mechanisms: Collection[Mechanism]) -> dict[str, str | None]:
-    """Return the stored fields that give a user this password for these mechanisms. None removes those of the others.
+    """Return the fields of the users' hash in Redis that give a user this password for these SCRAM mechanisms.
 
-    Store them on top of `build_removal_fields`, or the old password may stay valid.
+    The fields of the other mechanisms have the value None, which removes them. Store `build_removal_fields(…) |
+    build_password_fields(…)`: the user can have further fields, with which the old password would stay valid.
     """
     fields: dict[str, str | None] = {}
     for mechanism in Mechanism:

@@ -43,7 +43,9 @@ class PortConnection:
         This is for a change that would fail the second time, or undo the change of another client. If the connection is
         lost, the error says that the change may be stored.
         """
-        await self.ask("metadata", topics=[])  # so that the connection is not one that the worker has closed
+        # The worker may have closed an idle connection. This harmless request can be repeated, so it opens a new one
+        # before the change is sent.
+        await self.ask("metadata", topics=[])
         try:
             return await self.brokers.ask(api, **fields)
         except KafkaError as error:
@@ -54,8 +56,9 @@ class PortConnection:
     async def ask_about_partitions(self, shape: PartitionApi, parts: Sequence[Part], /, **fields: Any) -> list[Any]:
         """Send a request about partitions of one topic. Return for each its struct of the response, or its error.
 
-        `shape` names the API, and how it lists partitions. Each of `parts` is a topic, a partition, and its fields in
-        the request. The request may be repeated. An error of the whole response is raised.
+        `shape` names the API, and says how its request and response list partitions. Each of `parts` is a tuple of a
+        topic, a partition, and the request fields for that partition. The request is repeated if the connection is
+        lost. An error code of the whole response is raised.
         """
         response = await self.ask(shape.api, **shape.build_fields(parts), **fields)
         if hasattr(response, "error_code"):
@@ -63,7 +66,7 @@ class PortConnection:
         results = []
         for result in shape.parse_results(self.brokers, parts, response):
             if isinstance(result, KafkaError):
-                topic = parts[0][0]
+                topic, _, _ = parts[0]  # all parts have the same topic
                 result = _add_message(result, topic.name)
             results.append(result)
         return results

@@ -25,7 +25,7 @@ CONSUMER_REPLICA_ID = -1
 
 
 class RecordRequests:
-    """The calls of `Cluster` for records."""
+    """The methods of `ThroughPort` that read offsets and records, and delete records, with Kafka requests."""
 
     connection: PortConnection
 
@@ -37,13 +37,14 @@ class RecordRequests:
         for partition in partitions:
             if partition < len(rows):
                 results.append(_parse_bounds(rows[partition]))
-            else:
+            else:  # a topic never loses partitions, so this must be a new one with the same name
                 results.append(KafkaError(ErrorCode.UNKNOWN_TOPIC_ID, "The topic was created again."))
         return results
 
     async def find_time(
         self, topic: Topic, partitions: Iterable[int], time_ms: int
     ) -> Sequence[tuple[int, ...] | KafkaError | None]:
+        """Return for each partition the (offset, timestamp) of its first record at or after `time_ms`, or None."""
         timestamp = max(0, time_ms)  # negative ones have special meanings in ListOffsets
         parts = [(topic, partition, {"timestamp": timestamp}) for partition in partitions]
         results = await self.connection.ask_about_partitions(LIST_OFFSETS, parts, replica_id=CONSUMER_REPLICA_ID)
@@ -70,6 +71,7 @@ class RecordRequests:
         return [_parse_fetch_result(read, result) for read, result in zip(reads, results, strict=False)]
 
     async def wait(self, reads: Sequence[tuple[Read, ReadResult]], timeout_s: float) -> None:
+        """Wait until a Fetch from the offsets of these reads finds a record, but at most `timeout_s` or `WAIT_S`."""
         wait_ms = int(1_000 * min(timeout_s, WAIT_S))
         await self._fetch([read for read, _ in reads], max_bytes=1, wait_ms=wait_ms)
 
@@ -81,7 +83,7 @@ class RecordRequests:
             max_wait_ms=wait_ms,
             min_bytes=1,
             max_bytes=max_bytes,
-            isolation_level=int(reads[0].committed),
+            isolation_level=int(reads[0].committed),  # 1 is read_committed, 0 is read_uncommitted
         )
 
 
@@ -101,7 +103,10 @@ def _parse_bounds(row: BoundsRow | BoundsErrorRow) -> Bounds | KafkaError:
 
 
 def _parse_fetch_result(read: Read, result: Any) -> ReadResult | KafkaError:
-    """Convert a partition of a Fetch response, or its error. One that was omitted because of a quota is empty."""
+    """Convert one partition of a Fetch response, or its error, to the result of a read.
+
+    A partition that the worker has left out because of a quota gets a result without batches, and no error.
+    """
     code = result.code if isinstance(result, KafkaError) else None
     if code is ErrorCode.KAFKA_STORAGE_ERROR:  # Fetch has no error messages
         return KafkaError(

@@ -41,7 +41,11 @@ class _KafkaGroup(NamedTuple):
 
 
 class OnKafka(ThroughEngine):
-    """A cluster of Apache Kafka. The reports that the admin client needs are built here, from Kafka's requests."""
+    """A cluster of Apache Kafka, for the SDK's admin client.
+
+    Kafka lacks RedBroker's Report API. So the few reports that the admin client needs are built here, from standard
+    requests.
+    """
 
     async def load_report(
         self, report: Report[Result], name: str = "", ranges: Sequence[PartitionRange] = (), **options: str
@@ -141,7 +145,8 @@ class OnKafka(ThroughEngine):
         offsets = {}
         for topic in result.topics:
             for partition in topic.partitions:
-                if raise_if_error(partition).start_offset >= 0:
+                raise_if_error(partition)
+                if partition.start_offset >= 0:  # it is -1 if the group has not begun to read the partition
                     offsets[topic.topic_name, partition.partition_index] = partition.start_offset
         return offsets
 

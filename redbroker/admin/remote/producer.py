@@ -48,10 +48,13 @@ PartitionKey = tuple[str, int]
 
 
 class PortProducer:
-    """Like the SDK's producer, but it sends only in `flush`, one batch after another.
+    """A simple producer for commands that use the Kafka port. It sends only in `flush`, one batch after another.
 
-    If a topic rejects a record, the later ones of its partition fail, too. With `skip_rejected`, they are stored.
-    The SDK's producer cannot do that if the configs are hidden: it fails a whole batch, and stores the next one.
+    If a topic rejects a record, the later records of that partition fail, too, so that the order is kept. With
+    `skip_rejected`, only the rejected record fails.
+
+    The SDK's producer cannot do either for a user who may not see the topic's configs: it cannot check records in
+    advance then, so it fails a whole batch, and goes on with the next one.
     """
 
     def __init__(
@@ -64,7 +67,7 @@ class PortProducer:
         self._pending = defaultdict[PartitionKey, list[PendingRecord]](list)
         self._compression = defaultdict[PartitionKey, AutoCompression](AutoCompression)
         self._next_sequences = Counter[PartitionKey]()
-        self._identity: Any = None  # the response of InitProducerId, with the producer id and epoch
+        self._producer_id_response: Any = None  # from InitProducerId; it has the producer id and epoch
         # Records without a key go to the next partition after each flush, and after each BATCH_BYTES.
         self._keyless_rotation = random.randrange(1 << 16)
         self._keyless_bytes = 0
@@ -102,8 +105,9 @@ class PortProducer:
         record = Record(0, time_ms, key, value, headers)  # it gets its offset in the batch later
         metadata = self._port.get_topics()[topic]
         bytes_max = metadata.max_message_bytes
+        # Encoding the record gives its exact size, but is slow. So first check twice the estimate, to be safe.
         may_be_too_large = 2 * _estimate_bytes(record) + HEADER_BYTES > bytes_max
-        if may_be_too_large:  # only then is the exact size worth an encoding
+        if may_be_too_large:
             batch_bytes = len(build_batch([record]))
             if batch_bytes > bytes_max:
                 message = format_too_large("A record", batch_bytes, bytes_max, topic)
@@ -113,6 +117,8 @@ class PortProducer:
         if partition is None and key is not None:
             partition = choose_partition(bytes(key), metadata.partitions)
         elif partition is None:
+            # Records without a key stay in one partition until the next flush, or for BATCH_BYTES, so that batches get
+            # large.
             partition = (self._keyless_rotation + self._keyless_bytes // BATCH_BYTES) % metadata.partitions
             self._keyless_bytes += _estimate_bytes(record)
         delivery = asyncio.get_running_loop().create_future()
@@ -158,8 +164,10 @@ class PortProducer:
     ) -> KafkaError | None:
         """Store the batches of a partition in order, until one fails. The rest then fail with its error.
 
-        Return that error, or None. If `error` is set from the beginning, nothing is sent, and all batches fail with it.
-        A batch that is rejected because of one record is halved until this record is alone.
+        Return that error, or None. If the caller passes an `error`, nothing is sent, and all batches fail with it.
+
+        The broker rejects a whole batch if one of its records is invalid. Such a batch is halved, and the halves are
+        sent, until the invalid record is alone. With `skip_rejected`, the batches after it are still sent.
         """
         while batches and error is None:
             batch = batches.popleft()
@@ -173,9 +181,12 @@ class PortProducer:
                     batches.appendleft(batch[:middle])
                     continue
                 if failure.retriable:
-                    self._identity = None  # the batch may be stored, so its sequence cannot be used again
+                    # The batch may be stored, so its sequence numbers cannot be used for other records. Get a new
+                    # producer id for the next batch.
+                    self._producer_id_response = None
                 self._end_deliveries(partition_key, batch, failure)
-                if not (self._skip_rejected and is_caused_by_record):
+                may_continue = self._skip_rejected and is_caused_by_record
+                if not may_continue:
                     error = failure
             else:
                 self._end_deliveries(partition_key, batch, error=None)
@@ -184,9 +195,9 @@ class PortProducer:
         return error
 
     async def _append_with_retries(self, partition_key: PartitionKey, records: list[Record]) -> None:
-        """Append a batch. Retry errors that can pass for `RETRY_S`, and a used up quota for `QUOTA_WAIT_S`.
+        """Append a batch. Retry temporary errors for `RETRY_S`, and an exceeded quota for up to `QUOTA_WAIT_S`.
 
-        So a small quota only slows the command down.
+        The long wait for the quota means that a small quota slows the command down, instead of failing it.
         """
         append = partial(self._append, partition_key, records)
         append_with_short_retries = partial(Backoff(0.05, 1.0).retry, append, _should_retry, within_s=RETRY_S)
@@ -213,21 +224,23 @@ class PortProducer:
                 delivery.set_result(None)
             else:
                 delivery.set_exception(error)
-                delivery.exception()  # marks it as retrieved: a caller stops at the first, and asyncio would log others
+                # Mark the exception as retrieved. A caller stops at the first failed future, and asyncio would log a
+                # warning for each of the others.
+                delivery.exception()
 
     async def _append(self, partition_key: PartitionKey, records: list[Record]) -> None:
         """Send records as one idempotent batch, after getting a producer id if there is none. Raises `KafkaError`."""
         topic_name, partition = partition_key
         connection = self._port.connection
         topic = self._port.get_topics()[topic_name]
-        if self._identity is None:
+        if self._producer_id_response is None:
             response = await connection.ask("init_producer_id", transactional_id=None)
             if response.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:  # the user may write to no topic
                 raise connection.build_permission_error(Permission.WRITE_TOPIC, topic.name)
-            self._identity = raise_if_error(response)
+            self._producer_id_response = raise_if_error(response)
             self._next_sequences.clear()
         numbered_records = (record._replace(offset=index) for index, record in enumerate(records))
-        payload, count, _, first_ms, max_ms = join_records(numbered_records, 0)
+        payload, count, _, first_ms, max_ms = join_records(numbered_records, base_offset=0)
         batch = build_compressed_batch(
             payload,
             count,
@@ -236,8 +249,8 @@ class PortProducer:
             topic=topic,
             compression=self._compression[partition_key],
             codec=self._codec,
-            producer_id=self._identity.producer_id,
-            producer_epoch=self._identity.producer_epoch,
+            producer_id=self._producer_id_response.producer_id,
+            producer_epoch=self._producer_id_response.producer_epoch,
             base_sequence=self._next_sequences[partition_key] % SEQUENCE_MODULUS,
         )
         parts = [(topic, partition, {"records": [batch]})]
@@ -252,7 +265,8 @@ class PortProducer:
 def _should_retry(error: KafkaError) -> bool:
     """Return whether to send a batch again soon.
 
-    After a lost connection, `PortConnection.ask` has done so already. A used up quota has its own, longer retries.
+    Three retriable errors are not retried here. After a lost connection, `PortConnection.ask` has already retried. An
+    exceeded quota has its own, longer retries. And UNKNOWN_TOPIC_ID means that the topic was deleted.
     """
     if is_lost(error) or _is_quota_error(error) or error.code is ErrorCode.UNKNOWN_TOPIC_ID:
         return False
@@ -262,7 +276,8 @@ def _should_retry(error: KafkaError) -> bool:
 def _is_quota_error(error: KafkaError) -> bool:
     """Return whether a worker has rejected a batch because the quota for produced bytes is used up.
 
-    Kafka has no error code for that, so the message must show it (`broker/quotas.py`).
+    Kafka has no error code for that. So the worker sends KAFKA_STORAGE_ERROR, with the name of the quota in the message
+    (`broker/quotas.py`).
     """
     return error.code is ErrorCode.KAFKA_STORAGE_ERROR and PRODUCER_BYTES in error.message
 

@@ -57,7 +57,7 @@ class PortSecurity(ClusterSecurity):
         await self._replace_passwords(name, users.get(name, []), new_passwords=dict.fromkeys(mechanisms, password))
 
     async def delete_users(self, names: Collection[str]) -> None:
-        """Delete users. The one who is logged in is the last, because this ends its connection."""
+        """Delete users. The logged-in user is deleted last, because its deletion closes this connection."""
         users = await self.load_users()
         logged_in_user = self._connection.brokers.target.user
         for name in sorted(set(names), key=lambda name: name == logged_in_user):
@@ -68,13 +68,17 @@ class PortSecurity(ClusterSecurity):
     ) -> None:
         """Set the new passwords of a user, and delete those of its other mechanisms.
 
-        As in Kafka, a request changes only one mechanism of a user. The mechanism of this connection's login comes
-        last: if this is the logged-in user, that change ends the connection.
+        Kafka's API allows only one change per user in a request, so each SCRAM mechanism gets its own. The mechanism
+        with which this connection has logged in comes last: if `name` is the logged-in user, changing it closes the
+        connection.
         """
         login = self._connection.brokers.target
 
         def rank(mechanism: Mechanism) -> tuple[bool, bool, int]:
-            return mechanism.sasl_name == login.mechanism, mechanism in old_mechanisms, -mechanism
+            """Sort the login's mechanism last. Of the others, new ones come first, and SHA-512 before SHA-256."""
+            is_used_for_login = mechanism.sasl_name == login.mechanism
+            has_old_password = mechanism in old_mechanisms
+            return is_used_for_login, has_old_password, -mechanism
 
         mechanisms = sorted({*old_mechanisms, *new_passwords}, key=rank)
         for mechanism in mechanisms:
@@ -83,11 +87,13 @@ class PortSecurity(ClusterSecurity):
                 response = await self._connection.ask_once("alter_user_scram_credentials", **fields)
                 raise_if_error(response.results[0])
             except KafkaError as error:
-                # The worker closes the connection at once, so a lost login shows that the change has succeeded.
+                # When users change their own password, the worker closes the connection before it responds. If the
+                # old password is rejected afterwards, the change has succeeded.
                 ends_login = name == login.user and mechanism is mechanisms[-1]
                 if ends_login and is_lost(error) and await self._connection.has_lost_login():
                     return
-                if mechanism is not mechanisms[0]:
+                is_partly_changed = mechanism is not mechanisms[0]
+                if is_partly_changed:
                     note = f"{name} may still have the old password for {mechanism.sasl_name}: repeat the command."
                     error.add_note(note)
                 raise

@@ -32,7 +32,8 @@ NO_LEADER_EPOCH = -1
 class ThroughEngine(ThroughPort):
     """A cluster that is reached with the connections of an SDK engine.
 
-    A change of a topic only returns when that engine knows of it, so that its producers and consumers do, too.
+    Methods that change a topic wait until the engine's cached metadata shows the change. So producers and consumers
+    that share the engine see it as soon as the method returns.
     """
 
     def __init__(self, engine: RemoteEngine) -> None:
@@ -48,7 +49,10 @@ class ThroughEngine(ThroughPort):
         return list(result.configs)
 
     async def load_committed_offsets(self, name: str) -> Mapping[TopicPartition, Committed]:
-        """Load where a group of any type continues in each partition. Those of a share group have only an offset."""
+        """Load the offset at which a group of any type continues in each partition.
+
+        A share group commits no offsets, so its start offsets are returned, without a leader epoch or metadata.
+        """
         report = await self.load_report(catalog.GROUP_OFFSETS, name)
         if report and report["share"]:
             return {
@@ -95,10 +99,13 @@ class ThroughEngine(ThroughPort):
         def has_new_configs(current: Topic | None) -> bool:
             if current is None:
                 return False
-            return current.configs == topic.configs or current.defaults is HIDDEN_CONFIGS  # hidden ones never arrive
+            # If the user may not see the configs, the engine never gets the new ones, so there is nothing to wait for.
+            are_configs_hidden = current.defaults is HIDDEN_CONFIGS
+            return current.configs == topic.configs or are_configs_hidden
 
         if not validate_only:
-            self.engine.topics.get(name)  # marks it as in use: only the configs of such topics are read again
+            # The engine reloads the configs only of topics that are in use. `get` marks this one as in use.
+            self.engine.topics.get(name)
             await self._wait_for_change(name, has_new_configs)
         return topic
 

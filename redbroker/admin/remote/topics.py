@@ -35,7 +35,7 @@ DELETE = 1
 
 
 class TopicRequests:
-    """The calls of `Cluster` for topics."""
+    """The methods of `ThroughPort` that read and change topics with Kafka requests, and its cache of topics."""
 
     def __init__(self, connection: PortConnection) -> None:
         self.connection = connection
@@ -69,7 +69,10 @@ class TopicRequests:
             self._remember_topic(raise_if_error(metadata))
 
     async def find_topic(self, name: str) -> Topic | None:
-        """Return a topic, with its configs if the user may see them, or None. Only what is not known is requested."""
+        """Return a topic, with its configs if the user may see them, or None if it does not exist.
+
+        Its metadata and its configs are only requested if they are not cached yet.
+        """
         if not (isinstance(name, str) and name.isascii()):
             return None
         if name not in self._topics:
@@ -98,7 +101,8 @@ class TopicRequests:
         response = await self.connection.ask(
             "metadata", topics=topics, allow_auto_topic_creation=False, include_topic_authorized_operations=True
         )
-        includes_internal = topics or self.connection.brokers.are_workers
+        # Keep internal topics if they were asked for by name, or if the brokers are RedBroker's workers.
+        includes_internal = bool(topics) or self.connection.brokers.are_workers
         return [topic for topic in raise_if_error(response).topics if includes_internal or not topic.is_internal]
 
     def _remember_topic(self, metadata: Any) -> None:
@@ -110,6 +114,10 @@ class TopicRequests:
     async def create_topic(
         self, name: str, partitions: int | None, configs: Mapping[str, ConfigValue], *, validate_only: bool = False
     ) -> Topic:
+        """Create a topic, and return it. With `partitions=None`, it gets the cluster's default number of partitions.
+
+        If that number cannot be found out, the returned `Topic` has `partitions == 0`.
+        """
         check_name(name)
         parsed_configs = parse_topic_configs(configs)
         struct = {
@@ -122,7 +130,7 @@ class TopicRequests:
             "create_topics", results_field="topics", topics=[struct], validate_only=validate_only
         )
         count = result.num_partitions
-        if count < 0:  # as in Kafka, the response has the number only for those who may see the configs
+        if count < 0:  # as in Kafka, the response hides the number from users who may not see the topic's configs
             count = partitions or 0
             if not partitions and not validate_only:
                 await self.reload_topics()

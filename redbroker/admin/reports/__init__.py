@@ -28,7 +28,10 @@ def allow_all(*_: object) -> bool:
 
 
 class ReportRequest(NamedTuple):
-    """A request for a report: what it is about, and what its reader may see. By default, that is everything."""
+    """A request for a report: what it is about, and what the user who asks for it (its "reader") may see.
+
+    With the defaults, that user may see everything.
+    """
 
     name: str = ""
     """The topic, group, queue or transactional id. It is empty for a report about all of them."""

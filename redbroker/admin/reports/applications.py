@@ -44,7 +44,9 @@ async def load_applications_reading(engine: Engine, topic: str) -> list[Applicat
     quoted_topic = f'"{topic}"'.encode()
     readers = []
     for name, description_json in descriptions.items():
-        if quoted_topic not in description_json:  # an unreadable description of another one must not raise here
+        # Parse only descriptions that mention the topic. Otherwise, the unreadable description of an unrelated
+        # application would raise here.
+        if quoted_topic not in description_json:
             continue
         application = read_application(name, description_json)
         if any(topic in subtopology.topics for subtopology in application.parts):

@@ -124,7 +124,7 @@ async def load_committed_offsets(engine: Engine, name: str, group: Group | None)
     commits = {}
     for partition, lag in value_or_raise(group_lag).partitions.items():
         commit = value_or_raise(lag).committed
-        if commit.offset >= 0:
+        if commit.offset >= 0:  # it is negative if the group has not begun to read the partition
             commits[partition] = commit
     return commits
 
@@ -156,6 +156,7 @@ async def load_snapshot(engine: Engine, request: ReportRequest) -> GroupSnapshot
         "type": group.type,
         "state": group.state,
         "epoch": group.epoch,
+        # A classic group has a `protocol`. The newer types of groups can have an `assignor` instead.
         "protocol": getattr(group, "protocol", None) or getattr(group, "assignor", None),
         "coordinator": _find_coordinator(engine, request),
         "lag": sum(row["lag"] for row in partition_rows),
@@ -203,9 +204,10 @@ def _build_partition_rows(group: Group, lags: Mapping[TopicPartition, Lag]) -> l
 
 
 def _find_member(owner: str, members: Iterable[Any]) -> Any:
-    """Return the member that a string of the form `<member id> <epoch> <client> <host>` names, or None.
+    """Return the member that `owner` names, or None. `owner` has the form `<member id> <epoch> <client> <host>`.
 
-    Member ids may contain spaces, so the string cannot be split. The longest id that it begins with wins.
+    Member ids may contain spaces, so `owner` cannot be split. Instead, take the member with the longest id that `owner`
+    begins with.
     """
     candidates = [member for member in members if owner.startswith(f"{member.id} ")]
     return max(candidates, key=lambda member: len(member.id), default=None)
@@ -242,7 +244,7 @@ def _list_assigned_partitions(
     group: Group, member: Any, partition_rows: Iterable[GroupPartitionRow], request: ReportRequest
 ) -> dict[str, list[int]]:
     """Return the partitions of a member by topic, as far as the reader may see them."""
-    if isinstance(group, ShareGroup):  # its partitions can have several members, so the rows name none
+    if isinstance(group, ShareGroup):  # members share partitions there, so `partition_rows` name no member
         names_by_id = {topic.id: name for name, topic in group.topics.items() if request.sees_topic(name)}
         assigned = [
             (names_by_id[topic_id], partition) for topic_id, partition in member.assigned if topic_id in names_by_id
@@ -256,9 +258,9 @@ def _list_assigned_partitions(
 
 
 def _is_streams_group(group: Group) -> TypeGuard[StreamsGroup]:
-    """Return whether this is a streams group that this version can read.
+    """Return whether this is a streams group, and not a `LaterGroup`, which a newer release has stored.
 
-    With `isinstance`, each command would have to import the modules of streams groups.
+    It does not use `isinstance(group, StreamsGroup)`, because every command would then have to import that class.
     """
     return group.type == "streams" and not isinstance(group, LaterGroup)
 
@@ -276,7 +278,8 @@ def _list_standby_partitions(group: Group, member: Any, request: ReportRequest) 
 def _describe_streams_problem(engine: Engine, group: Group, request: ReportRequest) -> str | None:
     """Return why the members of a streams group get no tasks. None if there is no problem, and for other groups.
 
-    Most problems stop the application. So for an empty group, this is the problem that the next member would find.
+    Most problems make the application stop, so its group is often empty. For an empty group, this returns the problem
+    that the next member would have with the topics as they are now.
     """
     if not _is_streams_group(group):
         return None
@@ -286,13 +289,13 @@ def _describe_streams_problem(engine: Engine, group: Group, request: ReportReque
     problem = group.configured.problem
     if problem and not group.members:  # the topics may have changed since the last member left
         with contextlib.suppress(KafkaError):
-            topics, _ = resolve_subscriptions(group.topology.topics, (), engine.topics.all())
+            topics, _ = resolve_subscriptions(group.topology.topics, search_keys=(), catalogue=engine.topics.all())
             problem = configure_topology(group.topology, topics).problem
     if problem is None:
         return None
     status, message = problem
     if not group.members and status is Status.MISSING_INTERNAL_TOPICS:
-        return None
+        return None  # they are created when the next member joins
     sees_all_topics = all(map(request.sees_topic, group.topology.all_topic_names))
     if not sees_all_topics:  # the message can name any topic of the topology
         return "A topic is missing, or has the wrong number of partitions. You may not describe all of them."

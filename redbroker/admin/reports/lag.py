@@ -65,7 +65,7 @@ def build_lag_rows(name: str, group_lag: GroupLag) -> list[LagRow]:
         row = rows[topic]
         if isinstance(lag, KafkaError):
             rows[topic] = _with_error(row, str(lag))
-        elif row["lag"] is not None and row["lag_s"] is not None:
+        elif row["lag"] is not None and row["lag_s"] is not None:  # they are None after an error of another partition
             row["lag"] += lag.records
             row["lag_s"] = max(row["lag_s"], round(lag.seconds, 1))
     if not rows:

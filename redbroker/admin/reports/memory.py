@@ -106,6 +106,8 @@ async def measure_memory(engine: Engine, request: ReportRequest) -> MemoryReport
     notes: list[str] = []
     parts = await _measure_partitions(engine, request, sees_cluster=sees_cluster)
     parts += await _measure_applications(engine, request, notes, sees_cluster=sees_cluster)
+    # Parts without a name are only shown to users who may describe the cluster. Of the sampled keys, only job results
+    # and groups have the name of a queue or group.
     sampled_kinds = KINDS if sees_cluster else ("results", "groups")
     parts += await sample_unlisted_keys(engine, sampled_kinds, SCANNED_MAX, notes)
     parts = _merge_visible_parts(parts, request, sees_cluster=sees_cluster)
@@ -131,7 +133,8 @@ async def measure_memory(engine: Engine, request: ReportRequest) -> MemoryReport
 
 async def _require_memory_usage(engine: Engine) -> None:
     """Raise `KafkaError` if Redis refuses the command MEMORY USAGE, as some providers do."""
-    any_key = TaskKeys(engine.settings.key_prefix, "", "", 0).task
+    # The key need not exist: this only tries the command.
+    any_key = TaskKeys(engine.settings.key_prefix, application_id="", subtopology="", partition=0).task
     try:
         await measure_keys(engine.storage, [any_key])
     except KafkaError as error:
@@ -168,7 +171,8 @@ def _merge_visible_parts(parts: Iterable[Part], request: ReportRequest, *, sees_
         is_visible = request.sees_topic if part.kind in KINDS_NAMED_BY_TOPIC else request.sees_group
         if part.name is not None and not is_visible(part.name):
             part = part._replace(name=None, store=None)
-        if not part.memory_bytes or (part.name is None and not sees_cluster):
+        is_hidden = part.name is None and not sees_cluster
+        if not part.memory_bytes or is_hidden:
             continue
         key = (part.kind, part.name, part.store)
         memory_bytes: float = round(part.memory_bytes)
@@ -199,7 +203,10 @@ def _fit_to_used_memory(parts: list[Part], used_bytes: int, overhead_bytes: int)
 
 
 def _scale_down(parts: list[Part], bytes_max: int) -> list[Part]:
-    """Shrink the estimated parts until all parts fit into `bytes_max`. If that is not enough, shrink all parts."""
+    """Return the parts with their sizes scaled down, so that they add up to at most `bytes_max`.
+
+    Only the estimated parts are scaled, unless the exactly measured ones alone exceed `bytes_max`.
+    """
     exact_parts = [part for part in parts if not part.estimated]
     parts_to_scale = [part for part in parts if part.estimated]
     if _sum_bytes(exact_parts) > bytes_max:  # keys were deleted meanwhile
@@ -263,7 +270,7 @@ async def _measure_applications(
 
 
 async def sample_unlisted_keys(engine: Engine, kinds: Container[str], keys_max: int, notes: list[str]) -> list[Part]:
-    """Estimate the memory of the keys that nothing lists, from a sample of about `keys_max` keys of all masters.
+    """Estimate the memory of the keys that only SCAN can find, from about `keys_max` keys of all masters together.
 
     These are the results of jobs, groups, transactions, metadata, and the keys of other programs. Only those of `kinds`
     are measured. Sentences about what is not measured, or not exact, are appended to `notes`.
@@ -274,6 +281,7 @@ async def sample_unlisted_keys(engine: Engine, kinds: Container[str], keys_max: 
     for slot in storage.slots().values():
         keys_max_of_master = max(1, keys_max // len(storage.slots()))
         try:
+            # The key only routes SCAN to this master. Each scanned key stands for `weight` keys of the master.
             keys, weight = await _scan_sample(engine, copies_key(slot), keys_max_of_master)
         except KafkaError as error:
             notes.append(f"Results, groups and other keys are not measured: that needs SCAN. {error.message}")
@@ -302,11 +310,11 @@ def _compile_key_pattern(key_prefix: str) -> re.Pattern[str]:
     prefix = re.escape(key_prefix)
     partition_suffixes = "|".join(PartitionKeys.__slots__)
     after_opening_brace = [
-        rf"[\w.-]+:\d+\}}:(?:{partition_suffixes})(?::.*)?",
+        rf"[\w.-]+:\d+\}}:(?:{partition_suffixes})(?::.*)?",  # a partition
         r"r:.*\}:(?P<results>result)",
         r"g:(?P<groups>.*)\}:.*",
         r"(?P<transactions>x):.*",
-        r"s:.*",
+        r"s:.*",  # a task of a stream application
     ]
     alternatives = [
         rf"{prefix}:\{{(?:{'|'.join(after_opening_brace)})",
@@ -319,7 +327,10 @@ def _compile_key_pattern(key_prefix: str) -> re.Pattern[str]:
 def _classify_keys(
     keys: Iterable[bytes], key_pattern: re.Pattern[str], kinds: Container[str]
 ) -> dict[str, dict[bytes, str]]:
-    """Return kind -> key -> what the pattern has captured of this key. Keys of other kinds are left out."""
+    """Group keys by their kind, which is the name of the capture group of `key_pattern` that matches them.
+
+    Return kind -> key -> the captured string. Keys whose kind is not in `kinds` are left out.
+    """
     captures_by_kind: defaultdict[str, dict[bytes, str]] = defaultdict(dict)
     for key in keys:
         match = key_pattern.fullmatch(key.decode(errors="replace"))
@@ -333,8 +344,9 @@ async def _measure_by_owner(
 ) -> Counter[str | None]:
     """Measure keys of one kind, and add up their bytes by the queue or group that owns them, or else under None.
 
-    `captures` has the keys; for the kind `groups`, its values are the names of the groups. A sample says too little
-    about a single group, so then groups are not named.
+    The keys of `captures` are the Redis keys. For the kind `groups`, its values are the names of the groups.
+    `is_sample` means that SCAN has seen only some keys. That says too little about a single group, so then the bytes of
+    all groups are added up under None.
     """
     storage = engine.storage
     bytes_by_owner = Counter[str | None]()
@@ -364,7 +376,7 @@ async def _scan_sample(engine: Engine, routing_key: bytes, keys_max: int) -> tup
     for _ in range(0, keys_max, PAGE_KEYS):
         cursor, page = await storage.call(routing_key, "SCAN", cursor, "COUNT", PAGE_KEYS)
         keys |= dict.fromkeys(page)
-        if cursor == b"0":
+        if cursor == b"0":  # the scan is complete
             return list(keys), 1
     databases = parse_info(await storage.call(routing_key, "INFO", "keyspace"))
     statistics = databases.get(f"db{storage.database}", "keys=0")  # such as keys=12,expires=0

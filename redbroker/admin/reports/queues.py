@@ -128,7 +128,7 @@ class JobPage(TypedDict):
 def list_queue_topics(topics: Collection[str], queue: str) -> list[str]:
     """Return the name of a queue's topic, and the names of its priority topics that are among `topics`.
 
-    A permission on a queue needs the same permission on all of them.
+    To read or change the jobs of a queue, a user needs the permission on each of these topics.
     """
     priority_topics = (f"{queue}.high", f"{queue}.low")
     return [queue] + [name for name in priority_topics if name in topics]
@@ -278,9 +278,9 @@ async def _load_next_delayed(engine: Engine, topics: Collection[Topic]) -> list[
     Jobs can be large. So this first lists only the times and ids in each partition, and then loads the earliest jobs.
     """
     partitions = [(topic, partition) for topic in topics for partition in range(topic.partitions)]
-    from_the_beginning = (0, "")  # a time and an id before those of all jobs
+    # The time 0 and the empty id sort before those of all jobs, so each listing starts at the earliest job.
     listings = await gather_results(
-        engine.delayed.list_waiting_after(topic, partition, *from_the_beginning, DELAYED_JOBS_MAX)
+        engine.delayed.list_waiting_after(topic, partition, due_ms=0, id="", count=DELAYED_JOBS_MAX)
         for topic, partition in partitions
     )
     candidates = []
@@ -300,14 +300,16 @@ async def _load_next_delayed(engine: Engine, topics: Collection[Topic]) -> list[
 async def _load_delayed_job(
     engine: Engine, topic: Topic, partition: int, rank: int, job_id: str
 ) -> list[DelayedJobRow]:
-    """Load the delayed job that has `rank` earlier ones in its partition, and return its row in a list.
+    """Load the delayed job `job_id`, and return its row in a list. `rank` is its index in the order of due times.
 
-    The list is empty if that job no longer has the id `job_id`, because the queue has just changed.
+    The list is empty if another job has this rank now, because the queue has just changed. In a worker, which must send
+    the row to a client, a large key or value is cut off.
     """
-    is_worker = engine.workers.node_id >= 0
+    is_worker = engine.workers.node_id >= 0  # commands and apps have no node id
     bytes_max = DELAYED_JOB_BYTES_MAX if is_worker else None
     rows = []
-    for job in await engine.delayed.list_waiting(topic, partition, 1, rank):
+    job_count = 1
+    for job in await engine.delayed.list_waiting(topic, partition, job_count, rank):
         if job.id != job_id:
             continue
         for _, _, key, value, _ in iter_records(job.batch):
@@ -334,7 +336,8 @@ async def load_jobs(engine: Engine, request: ReportRequest) -> JobPage | None:
     state = request.options.get("state", "")
     after = request.options.get("after", "")
     limit = request.options.get("limit", "")
-    if not (limit.isdecimal() and len(limit) < 10):
+    is_valid_limit = limit.isdecimal() and len(limit) < 10  # at most nine digits
+    if not is_valid_limit:
         raise UsageError(f"a page cannot have {limit[:20] or 'no number of'} jobs")
     exists = await is_queue(engine, request.name)  # this reloads the topics, which the next check needs
     topics = list_queue_topics(engine.topics.all(), request.name)

@@ -78,6 +78,8 @@ class ApplicationSnapshot(TypedDict):
 
 
 class _StoredTask(NamedTuple):
+    """What Redis stores about one task of a stream application, and its lag in each of its source topics."""
+
     partition: int
     fields: dict[str, Any]
     """Fields of the task's hash in Redis, as bytes or None."""
@@ -85,7 +87,10 @@ class _StoredTask(NamedTuple):
 
     @property
     def is_counting(self) -> bool:
-        """Whether the process that has had the task last stores the numbers of dropped records."""
+        """Whether the task's latest owner stores the numbers of dropped records. Version 0.7 does not.
+
+        Each new owner increases `epoch`. An owner that counts also copies it to `counting` (`take_task.lua`).
+        """
         return bool(self.fields["counting"] == self.fields["epoch"])
 
 
@@ -98,6 +103,8 @@ async def snapshot(engine: Engine, application: Application) -> ApplicationSnaps
     owners = find_partition_owners(group) if group else {}
     task_rows = []
     dropped = DroppedCounts()
+    # Processes of version 0.7 do not count dropped records. So the counts are unknown if one of them is a task's latest
+    # owner, and incomplete if one of them was an earlier owner, which the field `uncounted` shows.
     knows_dropped = True
     is_counted_from_start = True
     for subtopology in application.parts:
@@ -132,6 +139,7 @@ def _build_task_row(
     # A task keeps the name of its last owner, also after that process has left.
     is_assigned = any(f"{topic}:{task.partition}" in owners for topic in subtopology.topics)
     last_owner = task.fields["owner"]
+    # The field `seen` has the stream time. It is missing or negative before the first record.
     stream_time_ms = int(task.fields["seen"] or -1)
     has_stream_time = stream_time_ms >= 0
     return {

@@ -100,14 +100,14 @@ async def load_bounds(engine: Engine, request: ReportRequest) -> list[BoundsRow 
 
 
 async def count_requested_records(engine: Engine, request: ReportRequest) -> list[int]:
-    """Count the records in each range of the request. Raises INVALID_REQUEST unless each is in another partition."""
+    """Count the records in each range of the request. Raises INVALID_REQUEST if two are in the same partition."""
     topic = await require_topic(engine, request)
     require_valid_ranges(topic, request.ranges)
     return await count_records_in_ranges(engine, topic, request.ranges)
 
 
 def require_valid_ranges(topic: Topic, ranges: Sequence[PartitionRange]) -> None:
-    """Raise INVALID_REQUEST unless each range is in another partition of the topic, and starts at 0 or later."""
+    """Raise INVALID_REQUEST unless the ranges are in distinct, existing partitions, and start at 0 or later."""
     valid_partitions = {partition for partition, start, _ in ranges if 0 <= partition < topic.partitions and start >= 0}
     if len(valid_partitions) != len(ranges):
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"Each range must be in another partition of {topic.name}.")
@@ -118,7 +118,8 @@ async def count_records_in_ranges(
 ) -> list[int]:
     """Count the records that consumers receive in each (partition, start, end): no markers, and no aborted records.
 
-    For a range that cannot be read, the result is its number of offsets.
+    In a partition with transactions, the batches must be inspected. That takes at most `calls_max` calls to Redis, and
+    the rest is counted by offsets. For a range that cannot be read, the result is its number of offsets.
     """
     topic_ranges = [(topic, partition, start, max(start, end)) for partition, start, end in ranges]
     counts = await engine.status.count_records(topic_ranges, calls_max)
@@ -184,7 +185,10 @@ def _select_topic_defaults(broker_configs: Mapping[str, str]) -> dict[str, str]:
 
 
 def describe_default_copies(engine: Engine) -> str:
-    """Say which copies acks=all waits for without min.insync.replicas. Kafka's default is 1, but here it is all."""
+    """Say in words which copies acks=all waits for if a topic does not set min.insync.replicas.
+
+    Kafka's default for that config is 1, but RedBroker waits for all copies by default.
+    """
     durability = engine.durability
     if durability.waits_for_all:
         return f"all copies (now {durability.replication_factor})"

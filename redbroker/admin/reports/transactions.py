@@ -114,10 +114,13 @@ def _build_visible_row(engine: Engine, name: str, transaction: Transaction, requ
 
 
 def check_abortable(name: str, transaction: Transaction) -> None:
-    """Raise `KafkaError` if the transaction is not open, if its outcome is decided, or if its state is unknown here."""
+    """Raise `KafkaError` unless a transaction is open, and neither its commit nor its abort has begun.
+
+    It also raises for a state that a newer release has stored, and that this one does not know.
+    """
     if not transaction.is_known:
         raise LATER_STATE
-    if transaction.deadline_ms is None:
+    if transaction.deadline_ms is None:  # only an open, undecided transaction has a deadline
         message = f"{name} has no open transaction; its state is {transaction.state}"
         raise KafkaError(ErrorCode.INVALID_TXN_STATE, message)
 
@@ -125,7 +128,8 @@ def check_abortable(name: str, transaction: Transaction) -> None:
 async def wait_until_finished(engine: Engine, name: str) -> None:
     """Write the markers of a transaction whose outcome is decided, so that consumers can continue.
 
-    After `FINISH_ATTEMPTS` times CONCURRENT_TRANSACTIONS, this returns anyway. A worker then writes the missing ones.
+    CONCURRENT_TRANSACTIONS is retried. After `FINISH_ATTEMPTS` attempts, this returns without an error, and a worker
+    writes the missing markers later.
     """
     for _ in range(FINISH_ATTEMPTS):
         try:
@@ -140,7 +144,8 @@ async def wait_until_finished(engine: Engine, name: str) -> None:
 async def load_transaction(engine: Engine, name: str, is_visible: Callable[[str], bool] = bool) -> Transaction:
     """Return the last transaction of a transactional id.
 
-    Raises TRANSACTIONAL_ID_NOT_FOUND, whose message suggests a similar id among those that `is_visible` accepts.
+    Raises TRANSACTIONAL_ID_NOT_FOUND, whose message suggests a similar id among those that `is_visible` accepts. The
+    default, `bool`, accepts every id.
     """
     transaction = await engine.transactions.get(name)
     if transaction is None:
@@ -190,9 +195,10 @@ async def load_transaction_starts(engine: Engine, transaction: Transaction) -> l
 
 
 async def load_partition_rows(engine: Engine, transaction: Transaction) -> list[TransactionPartitionRow]:
-    """Return for each partition of an open transaction where it begins, and how many records it withholds.
+    """Return a row for each partition of an open transaction. Partitions of deleted topics are left out.
 
-    Partitions of deleted topics are left out.
+    A row has the transaction's first offset there, and the number of records from that offset on, which read_committed
+    consumers cannot receive until the transaction ends.
     """
     starts = await load_transaction_starts(engine, transaction)
     results = await engine.log.bounds([(start.topic, start.partition) for start in starts])

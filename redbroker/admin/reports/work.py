@@ -73,12 +73,13 @@ async def load_work(engine: Engine, request: ReportRequest) -> list[WorkRow]:
 async def _load_row(
     engine: Engine, kind: WorkKind, owner: str, topic: Topic, ranges: Sequence[PartitionRange]
 ) -> WorkRow:
-    """Count the work of one owner in these ranges, as far as they are inside their logs."""
+    """Count the unfinished and the finished records of one queue, group or application in these ranges of a topic."""
     configs = engine.topics.configs
     results = await engine.log.bounds([(topic, partition) for partition, _, _ in ranges], fail_fast=True)
     all_counts = []
     for (partition, start, end), result in zip(ranges, results, strict=True):
         bounds = value_or_raise(result)
+        # Limit the range to the offsets that the log has.
         stored_range = (partition, max(start, bounds.log_start_offset), min(end, bounds.high_watermark))
         all_counts.append(await _count_work(engine, kind, owner, topic, stored_range))
     resets_to_latest = configs.group_settings(owner).group_share_auto_offset_reset == "latest"
@@ -95,10 +96,11 @@ async def _load_row(
 
 
 async def count_hidden_retries(engine: Engine, request: ReportRequest) -> dict[str, int]:
-    """Count the waiting records in those retry topics of a group that the reader, one of its members, may not read.
+    """Count the waiting records in those retry topics of a group that the requesting user may not read.
 
-    The option `topic` names the topic whose records are retried. The result is empty unless the reader may read that
-    one, and it omits retry topics in which nothing waits.
+    A member of the group asks for this, because it cannot look into these topics itself. `request.name` is the group,
+    and the option `topic` names the topic whose records are retried. The result is empty unless the user may read that
+    topic, and it omits retry topics in which nothing waits.
     """
     source_topic = request.options.get("topic", "")
     if not request.allows(Permission.READ_TOPIC, source_topic):
@@ -131,7 +133,10 @@ async def find_queue_of_topic(engine: Engine, topic: str) -> str | None:
 
 
 async def _find_owners(engine: Engine, topic: str) -> list[tuple[WorkKind, str]]:
-    """Return each queue, group and stream application that has work in a topic, as (kind of work, its name)."""
+    """Return each queue, group and stream application that uses a topic, as (kind, its name).
+
+    The kind says what the topic is to it: its jobs, dead letters or retries, a source, or an internal topic.
+    """
     owners: list[tuple[WorkKind, str]] = []
     for application in await load_applications_reading(engine, topic):
         is_internal = any(topic in subtopology.internal for subtopology in application.parts)
@@ -150,6 +155,7 @@ async def _find_owners(engine: Engine, topic: str) -> list[tuple[WorkKind, str]]
             owners.append(("internal", group))
 
     configs = engine.topics.configs
+    # The configs of a group can make any topic its dead letter topic.
     for group in configs.groups():
         group_configs = configs.get_group_configs(group)
         if topic in (group_configs.get(DLQ), group_configs.get("errors.deadletterqueue.topic.name")):
@@ -167,7 +173,8 @@ async def _find_queue_of_dead_letters(engine: Engine, topic: str) -> str | None:
 async def _find_retrying_groups(engine: Engine, stem: str) -> list[str]:
     """Return the groups whose retry topics are called `STEM.retry-N`. A stem is made of a topic and a group.
 
-    If no existing group has this stem, the name is taken from the stem: what follows the first topic that fits.
+    If no existing group has this stem, the group may have been deleted. Then its name is guessed: the stem is read as
+    `TOPIC.GROUP`, with the first existing topic that it begins with.
     """
     prefix_topics = [topic for topic in engine.topics.all() if stem.startswith(f"{topic[:STEM_TOPIC_LENGTH]}.")]
     group_names = {group.name for group in await engine.groups.list()}
@@ -184,13 +191,20 @@ async def _find_retrying_groups(engine: Engine, stem: str) -> list[str]:
 
 
 async def _find_kafka_streams_group(engine: Engine, topic: str) -> str | None:
-    """Return the group that owns an internal topic of Kafka Streams: the longest name that the topic begins with."""
+    """Return the group that owns an internal topic of Kafka Streams, or None.
+
+    Such topics are called `GROUP-…`. If the names of several groups fit, the longest one is taken.
+    """
     names = [group.name for group in await engine.groups.list() if topic.startswith(f"{group.name}-")]
     return max(names, key=len, default=None)
 
 
 async def _count_work(engine: Engine, kind: WorkKind, owner: str, topic: Topic, offsets: PartitionRange) -> _Counts:
-    """Count the open and the finished work of an owner in a range of one partition."""
+    """Count the unfinished and the finished records of a queue, group or application in a range of one partition.
+
+    Jobs are counted by their state. A dead letter is unfinished until it is resent. Other records are unfinished from
+    the committed offset of the group `owner` on.
+    """
     if kind == "jobs":
         return await _count_jobs(engine, owner, topic, offsets)
     partition, start, end = offsets
@@ -207,8 +221,8 @@ async def _count_work(engine: Engine, kind: WorkKind, owner: str, topic: Topic, 
 async def _count_jobs(engine: Engine, queue: str, topic: Topic, offsets: PartitionRange) -> _Counts:
     """Count the jobs of a queue in a range of one partition, by their state.
 
-    The queue has not acquired the jobs from its `next_offset` on, so they are open. The earlier ones are done, unless
-    it still holds them because they run or wait for another attempt. Cancelled jobs are neither open nor done.
+    The share group has not yet handed out the jobs from its `next_offset` on, so they are open. Earlier jobs are done,
+    except the held ones: those that run, or wait for another attempt. Cancelled jobs are neither open nor done.
     """
     partition, start, end = offsets
     share = engine.shares.of(topic, partition, queue)
@@ -223,12 +237,13 @@ async def _count_jobs(engine: Engine, queue: str, topic: Topic, offsets: Partiti
     if cancelled_count:
         cancelled_acquired = await share.count_cancelled(start, min(end, state.next_offset) - 1)
     cancelled_new = cancelled_count - cancelled_acquired
+    # Schedules belong to the whole topic, so they are counted only once, for partition 0.
     schedule_count = await engine.delayed.count_schedules(topic) if partition == 0 else 0
     return _Counts(
         open=max(0, held_count + new_count - cancelled_new),
         done=max(0, acquired_count - held_count - cancelled_acquired),
         cancelled=cancelled_count,
-        delayed=state.later + state.late,
+        delayed=state.later + state.late,  # those that are not due yet, and due ones that are not in the log yet
         schedules=schedule_count,
     )
 
