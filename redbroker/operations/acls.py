@@ -65,9 +65,10 @@ def parse_resources(
 
 
 def check_resource(resource_type: ResourceType, pattern: PatternType, name: str, label: Label = format_as_flag) -> str:
-    """Raise `UsageError` if no resource can have such a name. Kafka stores these ACLs, but they never apply.
+    """Raise `UsageError` if no resource can have such a name. Kafka would store the ACL, but it would never apply.
 
-    Return a warning if the name is unusual, else an empty string.
+    Return a warning if the name is unusual, else an empty string. `label` turns the name of an input, such as `topic`,
+    into what messages call it, such as `--topic`.
     """
     from redbroker.engine.metadata.topic import check_name
 
@@ -174,7 +175,10 @@ def _explain_if_useless(acl: AclBinding) -> str | None:
 
 
 def build_filters(user: str | None, resources: Iterable[Resource]) -> list[AclFilter]:
-    """Return filters that select the ACLs of a user (None: all users) for these resources (none: all resources)."""
+    """Return filters that select the ACLs of a user for these resources.
+
+    With `user=None` they select those of all users, and without `resources`, those for all resources.
+    """
     principal = format_principal(user) if user else None
     filters = [AclFilter(*resource, principal=principal) for resource in resources]
     return filters or [AclFilter(principal=principal)]
@@ -197,6 +201,7 @@ def sort_acls(acls: Iterable[AclBinding]) -> list[AclBinding]:
 
 def group_acls(acls: Iterable[AclBinding]) -> list[list[AclBinding]]:
     """Sort the ACLs, and return them in lists of those that differ only in their operation."""
+    # With the same operation in all of them, ACLs are equal exactly if all their other fields are.
     groups = groupby(sort_acls(acls), key=lambda acl: acl._replace(operation=Operation.ANY))
     return [list(group) for _, group in groups]
 

@@ -37,7 +37,8 @@ def to_config_name(name: str) -> str:
 def looks_like_name(string: str) -> bool:
     """Return whether a string looks like the name of a setting or config, so that a message may show it.
 
-    Other strings can be secret: a password in base64 also looks like NAME=VALUE.
+    Other strings must not be shown, because they can be secret. For example, a line with a password in base64 can end
+    with `=`, and is then parsed as NAME=VALUE with the password as the name.
     """
     if normalise_setting_name(string) in Settings.model_fields or string in BROKER_CONFIGS:
         return True
@@ -52,7 +53,7 @@ def parse_broker_configs(typed_configs: Mapping[str, str]) -> dict[str, str]:
     configs = without_units({to_config_name(name): value for name, value in typed_configs.items()})
     for config in configs.keys() & SETTING_BY_CONFIG.keys():
         setting = Settings.model_fields[SETTING_BY_CONFIG[config]]
-        with contextlib.suppress(ValueError):  # the engine reports a wrong value
+        with contextlib.suppress(ValueError):  # keep a wrong value: the engine rejects it when it is stored
             configs[config] = format_config_value(setting.parse(configs[config]))
     return configs
 
@@ -75,7 +76,7 @@ def read_file(path: Path) -> tuple[dict[str, str], dict[str, Any]]:
             other_values[name_in_file] = value
             continue
         can_be_empty = BROKER_CONFIGS[name].default == "" or name == RULES["group_share_dlq_prefix"]
-        if value == "" and not can_be_empty:  # then the empty value means that it is not set
+        if value == "" and not can_be_empty:  # `NAME=` then means that the config is not set
             continue
         try:
             configs[name] = format_config_value(value)
@@ -85,7 +86,10 @@ def read_file(path: Path) -> tuple[dict[str, str], dict[str, Any]]:
 
 
 def _is_storable(name: str) -> bool:
-    """Return whether this is a broker config with an effect that the cluster can store, itself or as a synonym."""
+    """Return whether this is a broker config that has an effect in RedBroker, and that the cluster can store.
+
+    Only dynamic configs are stored. But one with synonyms, such as `log.retention.hours`, can be converted to one.
+    """
     config = BROKER_CONFIGS.get(name)
     if config is None or name in WITHOUT_EFFECT:
         return False
@@ -93,9 +97,10 @@ def _is_storable(name: str) -> bool:
 
 
 def _convert_to_ms(configs: Mapping[str, str], path: Path) -> dict[str, str]:
-    """Replace configs such as `log.retention.hours` by their synonym in milliseconds, which alone can be stored.
+    """Replace configs such as `log.retention.hours` by their synonym in milliseconds: only that one can be stored.
 
-    If there are several of them, the one with the smallest unit wins, as in Kafka.
+    If there are several synonyms of one config, the one with the smallest unit wins, as in Kafka. `path` is only used
+    in the message of INVALID_CONFIG.
     """
     converted = {name: value for name, value in configs.items() if BROKER_CONFIGS[name].dynamic}
     for config in BROKER_CONFIGS.values():
@@ -107,6 +112,7 @@ def _convert_to_ms(configs: Mapping[str, str], path: Path) -> dict[str, str]:
         except ValueError as reason:
             raise KafkaError(ErrorCode.INVALID_CONFIG, f"{config.name} in {path} is wrong: {reason}.") from None
         name_in_ms = config.synonyms[0].name
+        # BROKER_CONFIGS lists smaller units first, so the first value stays. A negative amount means no limit.
         converted.setdefault(name_in_ms, str(max(UNLIMITED, amount * ms_per_unit)))
     return converted
 

@@ -41,7 +41,10 @@ BYTE_RATE_QUOTAS = (PRODUCER_BYTES, CONSUMER_BYTES)
 
 
 def parse_entity(user: str | None, client_id: str | None, ip: str | None, label: Label = format_as_flag) -> QuotaEntity:
-    """Return the entity, whose quota is meant, with those names that are not None. Raise `UsageError` if all are."""
+    """Return the quota entity for a user, client id or address. Those that are None are left out.
+
+    The name `*` means Kafka's default entity. Raises `UsageError` if all three are None.
+    """
     if user:
         user = parse_user_name(user)
     names: dict[str, str | None] = {}
@@ -57,6 +60,7 @@ def parse_quota(string: str, key: str, label: Label = format_as_flag) -> float:
     """Return the number in `10MB/s`, `50%` or `5/s`. Raise `UsageError` if it is no amount of the quota `key`."""
     number = string.strip().removesuffix(_get_suffix(key)).strip()
     has_multiplier = number.endswith(("k", "M", "G"))
+    # Counts such as `5k/s` are parsed like sizes. A percentage cannot have a multiplier.
     if key in BYTE_RATE_QUOTAS or (has_multiplier and key != REQUEST_TIME):
         value = parse_size_bytes(number)
         if value is not None:

@@ -60,9 +60,11 @@ async def recover(
 ) -> RecoveryReport | None:
     """Restore Redis from the bucket: the cluster `settings.cluster_id`, or the only one there. Return the result.
 
-    `before_ms` selects the last snapshot before this time. With `missing`, what Redis has is kept. With `only_read`,
-    another cluster stays the owner of the bucket. Otherwise, if one with this id may still run, `may_take_over` is
-    called with a warning. If it returns False, and this is no dry run, nothing is restored and the result is None.
+    `before_ms` selects the last snapshot before this time. With `missing`, only what Redis lacks is restored. With
+    `only_read`, the restored cluster only reads the bucket, and its present owner keeps writing to it.
+
+    Otherwise the restored cluster becomes the owner. If the old one may still run, `may_take_over` is first called with
+    a warning. If it returns False, and this is no dry run, nothing is restored and the result is None.
     """
     async with Engine.connect(settings) as storage:
         bucket = Bucket(await _find_bucket_url(settings, storage))
@@ -99,6 +101,7 @@ async def claim(settings: Settings) -> None:
 def describe_recovery(report: RecoveryReport, *, dry_run: bool) -> Iterator[str]:
     """Yield the lines that sum up a recovery for people. They follow the table of its topics."""
     snapshot_time = datetime.fromtimestamp(report["snapshot_ms"] / 1000, UTC)
+    # `kept` counts the partitions that Redis still had, and that were therefore not restored.
     restored_topics = [topic for topic in report["topics"] if topic["kept"] < topic["partitions"]]
     verb = "would restore" if dry_run else "restored"
     counts = f"{format_count(len(restored_topics), 'topic')}, {format_count(report['groups'], 'group')}"

@@ -48,6 +48,7 @@ class ChangeRow(TypedDict):
 def build_rule_rows(stored: Mapping[str, str], own_settings: Values) -> list[RuleRow]:
     """Return a row for each rule, and for each other broker config that is `stored` in the cluster, sorted by name.
 
+    A rule is a setting that the cluster can store as a broker config, so that all processes use the same value.
     `own_settings` is config -> value -> the processes that have this value among their own settings.
     """
     values = {**RULE_DEFAULTS, **stored}
@@ -86,7 +87,7 @@ def format_process_names(processes: Sequence[str]) -> str:
 
 
 def list_older_workers(engine: Engine) -> list[str]:
-    """Return the addresses of the live workers whose version ignores the rules, and uses only its own settings."""
+    """Return the addresses of the live workers that are too old to use the settings that the cluster stores."""
     workers = engine.workers.live()
     return [f"{worker.host}:{worker.port}" for worker in workers if FOLLOWS_RULES not in dict(worker.features)]
 
@@ -94,10 +95,11 @@ def list_older_workers(engine: Engine) -> list[str]:
 def check_rules(engine: Engine, own_settings: Values) -> Iterator[Finding]:
     """Find processes whose settings disagree with the rules of the cluster, or with each other.
 
+    A rule is a setting that the cluster can store as a broker config, so that all processes use the same value.
     `own_settings` is config -> value -> the processes that have this value among their own settings.
 
-    If the cluster has no value and all workers agree, the finding is only advice. That was the recommended way, so
-    `doctor --strict` continues to accept it.
+    If the cluster stores no value, but all workers have the same setting, the finding has the level "advice". Earlier
+    releases recommended this setup, so `doctor --strict` must still accept it.
     """
     stored = engine.topics.configs.broker
     older_addresses = list_older_workers(engine)

@@ -108,7 +108,7 @@ def estimate_need(load: Load, keep_ms: int, local_ms: int | None = None, prices:
 
 
 def _estimate_bucket_requests(load: Load, local_ms: int) -> tuple[float, float]:
-    """Return how many objects a tiered topic writes per millisecond, and how many requests read them in that time."""
+    """Return two rates per millisecond for a tiered topic: the objects written, and the GET requests for them."""
     bytes_per_ms = load.bytes_per_day / DAY_MS
     # A partition writes an object when it is full, or when its first record has waited long enough.
     longest_wait_ms = min(UPLOAD_MS, local_ms / 2)

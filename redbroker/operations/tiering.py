@@ -85,7 +85,8 @@ async def load_tier_summary(engine: Engine, names: Sequence[str], *, partitions:
     tiered_topics = [topic for topic in topics if topic.tiered]
     rows: list[TierTopicRow | TierPartitionRow] = []
     for topic in sorted(tiered_topics, key=lambda topic: topic.name):
-        await load_all_bounds(cluster, topic)  # opens logs that were never used
+        # Called for its side effect: it opens the logs of partitions that were never used.
+        await load_all_bounds(cluster, topic)
         all_partitions = [(topic, partition) for partition in range(topic.partitions)]
         results = await load_tier_status(engine.storage, engine.settings, all_partitions)
         states = [value_or_raise(result) for result in results]
@@ -122,8 +123,8 @@ async def check_bucket(
 ) -> CheckResult:
     """Compare what Redis knows about the bucket with what is there, for these topics, or for all if `names` is empty.
 
-    With `read`, all objects are read and checked, too. With `fix`, workers copy missing objects again, and those that
-    are not needed are deleted. Raises `KafkaError` if the cluster has no bucket, or if it is empty.
+    With `read`, all objects are read and checked, too. With `fix`, workers copy missing objects again, and objects that
+    are not needed are deleted. Raises `KafkaError` if the cluster has no bucket, or if the bucket is empty.
     """
     bucket = await engine.tier.find_bucket()
     if bucket is None:

@@ -61,19 +61,22 @@ class DeadLetter(NamedTuple):
 def parse_dead_letter(topic: Topic, partition: int, record: Record) -> DeadLetter | None:
     """Return a record as a dead letter, or None if its headers do not describe a last failure.
 
-    Records that wait in a retry topic are no dead letters. Neither are those that a client has sent to their original
-    topic again with all their headers.
+    Two kinds of records have failure headers, but are no dead letters: those that wait in a retry topic, and those that
+    a client has sent to their original topic again with all their headers.
     """
     record = _convert_share_group_headers(record)
     history = parse_history(ConsumerRecord(topic.name, partition, *record))
-    is_dead = history.attempts and not history.due_ms and history.topic != topic.name
+    has_failed = bool(history.attempts)
+    waits_for_retry = bool(history.due_ms)
+    is_in_original_topic = history.topic == topic.name
+    is_dead = has_failed and not waits_for_retry and not is_in_original_topic
     return DeadLetter(partition, record, history) if is_dead else None
 
 
 def _convert_share_group_headers(record: Record) -> Record:
-    """Return a dead letter of a Kafka share group with the failure headers of RedBroker's apps instead of Kafka's.
+    """Translate the headers that a Kafka share group adds to a dead letter into RedBroker's failure headers.
 
-    Other records are returned unchanged.
+    Return the record with these headers replaced. A record without them is returned unchanged.
     """
     kafka_headers = {
         key.removeprefix(KAFKA_PREFIX): value or b"" for key, value in record.headers if key.startswith(KAFKA_PREFIX)
@@ -98,7 +101,10 @@ def _convert_share_group_headers(record: Record) -> Record:
 
 
 async def find_dead_letter_topics(cluster: Cluster, topics: Sequence[Topic] | None = None) -> list[Topic]:
-    """Return those of the topics, or of all, that the caller may read and whose newest record is a dead letter."""
+    """Return the topics that the caller may read, and whose newest record is a dead letter.
+
+    Only `topics` are examined, or all topics of the cluster if that is None.
+    """
     if topics is None:
         topics = sorted(cluster.get_topics().values(), key=lambda topic: topic.name)
     readable_topics = [topic for topic in topics if cluster.is_readable(topic.name)]
@@ -136,9 +142,10 @@ async def resolve_newest_span(cluster: Cluster, topic: Topic, count: int) -> Spa
 
 
 async def resolve_span(cluster: Cluster, topic: Topic, positions: Collection[tuple[int, int]]) -> Span:
-    """Return the start and end offsets that just include each (partition, offset), as far as the logs still have them.
+    """Return the smallest offset range of each partition that includes these (partition, offset) pairs.
 
-    Without any positions, return those of the whole topic.
+    The result is (start offsets, end offsets), limited to what the logs still have. Without any positions, it covers
+    the whole topic.
     """
     selected_partitions = {partition for partition, _ in positions}
     partitions = selected_partitions or range(topic.partitions)
@@ -152,7 +159,10 @@ async def resolve_span(cluster: Cluster, topic: Topic, positions: Collection[tup
 
 
 async def read_dead_letters(cluster: Cluster, topic: Topic, span: Span) -> AsyncIterator[DeadLetter]:
-    """Yield the dead letters in a part of a topic; those of one partition in their order. This changes `span`."""
+    """Yield the dead letters between the start and end offsets in `span`. Those of one partition are in order.
+
+    Reading changes the two dicts in `span`, so pass copies if you need them afterwards.
+    """
     starts, ends = span
     reader = Reader(cluster, topic, starts, ends)
     while not reader.is_done:
@@ -188,14 +198,15 @@ class RecentDeadLetters(NamedTuple):
     letters: list[DeadLetter]
     """The newest one is first."""
     ends: dict[int, int]
-    """For each partition, the offset before which all dead letters are that `letters` does not have."""
+    """Where the next page ends in each partition: the dead letters that are not in `letters` are before this offset."""
     starts: dict[int, int]
     """The log start offsets."""
 
     def find_ends_after(self, shown_count: int) -> dict[int, int] | None:
-        """Return the `ends` for the next page, if this one shows only the first `shown_count` dead letters.
+        """Return the offset of each partition before which the next, older page of dead letters is to be read.
 
-        Return None if there are no older records.
+        The current page shows only the first `shown_count` of `letters`, so the others belong to the next page. Return
+        None if there are no older records.
         """
         ends = dict(self.ends)
         for dead_letter in self.letters[shown_count:]:
@@ -239,6 +250,7 @@ async def read_recent(
         chunk_starts = {
             partition: max(log_starts[partition], end - chunk_size) for partition, end in chunk_ends.items()
         }
+        # A chunk of one record per partition cannot be made smaller, so it has no size limit.
         bytes_max = RECENT_BYTES if chunk_size > 1 else math.inf
         chunk = await _collect_within(read_dead_letters(cluster, topic, (dict(chunk_starts), chunk_ends)), bytes_max)
         if chunk is None:  # its records are very large, so read one at a time
@@ -250,6 +262,7 @@ async def read_recent(
             buffers[dead_letter.partition].append(dead_letter)
             bytes_read += len(dead_letter.record.value or b"")
         chunk_size = min(2 * chunk_size, CHUNK_SIZE_MAX)
+    # Dead letters that were read, but not returned, must be read again for the next page.
     buffered_ends = {partition: buffer[-1].record.offset + 1 for partition, buffer in buffers.items() if buffer}
     return RecentDeadLetters(merged, ends=unread_ends | buffered_ends, starts=log_starts)
 
@@ -266,7 +279,7 @@ def _pop_newest(buffers: Mapping[int, list[DeadLetter]]) -> DeadLetter | None:
 async def _collect_within(dead_letters: AsyncIterator[DeadLetter], bytes_max: float) -> list[DeadLetter] | None:
     """Return the dead letters as a list, or None as soon as their values exceed `bytes_max`.
 
-    A few large ones could fill the memory.
+    The limit keeps very large dead letters from filling the memory of this process.
     """
     collected: list[DeadLetter] = []
     total_bytes = 0

@@ -99,7 +99,9 @@ async def resend(
     ):
         resent_offsets = await load_resent_offsets(cluster, topic)
         starts, ends = span or await resolve_span(cluster, topic, selection.positions)
-        if not span and not selection.positions:  # then these are the log starts, and earlier records are deleted
+        # For the whole topic, `starts` are the log start offsets. Earlier records are deleted, so there is no need to
+        # remember that they were resent.
+        if not span and not selection.positions:
             for partition, start in starts.items():
                 resent_offsets[partition].drop_before(start)
         outcome = ResendOutcome(missing=set(selection.positions), next_offsets=dict(starts))
@@ -116,7 +118,7 @@ async def resend(
             if outcome.sent:
                 audit_fields.update(letters=str(outcome.sent.total()), to=", ".join(outcome.sent))
         if not outcome.sent:
-            audit_fields.clear()
+            audit_fields.clear()  # nothing has changed, so write no audit line
     return outcome
 
 
@@ -137,20 +139,20 @@ class _ResendRun:
         self._selection = selection
         self._resent_offsets = resent_offsets
         self._outcome = outcome
-        self._advance = advance
-        self._refusal = refusal
+        self._on_chunk_done = advance
+        self._explain_refusal = refusal
         self.chunk: list[DeadLetter] = []
         """The dead letters that are sent next, or right now."""
 
     async def send_span(self, starts: dict[int, int], ends: dict[int, int], deadline_s: float) -> None:
         """Read the dead letters between these offsets, and send the selected ones in chunks.
 
-        Stop when the clock of the event loop has passed `deadline_s`, but examine at least `CHUNK_SIZE` dead letters:
-        so a slow call gets further, too.
+        Stop when the clock of the event loop has passed `deadline_s`. But always examine at least `CHUNK_SIZE` dead
+        letters, so that even a slow call makes progress.
         """
         now_s = asyncio.get_running_loop().time
         examined_count = 0
-        span = (dict(starts), dict(ends))  # reading changes them
+        span = (dict(starts), dict(ends))  # copies, because `read_dead_letters` changes its dicts
         async for dead_letter in read_dead_letters(self._sender.cluster, self._sender.topic, span):
             if now_s() > deadline_s and examined_count >= CHUNK_SIZE:
                 break
@@ -160,14 +162,15 @@ class _ResendRun:
                 await self._add_to_chunk(dead_letter)
             if len(self.chunk) == CHUNK_SIZE:
                 await self._flush_chunk()
-        else:
+        else:  # the whole span was read before the deadline
             self._outcome.next_offsets = dict(ends)
         await self._flush_chunk()
 
     def _check_selected(self, dead_letter: DeadLetter) -> bool:
         """Return whether the selection includes a dead letter.
 
-        If the selection names its position, the outcome notes that it is not missing, and whether it was sent before.
+        This also updates the outcome if the selection names positions: it removes this one from `missing`, and counts
+        the dead letter as skipped if it was sent before.
         """
         selection = self._selection
         position = (dead_letter.partition, dead_letter.record.offset)
@@ -188,7 +191,9 @@ class _ResendRun:
         corrected = self._selection.corrected
         if corrected is None:
             dead_letter = _extract_failed_part(dead_letter)
-        reason = await _find_obstacle(self._sender.cluster, dead_letter, self._refusal, is_named=self._selection.again)
+        reason = await _find_obstacle(
+            self._sender.cluster, dead_letter, self._explain_refusal, ignores_kept_header=self._selection.again
+        )
         if reason:
             self._outcome.skipped[reason] += 1
             return
@@ -199,13 +204,14 @@ class _ResendRun:
     async def _flush_chunk(self) -> None:
         """Send the chunk, also if the task is cancelled meanwhile. Then report the progress, and begin a new chunk."""
         await _finish_despite_cancellation(self._send_chunk())
-        self._advance(len(self.chunk))
+        self._on_chunk_done(len(self.chunk))
         self.chunk.clear()
 
     async def _send_chunk(self) -> None:
         """Send the dead letters of the chunk concurrently, and store which ones were sent.
 
-        One that its topic rejects is counted as skipped. A retriable error is raised, after the others are marked.
+        A dead letter that its topic rejects is counted as skipped. A retriable error is raised, but only after the
+        successful ones are stored as sent, so that a second attempt does not send them again.
         """
         results = await asyncio.gather(*map(self._sender.send, self.chunk), return_exceptions=True)
         failures: list[KafkaError] = []
@@ -231,8 +237,9 @@ class _ResendRun:
 def _extract_failed_part(dead_letter: DeadLetter) -> DeadLetter:
     """Return what must be sent for a dead letter. Usually, that is the dead letter itself.
 
-    If a stream application has processed other parts of the record, headers have the topic, key and value of the part
-    that has failed. Then the result has these instead.
+    A stream application can turn one record into several, of which only one fails. Resending the whole record would
+    process the others twice. So the headers of such a dead letter (`RESUME_HEADERS`) have the topic, key and value of
+    the failed part, and the result has these instead of its own.
     """
     headers = dict(dead_letter.record.headers)
     topic, key, value = (headers.get(name) for name in RESUME_HEADERS)
@@ -244,12 +251,13 @@ def _extract_failed_part(dead_letter: DeadLetter) -> DeadLetter:
 
 
 async def _find_obstacle(
-    cluster: Cluster, dead_letter: DeadLetter, refusal: Callable[[str], str], *, is_named: bool
+    cluster: Cluster, dead_letter: DeadLetter, refusal: Callable[[str], str], *, ignores_kept_header: bool
 ) -> str:
     """Return why a dead letter cannot be sent to its original topic, or an empty string if it can.
 
-    `is_named` says that a person has asked for exactly this one, which overrides a header that says to keep it.
-    `refusal` returns why nothing may be sent to a topic.
+    A dead letter can have a header (`KEPT_HEADER`) with a reason not to resend it. Set `ignores_kept_header` if a
+    person has asked for exactly this one anyway. `refusal` is called with the original topic, and returns why nothing
+    may be sent there, or an empty string.
     """
     record = dead_letter.record
     origin = dead_letter.history.topic
@@ -259,10 +267,11 @@ async def _find_obstacle(
     is_from_share_group = cause in MESSAGES.values()
     if is_from_share_group and record.key is None and record.value is None:
         return "it has no copy of its record. Fix: set errors.deadletterqueue.copy.record.enable=true for the group"
+    # No topic name has a colon, so such an origin names an operation of a stream application.
     if ":" in origin:
         return f"it comes from the operation {origin}, and not from a topic"
     reason_to_keep = dict(record.headers).get(KEPT_HEADER)
-    if reason_to_keep and not is_named:
+    if reason_to_keep and not ignores_kept_header:
         reason = bytes(reason_to_keep).decode(errors="replace")
         return f"{reason}. Fix: to send it anyway, name it in `redbroker dlq resend`"
     if reason := refusal(origin):
@@ -273,7 +282,8 @@ async def _find_obstacle(
         if error.code is not ErrorCode.TOPIC_AUTHORIZATION_FAILED:
             raise
         return str(error)
-    return "" if topic else f"there is no topic {origin}"  # a producer would create it
+    # Sending to a missing topic would create it, which is not wanted here.
+    return "" if topic else f"there is no topic {origin}"
 
 
 async def _finish_despite_cancellation(work: Coroutine[Any, Any, None]) -> None:
@@ -289,12 +299,12 @@ async def _finish_despite_cancellation(work: Coroutine[Any, Any, None]) -> None:
 @asynccontextmanager
 async def _hold_lease(sender: Sender) -> AsyncIterator[None]:
     """Hold the lease to resend the dead letters of a topic during the block. Raises `BusyError` if it is taken."""
-    renewal_interval_s = LEASE_MS / 3_000  # three times during its duration
+    renewal_interval_s = LEASE_MS / 3_000  # a third of the lease's duration, in seconds
 
     async def keep_renewing() -> None:
         while True:
             await asyncio.sleep(renewal_interval_s)
-            with suppress(KafkaError):  # the next attempt may be in time
+            with suppress(KafkaError):  # the next renewal may still come before the lease expires
                 await sender.lease()
 
     if wait_ms := await sender.lease():
@@ -307,5 +317,5 @@ async def _hold_lease(sender: Sender) -> AsyncIterator[None]:
         yield
     finally:
         renewal.cancel()
-        with suppress(KafkaError):  # it ends by itself
+        with suppress(KafkaError):  # if the release fails, the lease expires by itself
             await sender.lease(release=True)

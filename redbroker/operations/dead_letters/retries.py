@@ -60,11 +60,11 @@ async def _summarize_topic(engine: Engine, topic: Topic) -> WaitingRetries | Non
         for partition, log in enumerate(logs)
         if log.high_watermark > log.log_start_offset
     }
-    newest = await _read_histories(engine, topic, last_offsets, step=-1)
-    if not newest:
+    newest_histories = await _read_histories(engine, topic, last_offsets, step=-1)
+    if not newest_histories:
         return None
 
-    group_name = newest[0].group
+    group_name = newest_histories[0].group
     commits = await engine.offsets.fetch(
         group_name, [TopicPartition(topic.name, partition) for partition in partitions]
     )
@@ -78,15 +78,15 @@ async def _summarize_topic(engine: Engine, topic: Topic) -> WaitingRetries | Non
         return None
 
     first_unread_offsets = {partition: start for partition, start in starts.items() if start < ends[partition]}
-    oldest = await _read_histories(engine, topic, first_unread_offsets, step=1)
+    oldest_histories = await _read_histories(engine, topic, first_unread_offsets, step=1)
     group = await engine.groups.get(group_name)
     return WaitingRetries(
         topic=topic.name,
-        origin=newest[0].topic,
+        origin=newest_histories[0].topic,
         group=group_name,
         records=unread_count,
-        next_ms=min(history.due_ms for history in oldest or newest),
-        last_ms=max(history.due_ms for history in newest),
+        next_ms=min(history.due_ms for history in oldest_histories or newest_histories),
+        last_ms=max(history.due_ms for history in newest_histories),
         members=len(group.members) if group else 0,
     )
 

@@ -52,9 +52,9 @@ class Sender(Protocol):
     topic: Topic
 
     async def lease(self, *, release: bool = False) -> int:
-        """Take or renew the lease that lets only one process resend, or `release` it.
+        """Take or renew the lease that lets only one process resend this topic's dead letters, or `release` it.
 
-        Return 0, or if another process has the lease, for how many more milliseconds.
+        Return 0 on success. If another process has the lease, return the milliseconds until it expires.
         """
 
     async def mark_resent(self, positions: Sequence[tuple[int, int]], resent_offsets: Sequence[OffsetRanges]) -> None:
@@ -78,7 +78,8 @@ class RedisSender:
         self.producer = Producer(connection, delivery_timeout_ms=DELIVERY_TIMEOUT_MS)
 
     async def lease(self, *, release: bool = False) -> int:
-        first_partition = self._engine.log.partitions.get(self.topic, 0)  # it keeps the lease of the whole topic
+        """Take, renew or `release` the lease to resend. Return 0, or the milliseconds that another process has it."""
+        first_partition = self._engine.log.partitions.get(self.topic, 0)  # the topic's lease is stored there
         duration_ms = 0 if release else LEASE_MS
         return await take_resend_lease(self._engine.storage, first_partition, self._lease_id, duration_ms)
 
@@ -101,6 +102,7 @@ class RedisSender:
         if topic is None:
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {history.topic}")
 
+        # A client may still wait for the result of a failed job under its old id, so such a job keeps that id.
         old_id = (dict(record.headers).get(ID_HEADER) or b"").decode(errors="replace")
         failed_result = None
         if wants_result(record) and GENERATED_ID.fullmatch(old_id):
@@ -120,7 +122,7 @@ class RedisSender:
             )
             location = RecordLocation(topic, sent.partition, job_id, sent.offset)
 
-        if failed_result:
+        if failed_result:  # set the stored result back to waiting, with the job's new location
             origin = dataclasses.replace(Origin.from_state(failed_result).with_location(location), due_ms=0)
             reopen_result = partial(engine.results.reopen, job_id, failed_result, origin.pack(), topic=topic.name)
             await call_with_retries(reopen_result, DELIVERY_TIMEOUT_S)
@@ -129,13 +131,14 @@ class RedisSender:
     async def _add_unique_job(self, topic: Topic, queue: str, job: Record, job_id: str, *, reuses_id: bool) -> bool:
         """Add a job with a unique string to a queue, without a delay. False if an unfinished job has that string.
 
-        `reuses_id` says that `job_id` is that of the ended job. Redis must forget that first, or it would not store it.
+        `reuses_id` says that `job_id` is the id that the job had when it failed. Redis remembers recent ids, to ignore
+        repeated calls. So it must first forget this one, or it would not store the job again.
         """
         delayed = self._engine.delayed
         batch = _build_job_batch(job, job_id)
         if reuses_id:
             await delayed.forget(topic, UNIQUE_PARTITION, job_id)
-        due_ms = 0  # in the past, so the job is due at once
+        due_ms = 0  # no due time and no delay, so the job is due at once
         add = partial(
             delayed.add,
             topic,
@@ -147,6 +150,7 @@ class RedisSender:
             unique=read_unique_key(job),
             ended=job_id if reuses_id else "",
         )
+        # `add` returns the id of the job that now has the unique string: this one, or an earlier one.
         id_with_this_unique = await call_with_retries(add, DELIVERY_TIMEOUT_S)
         return id_with_this_unique == job_id
 
@@ -161,6 +165,7 @@ class PortSender:
         self.producer = PortProducer(port, skip_rejected=True)
 
     async def lease(self, *, release: bool = False) -> int:
+        """Take, renew or `release` the lease to resend. Return 0, or the milliseconds that another process has it."""
         return await self._request_mark_resent(release=release)
 
     async def mark_resent(self, positions: Sequence[tuple[int, int]], resent_offsets: Sequence[OffsetRanges]) -> None:
@@ -179,7 +184,8 @@ class PortSender:
     async def send(self, dead_letter: DeadLetter) -> str:
         """Send a dead letter to its original topic. Return why it was not sent, or an empty string.
 
-        A job with a unique string gets a new id here. Its result needs the old one, so with `result=` it is not sent.
+        Through the Kafka port, a job with a unique string always gets a new id. A job that was also sent with `result=`
+        needs its old id, under which its result is stored. So such a job is not sent.
         """
         record = dead_letter.record._replace(headers=dead_letter.headers)
         if read_unique_key(record):
@@ -196,7 +202,7 @@ class PortSender:
         job_id = new_id()
         topic = self.cluster.get_topics()[dead_letter.history.topic]
         arguments = {
-            "number": UNIQUE_PARTITION,
+            "number": UNIQUE_PARTITION,  # the partition
             "id": job_id,
             "unique": read_unique_key(job),
             "due_ms": 0,
@@ -222,11 +228,15 @@ class PortSender:
             if error.code is not ErrorCode.UNSUPPORTED_VERSION:
                 raise
             return "with these workers, a job with a unique text can only be sent over Redis"
+        # The worker returns the id of the job that now has the unique string: this one, or an earlier one.
         id_with_this_unique = orjson.loads(result.json)
         return "" if id_with_this_unique == job_id else UNIQUE_IS_TAKEN
 
     async def _request_mark_resent(self, **fields: Any) -> int:
-        """Send a MarkResent request, with retries. Return for how many milliseconds another process has the lease."""
+        """Send a MarkResent request, with retries. It also takes or renews the lease to resend, or releases it.
+
+        Return 0, or if another process has the lease, the milliseconds until it expires.
+        """
         connection = self.cluster.connection
 
         async def ask() -> Any:
@@ -247,12 +257,15 @@ def _build_job_batch(job: Record, job_id: str) -> bytes:
 
 
 def _find_original_partition(dead_letter: DeadLetter, topic: Topic) -> int | None:
-    """Return the partition that a dead letter came from, if librdkafka's hash of its key has chosen it. Else None.
+    """Return the partition to resend a dead letter to, or None to let the producer choose one.
 
-    The other records of its key are there, but our producers would choose another partition by their own hash.
+    librdkafka hashes keys with CRC32, and RedBroker's producers use another hash. If the CRC32 of the key gives the
+    original partition, librdkafka has probably produced the record. Then that partition is returned, so that the record
+    stays with the other records of its key.
     """
     key = dead_letter.record.key
-    # The failed part of a record goes to an internal topic, in which the original partition means nothing.
+    # If only a part of a record has failed in a stream application, that part is resent to an internal topic. The
+    # partition in the original topic means nothing there.
     is_from_this_topic = dead_letter.get_failure_header("origin").startswith(f"{topic.name}/")
     if not key or not is_from_this_topic:
         return None

@@ -144,7 +144,7 @@ def check_certificates(settings: Settings, listeners: Iterable[Listener]) -> Ite
         if not is_for_listeners:
             continue
         for listener in listeners:
-            host = listener.get_advertised_address(0)[0]  # only the advertised host matters here, not the port
+            host = listener.get_advertised_address(0)[0]  # 0 is a placeholder for the port, which is not needed
             if listener.tls and not is_valid_for_host(certificate, host):
                 yield Finding(
                     level="note",
@@ -158,7 +158,8 @@ def check_certificates(settings: Settings, listeners: Iterable[Listener]) -> Ite
 def find_expiring_certificates(expiry_times_s: Mapping[str, float]) -> dict[str, str]:
     """Return `expires in …` or `has expired` for each worker whose TLS certificate should be renewed.
 
-    `expiry_times_s` has the end of each worker's certificate in seconds since 1970. Both dicts are by address.
+    `expiry_times_s` maps the address of each worker to the end of its certificate, in seconds since 1970. The result
+    has the same addresses as keys.
     """
     descriptions = {}
     for address, expiry_s in expiry_times_s.items():
@@ -169,11 +170,14 @@ def find_expiring_certificates(expiry_times_s: Mapping[str, float]) -> dict[str,
 
 
 def check_workers(workers: Iterable[Worker]) -> Iterable[Finding]:
-    """Find workers without security, and security settings that differ: a client can pick the laxest worker."""
+    """Find workers of a version without security, and security settings that differ between workers.
+
+    Differences matter because a client can connect to any worker, and so to the least strict one.
+    """
     addresses_by_setting: dict[str, dict[str, list[str]]] = {}  # setting -> value -> workers
     for worker in workers:
         address = f"{worker.host}:{worker.port}"
-        if not worker.settings:
+        if not worker.settings:  # only versions with security publish their security settings
             yield Finding(
                 level="note",
                 server=address,

@@ -126,16 +126,21 @@ async def _check_servers_only(settings: Settings) -> tuple[list[str], list[Findi
     async with Engine.connect(settings) as storage:
         masters = list(storage.slots())
         with contextlib.suppress(KafkaError):
-            await check_permissions(storage, settings)  # finds out which advice the server allows
+            # This is called for its side effect: it records whether the server allows CONFIG GET and CONFIG SET, on
+            # which the checks and fixes below depend.
+            await check_permissions(storage, settings)
         findings = list(await inspect(storage, settings))
-        findings += await check_memory(storage, settings, {})
+        findings += await check_memory(storage, settings, evictable={})
         findings += await check_exposure(storage, settings)
         findings += await check_quorum(storage)
     return masters, findings
 
 
 def group_alike_findings(findings: Iterable[Finding]) -> list[tuple[Finding, list[str]]]:
-    """Merge findings that differ only in their server. Return each once, with no `server`, and all its servers."""
+    """Merge findings that differ only in their server.
+
+    Return pairs of a finding, whose `server` is empty, and the list of all servers that it applies to.
+    """
     servers_by_finding: dict[Finding, list[str]] = {}
     for finding in findings:
         without_server = replace(finding, server="")

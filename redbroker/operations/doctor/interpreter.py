@@ -18,7 +18,7 @@ def describe_interpreter(version: str | None = None, options: str | None = None)
     version = version or platform.python_version()
     if options is None:
         options = sysconfig.get_config_var("CONFIG_ARGS") or ""
-    is_built_by_pyenv = "/versions/" in options  # only pyenv has this folder
+    is_built_by_pyenv = "/versions/" in options  # pyenv installs into `…/versions/VERSION`
     if not is_built_by_pyenv or "--enable-optimizations" in options:
         return version
     fix = f"PYTHON_CONFIGURE_OPTS=--enable-optimizations pyenv install --force {version}"

@@ -46,7 +46,7 @@ def assess_health(overview: Overview) -> Health:
         )
 
     copies = [copy for shard_copies in overview.shards for copy in shard_copies]
-    lagging_copies = [copy for copy in copies if not (copy.in_sync and copy.replies)]
+    lagging_copies = [copy for copy in copies if not copy.in_sync or not copy.replies]
     problems = []
     if lagging_copies:
         problems.append(f"{lagging_copies[0].address} is not in sync")
@@ -86,7 +86,10 @@ def _explain_stopped_writes(shard_index: int, shard: Shard, copies: Sequence[Cop
 
 
 def _explain_lost_data(shard_index: int, shard: Shard, copies: Sequence[Copy]) -> str:
-    """Return what to do if all copies that should have every acknowledged write are empty, else an empty string."""
+    """Return a message with a fix if a shard has lost its data, else an empty string.
+
+    The data is lost if all in-sync copies have restarted empty, because only they had every acknowledged write.
+    """
     in_sync_copies = [copy for copy in copies if copy.address in shard.in_sync]
     if not in_sync_copies or not all(copy.empty for copy in in_sync_copies):
         return ""

@@ -40,7 +40,9 @@ async def check_tier(engine: Engine, *, uses_bucket: bool = True) -> tuple[str, 
     url = stored_url or engine.settings.tier_url or ""
     topics = [topic for topic in engine.topics.all().values() if topic.tiered]
     topics.sort(key=lambda topic: topic.name)
-    if failures and not engine.settings.tier_url:  # this process may have no credentials, and workers know more
+    # Without tier_url, this process may lack the credentials for the bucket. If workers have reported failures, those
+    # say more than a test from here.
+    if failures and not engine.settings.tier_url:
         uses_bucket = False
     findings = []
     if url and uses_bucket:
@@ -113,7 +115,10 @@ def _describe_bucket_error(error: KafkaError, *, has_worker_environment: bool) -
 
 
 def check_failures(engine: Engine, failures: Mapping[int, Failure]) -> Iterable[Finding]:
-    """Report the last failure of each worker, by its node id: workers can have other credentials than this process."""
+    """Yield a finding for each worker's last failure with the bucket. `failures` has them by node id.
+
+    A test of the bucket from this process can miss these, because workers can have other credentials.
+    """
     worker_names = {worker.node_id: f"worker {worker}" for worker in engine.workers.live()}
     for node_id, failure in failures.items():
         sentence, _, fix = failure.reason.partition("fix: ")
@@ -162,7 +167,8 @@ async def check_copies(engine: Engine, topics: Iterable[Topic]) -> list[Finding]
     """Find topics with records that should have been copied to the bucket more than `OVERDUE_S_MAX` ago."""
     findings = []
     for topic in topics:
-        await load_all_bounds(OverRedis(engine), topic)  # opens logs that were never used
+        # Called for its side effect: it opens the logs of partitions that were never used.
+        await load_all_bounds(OverRedis(engine), topic)
         partitions = [(topic, partition) for partition in range(topic.partitions)]
         states = await load_tier_status(engine.storage, engine.settings, partitions)
         backlogs = [

@@ -38,7 +38,7 @@ log = logging.getLogger(__name__)
 
 
 class ConfigCopy:
-    """Copies the configs of all mirrored topics. Those that were only changed here stay as they are."""
+    """Copies the configs of mirrored topics from Kafka. A config that was only changed in RedBroker is kept."""
 
     def __init__(self, engine: Engine, source: Source) -> None:
         self._engine = engine
@@ -46,7 +46,11 @@ class ConfigCopy:
         self._next_update_s = 0.0
 
     async def load_initial(self, topic: str) -> dict[str, str]:
-        """Return the configs with which the copy of a Kafka topic is created."""
+        """Return the configs with which the copy of a Kafka topic is created.
+
+        They include `LAST_COPIED_CONFIG`, a JSON snapshot of the others. Later updates compare Kafka's configs with it
+        to find what has changed there.
+        """
         configs = await self._load_copyable(topic)
         return {**configs, LAST_COPIED_CONFIG: json.dumps(configs)}
 

@@ -79,12 +79,15 @@ class Copies:
         return partition in self._copies
 
     def add(self, copy: PartitionCopy) -> None:
-        """Begin to copy a partition. It is suspended until the next `advance` has claimed it."""
+        """Begin to copy a partition.
+
+        It starts as suspended, that is, not read. The next `advance` fences other mirrors of it, and begins to read it.
+        """
         partition = copy.topic_partition
         self._copies[partition] = copy
         self._partitions_by_topic.setdefault(partition.topic, set()).add(partition)
         self.suspend(partition)
-        self._next_resume_s = 0.0  # it need not wait for the delay
+        self._next_resume_s = 0.0  # so the next `advance` resumes it at once
 
     def forget(self, topic: str) -> None:
         """Stop copying all partitions of a topic."""
@@ -94,7 +97,7 @@ class Copies:
             self._needs_reassign = True
 
     def suspend(self, partition: TopicPartition) -> None:
-        """Stop reading a partition. Within `RESUME_S`, it is claimed again, and continues at its log end here."""
+        """Stop reading a partition for now. Within `RESUME_S`, `advance` resumes it at its log end in RedBroker."""
         self.suspended.add(partition)
         self._needs_reassign = True
 
@@ -131,7 +134,10 @@ class Copies:
             raise
 
     async def _check_topic_ids(self, topics: set[str]) -> None:
-        """Reject topics that were created again in Kafka, after their records were read and before they are stored."""
+        """Stop copying those of these topics that were deleted and created again in Kafka, which changes their id.
+
+        This is called between reading and storing records, so that no record of the new topic gets into the old copy.
+        """
         kafka_ids = await self._source.load_topic_ids(topics)
         # The loop below can forget topics, so collect the copies first.
         copies = [
@@ -146,11 +152,15 @@ class Copies:
                 self._reject(partition.topic, CREATED_AGAIN)
 
     async def _resume_suspended(self) -> None:
-        """Claim the suspended partitions, and let them continue at their log ends."""
+        """Try to resume all partitions that are not read at the moment, because they are new or have had an error.
+
+        Each one is first claimed, which fences other mirrors, and then continues at its log end in RedBroker.
+        """
         for chunk in split_into_chunks(sorted(self.suspended), PARTITIONS_AT_ONCE):
             results = await asyncio.gather(*map(self._claim, chunk))
             claimed = {copy.topic_partition: copy for copy in results if copy is not None}
-            # Ask Kafka only now. Before the claims, another mirror could append records beyond these offsets.
+            # Load Kafka's offsets only after the claims. Until then, another mirror could copy records beyond them,
+            # and it would look as if Kafka had lost records.
             starts = await self._source.load_start_offsets(claimed)
             ends = await self._source.load_end_offsets(claimed)
             resumptions = [
@@ -159,7 +169,10 @@ class Copies:
             await asyncio.gather(*resumptions)
 
     async def _claim(self, partition: TopicPartition) -> PartitionCopy | None:
-        """Claim a partition for this mirror, and return its copy. None if that fails, or it was just forgotten."""
+        """Fence other mirrors of a partition, and return its `PartitionCopy`.
+
+        Return None if that fails, or if the topic of the partition is no longer copied.
+        """
         copy = self._copies.get(partition)
         if copy is None:
             return None
@@ -171,10 +184,10 @@ class Copies:
         return copy
 
     async def _resume(self, copy: PartitionCopy, kafka_start: int | None, kafka_end: int | None) -> None:
-        """End the suspension of a claimed partition, after comparing its position with the log in Kafka.
+        """Let a suspended partition be read again, after comparing the copy's next offset with the log in Kafka.
 
-        If that log starts later, the gap is filled here. If it ends earlier, the topic is rejected. If its offsets are
-        unknown (None), the partition stays suspended.
+        If Kafka's log starts later, the missing offsets are filled with markers. If it ends earlier, Kafka has lost
+        records, and the topic is no longer copied. If its offsets are unknown (None), the partition stays suspended.
         """
         partition = copy.topic_partition
         if kafka_start is None or kafka_end is None:
@@ -187,7 +200,7 @@ class Copies:
                 " records. fix: delete the topic here, and start again",
             )
             return
-        if 0 < copy.position < kafka_start:
+        if 0 < copy.position < kafka_start:  # at position 0 the copy has not begun, so it has missed nothing
             log.warning("%s: Kafka deleted records before offset %d that were not copied.", partition, kafka_start)
         try:
             await copy.store(records=(), end=kafka_start)
@@ -206,7 +219,10 @@ class Copies:
             self._handle_error(copy.topic_partition, error)
 
     def _handle_error(self, partition: TopicPartition, error: KafkaError) -> None:
-        """Suspend a partition after an error. Also reject its topic if another mirror has it, or no retry can help."""
+        """Suspend a partition after an error, so that it is tried again later.
+
+        If another mirror has taken the partition over, or no retry can help, stop copying its whole topic.
+        """
         if partition not in self._copies:
             return
         self.suspend(partition)

@@ -67,8 +67,9 @@ class GroupCopy:
     async def _store_offsets(self, name: str, offsets: Offsets) -> None:
         """Store a group's offsets in those partitions where no consumer has committed here, if they have changed.
 
-        Unchanged ones are stored again after `RECOPY_S`. If an entry changes meanwhile, nothing is stored, and the next
-        call tries again.
+        The mirror marks the entries that it stores with the suffix `MIRRORED`, and a consumer's commit replaces them
+        without it. Unchanged offsets are stored again after `RECOPY_S`, so that they do not expire. If an entry changes
+        meanwhile, nothing is stored, and the next call tries again.
         """
         stored = {key: (entry, commit) for key, entry, commit in await self._engine.offsets.load_entries(name)}
         recopy_before_ms = (time.time() - RECOPY_S) * 1000

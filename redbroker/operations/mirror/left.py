@@ -45,6 +45,7 @@ async def count_records_left(
         start = starts[topic_partition]
         end = ends[topic_partition]
         topic = topics.get(name)
+        # Only a partition that exists here, in a copy of this very Kafka topic, can have copied records.
         if topic is not None and partition < topic.partitions and topic.mirrored_id == kafka_ids[name]:
             return await count_uncopied(engine, topic, partition, start, end)
         return end - start

@@ -5,7 +5,7 @@
     finish    copy the rest, and let producers write here
 
 Each process that runs these is a mirror. If there are several, the newest one copies a topic. A running
-mirror keeps renewing a sign of life for each of its topics, so the others see when they must take over.
+mirror keeps renewing a heartbeat (`MirrorSigns`) for each of its topics, so the others see when they must take over.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ RETRY_S = 1.0
 STILL_S = 5.0
 """A mirror is finished when Kafka has got no record for this long."""
 TAKE_OVER_S = 30.0
-"""Another mirror has stopped if it has not renewed its sign of life for this long."""
+"""Another mirror has stopped if it has not renewed its heartbeat for this long."""
 NAMES_MAX = 5
 """A log message names at most so many topics or partitions."""
 PARTITIONS_AT_ONCE = 500
@@ -59,9 +59,9 @@ log = logging.getLogger(__name__)
 
 
 class _OtherMirror(NamedTuple):
-    """The last sign of life of the mirror that copies a topic, and when this process has first read that sign."""
+    """The last heartbeat of another mirror process that copies a topic, and when this process first read it."""
 
-    sign: bytes | None
+    heartbeat: bytes | None
     since_s: float
 
 
@@ -79,7 +79,7 @@ class Mirror:
         self._engine = engine
         self._source = source
         self._patterns = patterns
-        self._signs = MirrorSigns(engine.storage, engine.settings.key_prefix)
+        self._heartbeats = MirrorSigns(engine.storage, engine.settings.key_prefix)
         self._copies = Copies(source, self._reject, on_copied)
         self._configs = ConfigCopy(engine, source)
         self._groups = GroupCopy(engine)
@@ -90,7 +90,7 @@ class Mirror:
         self._rejections: dict[str, str] = {}  # topics that are not copied, with a sentence that says why
         self._other_mirrors: dict[str, _OtherMirror] = {}  # topics that are rejected because another mirror has them
         self._is_finishing = False
-        self._has_caught_up = False  # whether the last refresh found all records of the one before it copied
+        self._has_caught_up = False  # whether the copies had reached `_kafka_ends` when the last refresh began
         self.finished: set[str] = set()
         """Topics that were mirrors, and that producers can write to now."""
         self._finished_with_same_id: set[str] = set()  # those that were not created again in Kafka
@@ -111,12 +111,12 @@ class Mirror:
 
     @asynccontextmanager
     async def _release_topics_at_end(self) -> AsyncIterator[None]:
-        """Delete this mirror's signs of life when the block ends, so that other mirrors continue at once."""
+        """Delete this mirror's heartbeats when the block ends, so that other mirrors take over its topics at once."""
         try:
             yield
         finally:
             with suppress(KafkaError):
-                await self._signs.delete(self.topics)
+                await self._heartbeats.delete(self.topics)
 
     async def _repeat(self, step: Callable[[], Awaitable[None]]) -> None:
         """Await `step` again and again. A retriable error is logged and causes a delay; any other is raised."""
@@ -139,8 +139,8 @@ class Mirror:
     async def finish(self) -> None:
         """Copy until Kafka has no newer record, then let producers write to the topics here.
 
-        If producers still write to Kafka, or a transaction is open there, this waits for them. Raises UsageError if
-        some topics cannot be finished, after the others.
+        If producers still write to Kafka, or a transaction is open there, this waits for them. If some topics cannot be
+        finished, the others are finished first, and then `UsageError` is raised.
         """
         self._is_finishing = True
         async with self._release_topics_at_end():
@@ -169,8 +169,10 @@ class Mirror:
             await self._copy_until(ends)
             partitions = self._copies.positions.keys()
             new_ends = await self._source.load_end_offsets(partitions)
-            is_still = new_ends == ends and new_ends.keys() == partitions  # one without a leader has no end offset
-            if is_still and not self._list_behind(new_ends) and not self._other_mirrors:
+            # A partition without a leader is missing from `new_ends`, and could have more records.
+            is_still = new_ends == ends and new_ends.keys() == partitions
+            has_all_records = not self._list_behind(new_ends) and not self._other_mirrors
+            if is_still and has_all_records:
                 return
             grown_topics = {partition.topic for partition, end in new_ends.items() if end > ends.get(partition, end)}
             if grown_topics:
@@ -196,7 +198,7 @@ class Mirror:
                 positions_at_refresh = self._copies.positions
 
     def _list_behind(self, ends: Mapping[TopicPartition, int]) -> list[TopicPartition]:
-        """Return the partitions that are suspended, or not copied up to these offsets."""
+        """Return the partitions that are not copied up to these offsets, or that wait to be resumed after an error."""
         return [
             partition
             for partition, position in self._copies.positions.items()
@@ -226,19 +228,20 @@ class Mirror:
         return {name: result for name, result in results.items() if isinstance(result, KafkaError)}
 
     async def _finish_topic(self, topic: Topic) -> None:
-        """Let producers write to a topic, and no mirror any more."""
-        if topic.mirror_source:
+        """End the mirroring of a topic: let producers write to it, and fence all mirrors."""
+        if topic.mirror_source:  # it is empty if an earlier call has already changed the configs
             put = {SOURCE_CONFIG: FINISHED + topic.mirror_source}
-            await self._engine.topics.configure(topic.name, put, [LAST_COPIED_CONFIG])
+            await self._engine.topics.configure(topic.name, put, unset=[LAST_COPIED_CONFIG])
         copies = [PartitionCopy(self._engine, topic, partition) for partition in range(topic.partitions)]
         for chunk in split_into_chunks(copies, PARTITIONS_AT_ONCE):
             await asyncio.gather(*(copy.fence_all_mirrors() for copy in chunk))
         self.finished.add(topic.name)
 
     def _raise_if_unfinished(self, unlisted_errors: Mapping[str, KafkaError]) -> None:
-        """Raise one `UsageError` for all topics that are rejected or hidden in Kafka, and patterns that match nothing.
+        """Raise one `UsageError` that lists everything that `finish` could not finish, if there is anything.
 
-        `unlisted_errors` has Kafka's error for each mirrored topic that it no longer lists.
+        These are topics that cannot be copied, topics that Kafka hides from this user, and patterns that match no
+        topic. `unlisted_errors` has Kafka's error for each mirrored topic that it no longer lists.
         """
         problems = list(self._rejections.values())
         for name, error in unlisted_errors.items():
@@ -265,7 +268,8 @@ class Mirror:
         results = await self._load_copied_ends()
         log_ends = {partition: result for partition, result in results.items() if not isinstance(result, KafkaError)}
         for partition, position in positions.items():
-            if log_ends.get(partition, position) < position:  # Redis has lost records
+            # A log that ends before what was copied has lost records in Redis. Suspending it copies them again.
+            if log_ends.get(partition, position) < position:
                 self._copies.suspend(partition)
         await self._trim(await self._source.load_start_offsets(positions))
         offsets_by_group = await self._source.load_committed_offsets()
@@ -273,9 +277,12 @@ class Mirror:
             self._log.add(("group", error.code), logging.WARNING, "%s", error.message)
         await self._warn_of_late_records()
         await self._configs.update(self.topics)
+
+        # Log the progress, compared with Kafka's end offsets at the previous refresh. The first refresh has none.
         has_caught_up = bool(self._kafka_ends) and not was_behind
         self._kafka_ends = await self._source.load_end_offsets(positions)
-        if has_caught_up and not self._has_caught_up and not self._is_finishing and self.topics:
+        has_just_caught_up = has_caught_up and not self._has_caught_up
+        if has_just_caught_up and not self._is_finishing and self.topics:
             topics_phrase = format_count(len(self.topics), "topic")
             log.info("All records and offsets of %s are copied. New ones follow.", topics_phrase)
         elif was_behind:
@@ -292,7 +299,7 @@ class Mirror:
             patterns = " ".join(self._patterns)
             self._log.add("none", logging.WARNING, "%s has no topic %s.", self._source.servers, patterns)
         self._drop_ended_topics()
-        taken_topics = await self._signs.renew(self.topics)
+        taken_topics = await self._heartbeats.renew(self.topics)
         for name in taken_topics:
             self._reject(name, TAKEN)
         await self._take_over()
@@ -312,7 +319,9 @@ class Mirror:
         for partition, start in kafka_starts.items():
             if partition not in positions or partition.topic not in topics:
                 continue
-            if self._trimmed_before.get(partition, 0) < start <= positions[partition]:
+            is_new_start = start > self._trimmed_before.get(partition, 0)
+            is_copied_up_to_start = start <= positions[partition]
+            if is_new_start and is_copied_up_to_start:
                 new_starts[partition] = start
         targets = [(topics[name], partition, start) for (name, partition), start in new_starts.items()]
         results = await self._engine.log.trim(targets)
@@ -324,12 +333,15 @@ class Mirror:
         """Count the offsets that Kafka had at the last refresh, and that are not copied yet."""
         count = 0
         for partition, position in self._copies.positions.items():
-            copied_end = max(0, position)  # it is negative before the first claim
+            copied_end = max(0, position)  # the position is -1 until the copy has begun
             count += max(0, self._kafka_ends.get(partition, 0) - copied_end)
         return count
 
     async def _warn_of_late_records(self) -> None:
-        """Warn of records that Kafka has got after their topic was finished. The same numbers are only logged once."""
+        """Warn if Kafka has received records for a topic after its mirroring was finished. No mirror copies those.
+
+        A topic's warning is only repeated when its numbers change.
+        """
         partition_counts = {name: self._kafka_topics[name] for name in self.finished & self._kafka_topics.keys()}
         late_counts = await count_records_left(self._engine, self._source, partition_counts)
         for name, partition_count in partition_counts.items():
@@ -362,7 +374,7 @@ class Mirror:
         async def find_end(topic: Topic, partition: int, bounds: Bounds | KafkaError) -> int | KafkaError:
             if isinstance(bounds, KafkaError):
                 return bounds
-            if topic.mirror_source:  # only mirrors write to it
+            if topic.mirror_source:  # it is not finished, so all its records are copied ones
                 return bounds.log_end_offset
             return await find_copied_end(self._engine, topic, partition, bounds.log_end_offset)
 
@@ -376,19 +388,23 @@ class Mirror:
     # --- topics ----------------------------------------------------------------------------------------------------
 
     async def _take_over(self) -> None:
-        """End the rejection of topics whose other mirror has stopped. During `finish`, also of those where it runs."""
+        """Let this mirror copy topics that it has left to another mirror process, if that one has stopped.
+
+        A mirror has stopped if its heartbeat is deleted, or has not changed for `TAKE_OVER_S`. During `finish`, topics
+        are also taken from mirrors that still run.
+        """
         now_s = time.monotonic()
-        signs = await self._signs.read(sorted(self._other_mirrors))
-        for name, sign in signs.items():
+        heartbeats = await self._heartbeats.read(sorted(self._other_mirrors))
+        for name, heartbeat in heartbeats.items():
             last_seen = self._other_mirrors[name]
-            has_ended = sign is None  # a mirror that ends deletes its signs
-            is_silent = sign == last_seen.sign and now_s - last_seen.since_s > TAKE_OVER_S
+            has_ended = heartbeat is None  # a mirror that ends deletes its heartbeats
+            is_silent = heartbeat == last_seen.heartbeat and now_s - last_seen.since_s > TAKE_OVER_S
             if self._is_finishing or has_ended or is_silent:
                 log.info("This mirror continues topic %s.", name)
                 del self._other_mirrors[name]
                 del self._rejections[name]
-            elif sign != last_seen.sign:
-                self._other_mirrors[name] = _OtherMirror(sign, since_s=now_s)
+            elif heartbeat != last_seen.heartbeat:
+                self._other_mirrors[name] = _OtherMirror(heartbeat, since_s=now_s)
 
     def _select_matching(self, names: Iterable[str]) -> list[str]:
         """Return the topic names that match a pattern, except internal ones, which begin with `__`."""
@@ -398,10 +414,11 @@ class Mirror:
         return any(fnmatchcase(name, pattern) for pattern in self._patterns)
 
     async def _begin_copies(self, names: Sequence[str], kafka_ids: Mapping[str, str | KafkaError]) -> None:
-        """Begin to copy the partitions of these topics that are not copied yet, and claim their topics.
+        """Begin to copy the partitions of these topics that are not copied yet, and store heartbeats for their topics.
 
-        They begin together, because each beginning makes librdkafka assign all partitions again. A topic that fails
-        waits for the next refresh, or is rejected if no retry can help. If Kafka cannot be reached, that is raised.
+        All partitions are added together, because each addition makes librdkafka assign all partitions again. A topic
+        that fails waits for the next refresh, or is given up if no retry can help. If Kafka cannot be reached, that
+        error is raised.
         """
         new_copies: list[PartitionCopy] = []
         for chunk in split_into_chunks(names, TOPICS_AT_ONCE):
@@ -417,7 +434,7 @@ class Mirror:
                 elif result.code is not ErrorCode.TOPIC_ALREADY_EXISTS:  # otherwise, another mirror was faster
                     self._reject(name, result.message.rstrip("."))
         new_topics = {copy.topic_partition.topic for copy in new_copies}
-        await self._signs.claim(new_topics - self._rejections.keys())
+        await self._heartbeats.claim(new_topics - self._rejections.keys())
         for copy in new_copies:
             if copy.topic_partition.topic not in self._rejections:  # it may have been rejected since this call began
                 self._copies.add(copy)
@@ -425,8 +442,9 @@ class Mirror:
     async def _prepare_topic(self, name: str, kafka_id_or_error: str | KafkaError) -> list[PartitionCopy]:
         """Create a Kafka topic here, or its new partitions. Return a copy for each partition that has none yet.
 
-        Return no copies if the topic here is finished, or is no mirror of this topic, which rejects it. Raises
-        `UsageError` if the source is this cluster itself.
+        Return an empty list if the mirroring of the topic is finished. Also do so if the topic here is not a copy of
+        this Kafka topic: then it is rejected, so later refreshes skip it. Raises `UsageError` if the source is this
+        cluster itself.
         """
         partition_count = self._kafka_topics[name]
         kafka_id = value_or_raise(kafka_id_or_error)
@@ -441,7 +459,7 @@ class Mirror:
         elif not topic.mirrored_id:
             self._reject(name, "it exists here and is no mirror. fix: if it is not needed, delete it and start again")
             return []
-        elif not topic.mirror_source:
+        elif not topic.mirror_source:  # it was a mirror, and is finished
             self.finished.add(name)
             return []
         elif topic.mirrored_id != kafka_id:
@@ -456,12 +474,16 @@ class Mirror:
         ]
 
     def _reject(self, name: str, reason: str) -> None:
-        """Stop copying a topic, and log the reason once. If it is `TAKEN`, begin to watch the other mirror."""
+        """Stop copying a topic, and log the reason once. Later refreshes skip the topic.
+
+        The reason `TAKEN` means that another mirror process copies it now. Then this one begins to watch that mirror's
+        heartbeat, to take over when it stops.
+        """
         if name not in self._rejections:
             sentence = f"Topic {name} is not copied: {reason}"
             self._rejections[name] = sentence
             if reason is TAKEN:
-                self._other_mirrors[name] = _OtherMirror(sign=b"", since_s=0.0)  # no sign was read yet
+                self._other_mirrors[name] = _OtherMirror(heartbeat=b"", since_s=0.0)  # no heartbeat was read yet
                 self._log.add(TAKEN, logging.INFO, "%s.", sentence)
             else:
                 log.warning("%s.", sentence)
@@ -479,7 +501,7 @@ class Mirror:
         topics = self._engine.topics.all()
         for name in {*self.topics, *self._other_mirrors, *self.finished}:
             topic = topics.get(name)
-            if topic is None or not topic.mirrored_id:
+            if topic is None or not topic.mirrored_id:  # it was deleted here, and perhaps created as an ordinary topic
                 self._forget(name)
                 self._reject(name, "it was deleted here. fix: start the mirror again, and it copies the topic again")
             elif topic.mirror_source:  # it is still a mirror, or is one again
@@ -487,7 +509,7 @@ class Mirror:
                 if name not in self._kafka_topics:
                     self._forget(name)
                     log.warning("Topic %s does not exist in Kafka any more. Its records stay here.", name)
-            elif name not in self.finished:
+            elif name not in self.finished:  # another process has just finished it
                 self._forget(name)
                 self.finished.add(name)
                 log.info("Topic %s is finished.", name)

@@ -90,8 +90,9 @@ class PartitionCopy:
     def _build_appends(self, records: Sequence[Record], end: int) -> Iterator[Append]:
         """Yield batches that cover all offsets from `position` on, up to the last record, and at least up to `end`.
 
-        Each batch begins where the one before has ended, so a gap before a record is part of its batch. Only a gap that
-        is too large for one batch, and one after the last record, need batches with a marker.
+        The offsets in Kafka can have gaps, but each batch must begin where the one before has ended. So a gap before a
+        record becomes part of its batch. Two kinds of gaps need a filler, a batch with only a transaction marker: one
+        of more than `DELTA_MAX` offsets, and one after the last record.
         """
         base_offset = self.position
         payload = bytearray()
@@ -106,7 +107,7 @@ class PartitionCopy:
                 base_offset = last_offset + 1
                 payload = bytearray()
                 count = 0
-            if not count:
+            if not count:  # this record begins a new batch
                 for filler in self._build_fillers(base_offset, end=offset - DELTA_MAX):
                     yield filler
                     base_offset += filler.header.last_offset_delta + 1
@@ -154,8 +155,8 @@ class PartitionCopy:
                 payload,
                 marker_count,
                 last_delta,
-                NO_TIMESTAMP,
-                NO_TIMESTAMP,
+                first_ms=NO_TIMESTAMP,
+                max_ms=NO_TIMESTAMP,
                 base_offset=base_offset,
                 producer_id=PRODUCER_ID,
                 producer_epoch=self._epoch,
@@ -167,26 +168,28 @@ class PartitionCopy:
 
 
 async def count_uncopied(engine: Engine, topic: Topic, partition: int, kafka_start: int, kafka_end: int) -> int:
-    """Count the offsets that a partition has in Kafka, and that no mirror has copied. Its mirror can be finished.
+    """Count the offsets that a partition has in Kafka, and that no mirror has copied.
 
-    Producers may have written here since then. So this does not use the log end, but the mirror's last sequence
-    number, which is the last copied offset modulo `SEQUENCES`.
+    After the mirroring is finished, producers write here, so the log end does not show how far the copy has come. The
+    mirror's last producer sequence number does: it is the last copied offset modulo `SEQUENCES`.
     """
     sequences = await engine.log.load_last_sequences(topic, partition, PRODUCER_ID)
     if sequences is None:  # no mirror has claimed it yet
         return kafka_end - kafka_start
     _, last_sequence = sequences
     uncopied_count = (kafka_end - last_sequence - 1) % SEQUENCES
-    return uncopied_count if uncopied_count <= DELTA_MAX else 0  # otherwise, Kafka has lost some that are here
+    # If the copy is ahead, because Kafka has lost records, the negative difference wraps around to a huge number.
+    return uncopied_count if uncopied_count <= DELTA_MAX else 0
 
 
 async def find_copied_end(engine: Engine, topic: Topic, partition: int, log_end: int) -> int:
-    """Return the offset at which the mirror of a finished partition has ended. Later records were written here.
+    """Return the offset after the last record that a mirror has copied. Producers have written the later ones.
 
-    The mirror's last sequence number is its last offset modulo `SEQUENCES`, so it gives the distance to `log_end`.
+    The mirror's last producer sequence number is its last offset modulo `SEQUENCES`, so it gives the distance to
+    `log_end`.
     """
     sequences = await engine.log.load_last_sequences(topic, partition, PRODUCER_ID)
-    if sequences is None:
+    if sequences is None:  # no mirror has written to it
         return 0
     _, last_sequence = sequences
     written_here_count = (log_end - last_sequence - 1) % SEQUENCES

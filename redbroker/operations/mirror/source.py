@@ -88,8 +88,8 @@ class Source:
     def _close_clients(self) -> None:
         """Close the consumer, and release both clients in this thread.
 
-        They refer to `_remember_error`, and so to each other. If the garbage collector deleted them in one of
-        librdkafka's threads, librdkafka would abort the process.
+        The clients and this object refer to each other through the callback `_remember_error`, so only the garbage
+        collector would free them. If it did that in one of librdkafka's threads, librdkafka would abort the process.
         """
         self._consumer.close()
         self._consumer = None
@@ -147,7 +147,7 @@ class Source:
     async def load_end_offsets(self, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
         """Return the high watermark of each partition. Those that have no leader at the moment are missing.
 
-        Open transactions can begin before it.
+        This is not the last stable offset, so records before it can belong to open transactions.
         """
         return await self._list_offsets(partitions, self._kafka.admin.OffsetSpec.latest())
 
@@ -170,6 +170,7 @@ class Source:
             else:
                 offsets[TopicPartition(key.topic, key.partition)] = result.offset
         if not offsets and any(error.code is ErrorCode.NETWORK_EXCEPTION for error in errors):
+            # This always raises.
             value_or_raise(errors[0])
         return offsets
 
@@ -205,7 +206,7 @@ class Source:
                 polled.ends[partition] = message.offset()
             elif error.code() == AUTO_OFFSET_RESET:
                 polled.errors[partition] = KafkaError(ErrorCode.OFFSET_OUT_OF_RANGE, error.str())
-            elif error.code() > 0 and partition.topic:  # librdkafka itself handles errors without a partition
+            elif error.code() > 0 and partition.topic:  # from a broker; librdkafka handles all others itself
                 polled.errors[partition] = _convert_broker_error(error)
         return polled
 
@@ -226,9 +227,10 @@ class Source:
         return offsets_by_group
 
     async def _list_non_classic_groups(self) -> set[str]:
-        """Return the groups that do not use the classic protocol, which describes them as Dead. An error is logged.
+        """Return the names of the groups that do not use the classic protocol, such as streams groups (KIP-1071).
 
-        Streams groups (KIP-1071) are among them. `list_consumer_groups` leaves them out, but an older call finds them.
+        `list_consumer_groups` leaves streams groups out. The deprecated `list_groups` finds them, and reports every
+        group that is not a classic one with the state Dead. After an error, this logs a warning and returns no groups.
         """
         warnings.filterwarnings("ignore", r"list_groups\(\) is deprecated", DeprecationWarning)
         try:
@@ -288,11 +290,12 @@ class Source:
             return await call
         except self._kafka.KafkaException as exception:
             error = exception.args[0]
-            if error.code() > 0:
+            if error.code() > 0:  # codes of brokers are positive, and librdkafka's own are negative
                 raise _convert_broker_error(error) from None
             if error.code() == NO_LEADERS:
                 raise KafkaError(ErrorCode.LEADER_NOT_AVAILABLE, "Kafka has no leader for the partitions") from None
-            self._admin.poll(0)  # without waiting; this calls `_remember_error`
+            # Run pending callbacks without waiting, so that `_remember_error` gets the latest error.
+            self._admin.poll(0)
             details = f" ({self._last_error})" if self._last_error else ""
             raise KafkaError(
                 ErrorCode.NETWORK_EXCEPTION,

@@ -108,8 +108,10 @@ async def _load_group_row(
     read_in_kafka_count = 0
     outdated_count = 0
     for partition in partitions:
+        # An entry ends with MIRRORED if the mirror has stored it, and no consumer has committed here since. A missing
+        # entry counts as such an entry, too.
         entry, offset_here = stored.get(encode_partition_field(partition), (MIRRORED, NO_OFFSET))
-        if entry.endswith(MIRRORED):  # only the mirror has stored it
+        if entry.endswith(MIRRORED):
             read_in_kafka_count += 1
             if offset_here != min(kafka_offsets[partition], kafka_ends[partition]):
                 outdated_count += 1
@@ -138,7 +140,9 @@ async def return_group(engine: Engine, source: Source, name: str) -> dict[TopicP
     offsets = {}
     for partition, commit in (await engine.offsets.fetch(name)).items():
         topic = topics.get(partition.topic)
-        is_from_consumer = not entries.get(encode_partition_field(partition), MIRRORED).endswith(MIRRORED)
+        # The entries that the mirror has stored end with MIRRORED. Those that consumers have committed do not.
+        entry = entries.get(encode_partition_field(partition))
+        is_from_consumer = entry is not None and not entry.endswith(MIRRORED)
         if topic is not None and topic.mirrored_id and is_from_consumer:
             offsets[partition] = commit.offset
     if not offsets:

@@ -23,8 +23,8 @@ async def read_nearest_record(
 ) -> Record | None:
     """Return the record at an offset. If a transaction marker is there, go on forward (`step` 1) or backward (-1).
 
-    Return None if there is no record, or if it cannot be read. One batch that cannot be decoded must not hide the
-    records of other topics, so its error is not raised.
+    Return None if there is no record, or if it cannot be read or decoded. No error is raised, because callers look into
+    many topics, and one damaged batch must not stop them.
     """
     for _ in range(MARKERS_SKIPPED_MAX):
         read = Read(topic, partition, offset, max_bytes=1)  # a read returns at least one batch

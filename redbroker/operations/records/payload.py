@@ -99,7 +99,8 @@ class Payload:
         data = self.data[self.starts[first_index] : self.starts[first_index + count]]
         base_offset = self.stored.base_offset
         first_ms = self.header.first_timestamp
-        return decode_records(data, count, base_offset, first_ms, self.append_ms, (Record, (), ()))
+        plain_record_shape = (Record, (), ())  # no extra fields before the offset, or after the headers
+        return decode_records(data, count, base_offset, first_ms, self.append_ms, plain_record_shape)
 
 
 def _build_corrupt_error(reason: str) -> KafkaError:

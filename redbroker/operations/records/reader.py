@@ -68,8 +68,8 @@ class FetchedBatch(NamedTuple):
 class Reader:
     """Reads partitions of a topic from the offsets `starts` to the offsets `ends`; without `ends` it never stops.
 
-    It returns the records of committed transactions. With `ends`, it stops before the first open one. It changes both
-    dicts while it reads.
+    It returns only records that a read_committed consumer would receive. With `ends`, it stops before the first open
+    transaction. While it reads, it changes the dicts `starts` and `ends` that were passed to it.
     """
 
     def __init__(
@@ -114,7 +114,9 @@ class Reader:
             partition = read.partition
             if isinstance(result, ReadResult):
                 successful_reads.append((read, result))
-                if result.batches or read.offset >= result.last_stable_offset:  # otherwise the bucket is asked again
+                # A result without batches before the end means that they have not arrived from the bucket yet. That
+                # does not end a series of failures.
+                if result.batches or read.offset >= result.last_stable_offset:
                     self.failed_since_s.pop(partition, None)
                 batches += self._take_batches(partition, result)
                 self._stop_at_open_transaction(partition, result)

@@ -79,9 +79,10 @@ class SchemaValues:
         missing_ids = _count_missing_ids(self._readers, records)
         if not missing_ids:
             return ""
-        if self._loading is None:
+        if self._loading is None:  # this is the first load
             await asyncio.to_thread(_import_formats)
         deadline_s = None if within_s is None else time.monotonic() + within_s
+        # Unless the registry has failed recently, wait for the loads of other calls, and then start an own one.
         while self._now_s() - self._failed_at_s > BACKOFF_S:
             loads_own_schemas = False
             if self._loading is None or self._loading.done():
@@ -173,7 +174,10 @@ def _count_characters(value: object) -> int:
 
 
 def _import_formats() -> None:
-    """Import what `_build_reader` needs. That must not count as time in which the registry has not responded."""
+    """Import the libraries of the schema formats, which `_build_reader` needs.
+
+    The imports are slow. They are done in advance, so that they do not use up the timeout for the registry.
+    """
     from redbroker.schemas import avro, json_schema, protobuf, protobuf_values  # noqa: F401
 
     for schema_class in (avro.Avro, json_schema.JsonSchema, protobuf.Protobuf):
@@ -205,6 +209,7 @@ def _build_reader(schema: WriterSchema) -> Reader:
             value = deserialize(data)
             if schema.format == "PROTOBUF":
                 value = message_to_plain(value)
+            # Names of fields and enums come from the schema, so a few bytes of data can expand to a huge JSON value.
             if _count_characters(value) > NAME_CHARS_MAX + len(data):
                 raise ValueError("its names are too long")
             json = to_json(value, bytes_mode="base64", inf_nan_mode="strings")
