@@ -24,14 +24,14 @@ RESULTS_MAX = 50_000
 
 
 class TooManyResults(Exception):
-    """The batch must be processed in parts."""
+    """An operation would make too many results at once, so the task must undo its batch and process it in parts."""
 
 
 class Turns:
-    """Lets the tasks of a process begin their batches one after another.
+    """Lets the stream tasks of a process begin their batches one after another.
 
-    Between two of them, the event loop does other work, such as heartbeats. Otherwise 100 tasks could block it together
-    for 100 times as long as one.
+    Processing a batch blocks the event loop. Between the starts of two batches, the loop can do other work, such as
+    heartbeats. Otherwise 100 tasks could block it for 100 times as long as one.
     """
 
     def __init__(self) -> None:
@@ -65,7 +65,8 @@ class BatchSize:
     def expect_results(self, operation: str, count: int) -> None:
         """Count the results that an operation is about to make.
 
-        Raises TooManyResults if it has more than `RESULTS_MAX` in this batch, and the batch can be divided.
+        Raises TooManyResults if the operation then has more than `RESULTS_MAX` results in the current batch, and the
+        batch can be divided.
         """
         total = self._result_counts[operation] + count
         self._result_counts[operation] = total
@@ -85,7 +86,7 @@ class BatchSize:
                 self.committed_bytes / COMMIT_BYTES,
                 self._peak_result_count / RESULTS_MAX,
                 duration_s / BATCH_S,
-                1 / BATCH_RECORDS,
+                1 / BATCH_RECORDS,  # a lower bound, which prevents a division by zero
             )
             fitting_records = int(record_count / load_factor)
             self.max_records = max(1, min(BATCH_RECORDS, 2 * self.max_records, fitting_records))

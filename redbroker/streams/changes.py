@@ -14,10 +14,13 @@ REFUSED = "refused"
 
 
 class Rule(NamedTuple):
-    """One kind of change.
+    """One kind of change to a topology, and whether an app can continue with its stored state after it.
 
-    arguments   those that it decides, as `operations: arguments`. The operation `*` stands for all
-    refuses     gets what was stored, and what is declared now. Other refusals are in continuation.py
+    arguments   the arguments whose changes this rule covers, as `operations: arguments`. The operation `*` means all
+    change      describes the change, for the manual and for error messages
+    result      what happens after such a change, for the manual
+    refuses     gets the stored node and the one that is declared now, and returns True to refuse the start. It is None
+                if the change is allowed, or if other code checks it, as continuation.py does
     """
 
     arguments: str
@@ -39,16 +42,21 @@ def _is_longer(name: str, node: StatefulNode, other: StatefulNode) -> bool:
 
 
 def _has_waiting_results(node: StatefulNode) -> bool:
-    """Return whether results of a node wait for the end of a window: final results, or those without a partner."""
-    return bool(node.arguments.get("final") or node.arguments.get("how", "inner") != "inner")
+    """Return whether a node holds results back until a window ends.
+
+    Windows with `final()` do so. So do left and outer joins, for records that have found no partner.
+    """
+    is_left_or_outer_join = node.arguments.get("how", "inner") != "inner"
+    return bool(node.arguments.get("final") or is_left_or_outer_join)
 
 
 def _reopens_windows(old: StatefulNode, new: StatefulNode) -> bool:
     """Return whether a longer `grace` would open windows again whose state is deleted already."""
     is_inner_join = old.arguments.get("how") == "inner"
+    # "open" is how long a window accepts records. Joins have neither argument, and the defaults make this false.
     is_retained = old.arguments.get("retention", 0) >= new.arguments.get("open", 1)
-    is_kept = is_inner_join or is_retained
-    return _is_longer("grace", new, old) and not is_kept
+    can_reopen_safely = is_inner_join or is_retained
+    return _is_longer("grace", new, old) and not can_reopen_safely
 
 
 def _has_other_stored_types(old: StatefulNode, new: StatefulNode) -> bool:
@@ -64,22 +72,31 @@ def _has_refused_change_of_final(old: StatefulNode, new: StatefulNode) -> bool:
 
 
 def _is_swapped(old: StatefulNode, new: StatefulNode) -> bool:
-    """Return whether the two sides of a join were swapped, in a join where that matters: with state, or a left one."""
+    """Return whether the two sides of a join were swapped, and the order of the sides matters.
+
+    It matters if the join has stored state, or is a left join. Each item of `sides` describes one input: the topics
+    that its records come from, and a hash of the operations on their way.
+    """
     if len(old.sides) != 2 or len(new.sides) != 2 or old.sides == new.sides:
         return False
     new_left_origins, _ = new.sides[0]
     feeds_new_left = [not set(origins).isdisjoint(new_left_origins) for origins, _ in old.sides]
-    is_crossed = feeds_new_left == [False, True]  # only the old right side
+    only_old_right_feeds_new_left = feeds_new_left == [False, True]
+    is_exactly_reversed = old.sides == new.sides[::-1]
     order_matters = old.has_state or new.arguments.get("how") == "left"
-    return order_matters and (is_crossed or old.sides == new.sides[::-1])
+    return order_matters and (only_old_right_feeds_new_left or is_exactly_reversed)
 
 
 def _has_other_timestamp(old: StatefulNode, new: StatefulNode) -> bool:
-    """Return whether a topic before windows or a join of streams has got or lost its `timestamp=` function."""
-    had_function = old.arguments["timestamp"]  # by topic
+    """Return whether a topic that feeds the node has gained or lost its `timestamp=` function, where that matters.
+
+    It matters for windows and for joins of streams. These are the nodes that have the argument `grace`.
+    """
+    had_function = old.arguments["timestamp"]  # a bool by topic; None if the description does not say
     has_function = new.arguments["timestamp"]
     if "grace" not in new.arguments:
         return False
+    # A topic counts only if both versions know it, and one says True and the other False.
     return any({had_function[topic], has_function.get(topic)} == {True, False} for topic in had_function)
 
 
@@ -183,14 +200,16 @@ RULES = (
 
 
 def find_broken_rule(old: StatefulNode, new: StatefulNode) -> Rule | None:
-    """Return the first rule that refuses the change from `old` to `new`.
+    """Return the first rule that refuses the change of a node's arguments from `old` to `new`.
 
-    None if there is none, or the operation differs.
+    Return None if no rule refuses it. Also return None for nodes of different operations, whose arguments cannot be
+    compared.
     """
     if old.operation != new.operation:
         return None
     for rule in RULES:
-        with suppress(KeyError):  # the operation has no such argument, or version 0.7 has described it
+        # A rule does not apply if its argument is missing: the operation has none, or version 0.7 did not store it.
+        with suppress(KeyError):
             if rule.refuses is not None and rule.refuses(old, new):
                 return rule
     return None

@@ -29,8 +29,9 @@ class TaskContext(Protocol):
 
     state      the stores, timers and windows of the task
     reads      sends read commands to Redis, also for the state of other tasks
-    clock_ms   the time of the clock. It stays the same while the task processes a batch, or what is due
-    has_marks  records have headers that only RedBroker may see: `MARKS`
+    clock_ms   the wall-clock time. It stays the same while the task processes one batch, or its due timers and windows
+    has_marks  whether records carry RedBroker's own headers (`MARKS`), which functions of the app must not see
+    left_out   finds the results that fail, so that the task can repeat its work without them
     time       the stream time of the task
     """
 
@@ -48,4 +49,7 @@ class TaskContext(Protocol):
     time: StreamTime
 
     def report_failed_timer(self, store: str, key: Any, state: Any, error: Exception) -> None:
-        """Skip a failed timer or make a dead letter of it, as the sources say. Raises if the app must stop."""
+        """Handle an error of an `on_timer` function, as the `on_failure` setting of the source topics says.
+
+        The timer is skipped, or becomes a dead letter. If the app must stop instead, this raises.
+        """

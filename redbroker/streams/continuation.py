@@ -33,25 +33,29 @@ D = TypeVar("D", bound=Described)
 def adopt_topics(previous: Application, current: Application) -> tuple[dict[str, str], dict[str, bool]]:
     """Find the internal topics of the `current` topology among those of the `previous`, stored one.
 
-    Return two dicts. The first has the topic to use for each internal topic's name in the topology. The second has the
-    old topics that are removed or get other records, so that they must be empty. Its values say whether results would
-    be wrong if a process of the previous version sent more to the topic.
+    Return two dicts:
+
+    - For the name of each internal topic in the topology, the actual topic to use.
+    - The old topics that must be empty before the start, because they are removed or get other records. The value is
+      True if results would also be wrong if a process of the previous version sent more records to the topic later.
 
     Raises STREAMS_INVALID_TOPOLOGY if it is unclear which topic is which.
     """
-    used = _select_topics(list_stateful_nodes(previous, current))
-    unused = _select_topics(previous.unused)
+    previous_topics = _select_topics(list_stateful_nodes(previous, current))
+    unused_topics = _select_topics(previous.unused)  # only still earlier topologies had these
     current_topics = _select_topics(list_stateful_nodes(current, previous))
     for topic in current_topics:
         topic.stored_as = topic.arguments["topic"]
-    pairs = match_nodes(used, unused, current_topics)
+    pairs = match_nodes(previous_topics, unused_topics, current_topics)
+    # Destinations are the topics and stores that records reach. "" stands for all those with generated names.
     named_destinations = set(list_destinations(current.operations())) - {""}
     _check_rivals(current.id, current_topics)
     must_be_empty = {}
-    for old in used:
+    for old in previous_topics:
         successor = next((new for matched, new in pairs if matched is old), None)
         lost_destinations = set(old.ends).difference(successor.ends if successor else ())
-        is_bypassed = not named_destinations.isdisjoint(lost_destinations)  # they exist, but are not behind it
+        # A destination of the old topic still exists, but no longer gets its records through this topic.
+        is_bypassed = not named_destinations.isdisjoint(lost_destinations)
         if successor is None or is_bypassed or _is_misread(old, successor):
             must_be_empty[old.stored_as] = successor is not None or is_bypassed
     return {topic.name: topic.stored_as for topic in current_topics}, must_be_empty
@@ -62,7 +66,11 @@ def _select_topics(nodes: list[StatefulNode]) -> list[StatefulNode]:
 
 
 def _is_misread(old: StatefulNode, new: StatefulNode) -> bool:
-    """Return whether records waiting in an internal topic would be misread, miss an operation, or pass it twice."""
+    """Return whether records waiting in an internal topic would be misread, miss an operation, or pass it twice.
+
+    `old` and `new` describe the topic in two versions of the topology. Their `before` lists the operations upstream of
+    the topic, and `after` those downstream.
+    """
     moved_before_topic = (set(old.after) - set(new.after)) & (set(new.before) - set(old.before))
     moved_behind_topic = (set(old.before) - set(new.before)) & (set(new.after) - set(old.after))
     encodings = new.arguments["encodings"]
@@ -75,9 +83,12 @@ def adopt(
 ) -> tuple[dict[str, str], Application]:
     """Let the `current` topology take over the state of the `previous`, stored one. Call `adopt_topics` first.
 
-    The subtopologies and stores of `current` get the names that they have in Redis. Return these names of the
-    subtopologies, and the description to store. Raises STREAMS_INVALID_TOPOLOGY if stored state would be lost or
-    misread. `warn` is called for changes that are allowed, but affect results.
+    This changes `current`: its subtopologies (`parts`) and stores get the names that they have in Redis. Return the
+    name in Redis of each subtopology, by its name in the topology, and the description to store. That description keeps
+    the subtopologies that only earlier versions had, without their operations.
+
+    Raises STREAMS_INVALID_TOPOLOGY if stored state would be lost or misread. `warn` is called for changes that are
+    allowed, but affect results.
     """
     if previous is None:
         return {}, current
@@ -96,8 +107,9 @@ def adopt(
     for part in current.parts:
         parts[part.name] = _merge_parts(previous_parts.get(part.name, part), part)
     sorted_parts = sorted(parts.values(), key=lambda part: part.name)
-    orders = previous.orders | current.orders
-    return stored_names, previous.model_copy(update={"parts": sorted_parts, "unused": unused, "orders": orders})
+    field_orders = previous.orders | current.orders
+    merged = previous.model_copy(update={"parts": sorted_parts, "unused": unused, "orders": field_orders})
+    return stored_names, merged
 
 
 def _merge_parts(old: SubtopologyDescription, new: SubtopologyDescription) -> SubtopologyDescription:
@@ -113,34 +125,41 @@ def _merge_parts(old: SubtopologyDescription, new: SubtopologyDescription) -> Su
 
 
 def _adopt_stores(previous: Application, current: Application, warn: Callable[[str], None]) -> list[StatefulNode]:
-    """Give the stores of `current` the names that they have in Redis. Return the old nodes that it does not use.
+    """Give the stores of `current` the names that they have in Redis.
 
-    Raises STREAMS_INVALID_TOPOLOGY if a store cannot continue, and calls `warn` for other changes.
+    Return the stores and internal topics of earlier topologies that `current` does not use any more. Raises
+    STREAMS_INVALID_TOPOLOGY if a store cannot continue, and calls `warn` for other changes.
     """
-    used = list_stateful_nodes(previous, current)
+    previous_nodes = list_stateful_nodes(previous, current)
     current_nodes = list_stateful_nodes(current, previous)
-    pairs = match_nodes(used, previous.unused, [node for node in current_nodes if node.kind != "topic"])
+    pairs = match_nodes(previous_nodes, previous.unused, [node for node in current_nodes if node.kind != "topic"])
     _check_rivals(current.id, current_nodes)
-    read_topics = {topic for part in previous.parts for topic in part.topics}
+    already_read_topics = {topic for part in previous.parts for topic in part.topics}
     matched_ids = {id(old) for old, _ in pairs}
-    unmatched = [node for node in used if id(node) not in matched_ids]
-    continued_names = {new.name for old, new in pairs if old in used}
-    for old, new in pairs:
+    unmatched = [node for node in previous_nodes if id(node) not in matched_ids]
+    continued_names = {new.name for old, new in pairs if old in previous_nodes}
+
+    for old, new in pairs:  # `old` is None, or a node of the previous topology or of a still earlier one
         _check_change(current.id, old, new, unmatched)
-        if old not in used and not continued_names.isdisjoint(new.rows):
+        was_in_previous = old in previous_nodes
+        # For an aggregate of a grouped table, `rows` names the stores that have the rows of this table.
+        groups_existing_rows = not continued_names.isdisjoint(new.rows)
+        if groups_existing_rows and not was_in_previous:
             rows = _join_names(new.rows)
             problem = f"{new.name!r} is new, and would subtract rows of {rows} that it has never added"
             alternative = "group a copy that begins empty, .to_stream().to_table(store=…), or "
             raise build_refusal(current.id, problem, alternative)
         if new.has_state:
-            had_state = old in used and old.has_state
-            _warn_about_change(old, new, warn, lacks_records=not had_state and not read_topics.isdisjoint(new.origins))
+            had_state = old is not None and was_in_previous and old.has_state
+            has_processed_input = not already_read_topics.isdisjoint(new.origins)
+            _warn_about_change(old, new, warn, lacks_records=has_processed_input and not had_state)
     _rename_stores(current, {node.name: node.stored_as for node in current_nodes if node.kind == "store"})
+
     taken = {(node.kind, node.stored_as) for node in current_nodes}
-    old_nodes = {(node.kind, node.stored_as): node for node in (*previous.unused, *used)}
+    old_nodes = {(node.kind, node.stored_as): node for node in (*previous.unused, *previous_nodes)}
     unused = [node for key, node in old_nodes.items() if key not in taken and (node.has_state or node.kind == "topic")]
     for node in unused:
-        if node.has_state and node in used:
+        if node.has_state and node in previous_nodes:
             warn(f"The store {node.name!r} is not used any more. Results that wait in it do not come out.")
     return unused
 
@@ -148,9 +167,10 @@ def _adopt_stores(previous: Application, current: Application, warn: Callable[[s
 def _check_change(
     application_id: str, old: StatefulNode | None, new: StatefulNode, unmatched: list[StatefulNode]
 ) -> None:
-    """Raise STREAMS_INVALID_TOPOLOGY if a rule refuses the change from `old` to `new`.
+    """Raise STREAMS_INVALID_TOPOLOGY if a rule refuses the change of a stateful node from `old` to `new`.
 
-    A node without an old one is refused if it may be one of the `unmatched` old nodes with a new name.
+    `old` is None if no stored node was matched with `new`. Then `new` is refused if it may be a renamed version of one
+    of the `unmatched` stored nodes, whose state would be lost.
     """
     if old is None:
         for candidate in unmatched:
@@ -162,7 +182,9 @@ def _check_change(
                 raise build_refusal(application_id, problem, alternative)
     elif rule := find_broken_rule(old, new):
         alternative = "undo this, or "
+        # A node cannot start empty if it needs all records of its topics, or is a join of tables (the kind "rows").
         if not new.is_whole and new.kind != "rows":
+            # Only tables and aggregates have "ttl" or "final". They are named with store=, other nodes with name=.
             argument = "store" if "ttl" in new.arguments or "final" in new.arguments else "name"
             alternative += f"let it begin anew with another {argument}=…, or "
         raise build_refusal(application_id, f"{new.name!r} has {rule.change.replace('`', '')}", alternative)
@@ -174,11 +196,11 @@ def _warn_about_change(
     """Call `warn` if a store lacks records that were processed before, has other functions, or has another name."""
     if lacks_records:
         warn(f"The store {new.name!r} goes on with the next record, and lacks those that were processed without it.")
-    elif old is not None and old.keys != new.keys:
+    elif old is not None and old.keys != new.keys:  # `keys` is a hash of the node's functions
         message = (
             f"The store {new.name!r} has another function for its keys, times or values. What it has stored stays."
         )
-        if new.rows:
+        if new.rows:  # it aggregates the rows of a grouped table
             message += " If it puts rows into other groups than before, totals are wrong. Fix: reset the app."
         warn(message)
     elif old is not None and old.name != new.name:
@@ -186,9 +208,10 @@ def _warn_about_change(
 
 
 def _rename_stores(application: Application, stored_names: dict[str, str]) -> None:
-    """Replace the names of all stores in a description by those in Redis.
+    """Replace the names of all stores in a description by their names in Redis.
 
-    `stored_names` has them for the first store of each operation. The others keep their suffix, such as "-left".
+    `stored_names` maps the name of each operation's first store in the topology (`operation.named`) to its name in
+    Redis. The names of an operation's further stores are that name with a suffix, such as "-left", which they keep.
     """
     for part in application.parts:
         stores: dict[str, StoredState] = {}
@@ -199,7 +222,7 @@ def _rename_stores(application: Application, stored_names: dict[str, str]) -> No
             for name, new_name in zip(operation.stores, new_names, strict=True):
                 stores[new_name] = part.stores[name]
             operation.stores = new_names
-            if operation.table:
+            if operation.table:  # the store that a join with a global table reads
                 operation.table = stored_names[operation.table]
         part.stores = stores
 
@@ -207,7 +230,8 @@ def _rename_stores(application: Application, stored_names: dict[str, str]) -> No
 def _check_rivals(application_id: str, nodes: list[StatefulNode]) -> None:
     """Raise STREAMS_INVALID_TOPOLOGY if generated names such as `count-1` may now belong to other state.
 
-    That is so if a node was added among others of its kind, or if one of several was removed.
+    The numbers can shift if an unnamed node is added among similar ones, or if one of several is removed. The `rivals`
+    of a node are then the names of all old nodes that it may have been.
     """
     unclear = [node for node in nodes if node.rivals]
     for node in unclear:
@@ -216,15 +240,15 @@ def _check_rivals(application_id: str, nodes: list[StatefulNode]) -> None:
             argument = "name" if has_no_store_argument else "store"
             problem = f"{node.name!r} is new, and it is unclear whether {node.rivals[0]!r} is the same as before"
             raise build_refusal(application_id, problem, f"name the new one with {argument}=…, or ")
-    if unclear:
+    if unclear:  # none of the names is new, so a node was removed
         problem = f"it is unclear which of {_join_names(unclear[0].rivals)} is left"
         raise build_refusal(application_id, problem, "first deploy a version that only gives them names, or ")
 
 
 def _check_field_orders(previous: Application, current: Application) -> None:
-    """Raise STREAMS_INVALID_TOPOLOGY if a field has moved in a class that is stored as a list.
+    """Raise STREAMS_INVALID_TOPOLOGY if a field has moved in a class that is stored as a list, like a named tuple.
 
-    Stored values would then get into other fields.
+    Stored values would then be read into the wrong fields. `orders` has the field names of each such class.
     """
     if not any(part.stores or part.internal for part in previous.parts):
         return
@@ -238,7 +262,10 @@ def _check_field_orders(previous: Application, current: Application) -> None:
 
 
 def check_partition(stored: Application, name: str, partition: int) -> None:
-    """Raise STREAMS_INVALID_TOPOLOGY if `partition` was added at run time, and the subtopology has state."""
+    """Raise STREAMS_INVALID_TOPOLOGY if `partition` was added at run time, and the subtopology `name` has state.
+
+    With more partitions, keys move to other tasks, which do not have their state.
+    """
     part = next(part for part in stored.parts if part.name == name)
     if partition >= part.partitions:
         _check_partitions(stored.id, part, part.model_copy(update={"partitions": partition + 1}))
@@ -250,9 +277,10 @@ def _keep_later_fields(new: D, old: D | None) -> D:
 
 
 def _find_stored_part_names(previous: Application, current: Application) -> dict[str, str]:
-    """Return the name in Redis for each subtopology: that of the previous one which read one of its topics, or its own.
+    """Return the name in Redis of each current subtopology, by its name in the topology.
 
-    Raises STREAMS_INVALID_TOPOLOGY if subtopologies were joined or separated.
+    A subtopology takes the name of the previous subtopology that read one of its topics. If there is none, it keeps its
+    own name. Raises STREAMS_INVALID_TOPOLOGY if subtopologies were joined or separated.
     """
     names: dict[str, str] = {}
     for part in current.parts:
@@ -282,9 +310,10 @@ def _check_partitions(application_id: str, old: SubtopologyDescription, new: Sub
 def _check_store(
     application_id: str, previous: Application, part: SubtopologyDescription, name: str, new: StoredState
 ) -> None:
-    """Raise STREAMS_INVALID_TOPOLOGY if what the store `name` has in Redis would mean something else now.
+    """Raise STREAMS_INVALID_TOPOLOGY if the data of the store `name` in Redis would mean something else now.
 
-    It may get further origins or lose some, as long as one stays.
+    `new` describes the store in the current topology, and `part` is its subtopology. The `origins` of a store are the
+    topics that its records come from. These may change, as long as at least one of them stays.
     """
     old_part = previous.part_of(name)
     if old_part is None:

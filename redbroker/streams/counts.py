@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 COMMITS = "", "commits"
+"""The key under which commits are counted. They belong to no operation, so that name is empty."""
 DROPPED = "late", "skipped", "dead"
+"""The events that mean that a record was dropped."""
 
 
 def read_dropped(stored: bytes | None) -> Counter[tuple[str, str]]:
@@ -29,11 +31,12 @@ def read_dropped(stored: bytes | None) -> Counter[tuple[str, str]]:
 
 
 class Counts:
-    """Counts by (name of the operation, what happened): see `State`. The tasks of a process share `total`.
+    """Counts the records of one task by (name of the operation, event). The tasks of a process share `total`.
 
-    A batch that fails and is processed again counts once. What can happen:
+    It follows the protocol `State`: counts are accepted or rolled back with their batch. So a batch that fails and is
+    processed again counts only once. The events are:
 
-    records   it has processed a record
+    records   the operation has processed a record
     late      a record was too late for one of its windows
     skipped   a record has no key, or no value, or it cannot be processed
     dead      a record cannot be processed, and is a dead letter now
@@ -42,14 +45,17 @@ class Counts:
     def __init__(self, total: Counter[tuple[str, str]] | None = None) -> None:
         self.total: Counter[tuple[str, str]] = Counter() if total is None else total
         self._batch_counts: Counter[tuple[str, str]] = Counter()
-        self._dropped: Counter[tuple[str, str]] = Counter()  # by all owners of the task
+        self._dropped: Counter[tuple[str, str]] = Counter()  # includes what earlier owners of the task have dropped
         self._task_key = b""
         self._has_unsaved_dropped = False
         self._warnings: dict[Hashable, tuple[str, tuple[object, ...]]] = {}  # of the batch
         self._log = RateLimitedLog(log)
 
     def begin(self, task_key: bytes, dropped: bytes | None) -> None:
-        """Continue with the counts of the last commit. `dropped` is that field of the Redis hash `task_key`."""
+        """Continue with the counts of dropped records that the task's last commit has stored.
+
+        `task_key` is the key of the task's hash in Redis, and `dropped` is the value of its field "dropped".
+        """
         self._task_key = task_key
         self._dropped = read_dropped(dropped)
 
@@ -58,9 +64,9 @@ class Counts:
         self._batch_counts[operation, event] += count
 
     def warn(self, category: Hashable, message: str, *arguments: object) -> None:
-        """Keep a warning until the batch has succeeded, and log it then.
+        """Keep a warning until the current batch has succeeded, and log it then.
 
-        A batch logs only the first of each category.
+        Only the first warning of each `category` in a batch is kept.
         """
         self._warnings.setdefault(category, (message, arguments))
 

@@ -17,11 +17,18 @@ from redbroker.base.errors import make_later_version_error
 PRIVATE = "private"
 """The kind of stores that only their operator understands."""
 RENAMED = "a store of another name"
-"""The operation of an entry for version 0.7. It cannot find such a store, and so refuses to start."""
+"""The `operation` of a placeholder for a store that has another name in Redis than in the topology.
+
+Version 0.7 cannot find such a store. The placeholder makes that version refuse to start.
+"""
 
 
 class Described(BaseModel):
-    """A part of a description. It keeps what a later version has added, see `redbroker/base/later_fields.py`."""
+    """The base class of the parts of an application's description.
+
+    It keeps unknown fields, so that what a later version of RedBroker has added is not lost when this version stores
+    the description again. See `redbroker/base/later_fields.py`.
+    """
 
     model_config = ConfigDict(extra="allow")
 
@@ -36,10 +43,10 @@ class Operation(Described):
                 the topic for late records
     table       the store that a global join reads
     stores      the names of its stores in Redis
-    named       what the application calls its first store
+    named       the name of its first store in the topology, which can differ from the name in Redis
     place       its position in the order in which the application declares its operations
     code        the version of Python, and a hash of its functions
-    arguments   those that `changes.py` compares
+    arguments   the arguments that `changes.py` compares between two versions of the topology
     """
 
     name: str
@@ -79,17 +86,21 @@ class StoredState(Described):
 
 
 class StatefulNode(Described):
-    """A stateful node: a store, an internal topic, or a join of tables. `stateful_nodes.py` finds it in other versions.
+    """A store, an internal topic, or a join of tables, described so that it can be found in another topology.
 
-    kind           `store`, `topic`, or `rows`: a join of tables
-    form           its subtopology, windows and encodings
-    is_whole       it is correct only with all records of its topics
+    `stateful_nodes.py` compares these descriptions to decide which stored state a changed app continues with.
+
+    kind           `store`, `topic`, or `rows` for a join of tables
+    stored_as      its name in Redis, which can differ from its `name` in the topology
+    form           how its state is laid out: its subtopology, windows and encodings
+    is_whole       whether it is correct only if it has seen all records of its topics, as a topic's table is
+    origins        the topics of the application that its records come from
     before, after  the operations that lead to it, and those that get its records
     ends           the topics and stores that its records reach; "" stands for all with generated names
     keys           a hash of its functions, and of those that make its keys and times
-    sides          the origins of each input, and a hash of its operations
-    rows           for an aggregate of a grouped table: the stores that have the rows
-    rivals         if it is unclear which one it was: their names
+    sides          for each input: its origins, and a hash of its operations
+    rows           for an aggregate of a grouped table: the stores that have the table's rows
+    rivals         the names of the old nodes that it may have been, if that is ambiguous
     """
 
     kind: str
@@ -160,11 +171,11 @@ class Application(Described):
 
     id          the `application_id`
     parts       its subtopologies
-    starts      where tasks without a position begin to read: the offsets of each partition, by topic. A reset sets them
-    tables      the topics that it reads only as tables: from their start, wherever a reset puts the others
+    starts      where tasks without a position begin to read: the offset of each partition, by topic. A reset sets them
+    tables      the topics that it reads only as tables. After a reset, these are always read from their start
     is_sorted   whether the process that started last sorts internal topics. Earlier versions remove this field
     unused      the stores and internal topics that only earlier topologies had
-    orders      the fields of classes that are stored as lists
+    orders      the field names, in order, of each class that is stored as a list, such as a named tuple
     """
 
     id: str = ""
@@ -183,7 +194,7 @@ class Application(Described):
         """Return the name that each store has in Redis, by its name in the topology."""
         stored_names = {}
         for operation in self.operations():
-            if operation.named:
+            if operation.named:  # the name of its first store in the topology; `stores` has the names in Redis
                 for stored_name in operation.stores:
                     suffix = stored_name.removeprefix(operation.stores[0])  # such as "-left"
                     stored_names[operation.named + suffix] = stored_name
@@ -192,8 +203,8 @@ class Application(Described):
     def stored(self) -> bytes:
         """Encode the description as JSON for Redis.
 
-        A store whose name in Redis is another one gets a second entry under its name in the topology. Version 0.7
-        cannot find such a store, and that entry makes it refuse to start.
+        A store can have another name in Redis than in the topology. Version 0.7 would not find its state. So the JSON
+        gets a placeholder entry under the store's name in the topology, which makes that version refuse to start.
         """
         copy = self.model_copy(deep=True)
         for name, stored_name in self.stored_as().items():
@@ -240,9 +251,10 @@ class Application(Described):
 
 
 def read_application(name: str, description_json: str | bytes) -> Application:
-    """Parse a stored description, without the entries that are only there to stop version 0.7.
+    """Parse the stored description of the application `name`.
 
-    Raises UNSUPPORTED_VERSION if only a later version can read it.
+    This removes the placeholders for renamed stores (`RENAMED`), which are only stored to keep version 0.7 from
+    starting. Raises UNSUPPORTED_VERSION if only a later version can read the description.
     """
     try:
         application = Application.model_validate_json(description_json)

@@ -23,7 +23,7 @@ class Failures:
     """Decides what happens to records that cannot be processed. This base class raises each error."""
 
     after_max_ms = 1 << 62
-    """A record fails if its time is further in the future."""
+    """A record fails if its time is more than this many ms in the future. The default means no limit."""
     continues = False
     """Whether the app continues after a failed record of one of its topics."""
 
@@ -37,7 +37,8 @@ class Failures:
     def may_repeat_effects(self, source: Source) -> bool:
         """Return whether a record may have had other effects before it reached the internal topic `source`.
 
-        Sending the original record again would then repeat these effects.
+        For example, an earlier operation may have counted it. If its dead letter were later sent to the original topic
+        again, these effects would be repeated.
         """
         return False
 
@@ -46,7 +47,7 @@ class Failures:
     ) -> DeadLetter | None:
         """Decide about a failed record: return its dead letter, return None to skip it, or raise to stop the app.
 
-        `origins` are the sources from which it can have come, and `name` is what messages call it. This base class
-        always raises `error`.
+        `origins` are the sources from which the record can have come, and `name` is what error messages call the
+        record. This base class always raises `error`.
         """
         raise error

@@ -16,17 +16,18 @@ PARTS_MAX = 1_000
 def compute_fingerprint(make_operator: Any) -> str:
     """Return the version of Python, and a hash of the application's functions that `make_operator` refers to.
 
-    `make_operator` creates the operator of a node, so these functions are among the variables of its closure. Their
-    names and line numbers do not count.
+    `make_operator` creates the operator of a node, so these functions are among the variables of its closure. The
+    search takes closures, partials and tuples apart, and hashes the bytecode, names and constants that it finds within
+    the application's functions. The names of these functions and their line numbers do not count.
 
     The hash is stored, and compared with that of later versions. It depends on the order of this breadth-first search.
     So RedBroker's own closures must keep how deeply they wrap the application's functions, and the alphabetical order
     of the variables that lead to these: Python sorts the cells of a closure by name.
     """
     hashed_values: list[object] = []
-    queue = [(make_operator, False)]
+    queue = [(make_operator, False)]  # each item, and whether it was found in a function of the application
     seen_function_ids = set[int]()
-    for item, is_user_code in queue:  # grows
+    for item, is_user_code in queue:  # the loop appends the parts of each item to the queue
         parts: list[Any] = []
         if isinstance(item, FunctionType) and id(item) not in seen_function_ids:
             seen_function_ids.add(id(item))
@@ -40,9 +41,10 @@ def compute_fingerprint(make_operator: Any) -> str:
             parts = [item.func, item.args, tuple(item.keywords.values())]
         elif isinstance(item, MethodType):
             parts = [item.__func__]
-        elif not is_user_code and hasattr(item, "initial"):  # an Aggregation
+        elif not is_user_code and hasattr(item, "initial"):  # an `Aggregation`, which holds the app's functions
             parts = [item.initial, item.update]
-        elif type(item) is tuple or (type(item) is list and not is_user_code):  # a list of the application may grow
+        elif type(item) is tuple or (type(item) is list and not is_user_code):
+            # Lists of the application are left out: they may grow at run time, which would change the hash.
             parts = list(item)
         elif isinstance(item, itemgetter | attrgetter) or (
             is_user_code and isinstance(item, str | int | float | bytes)

@@ -42,9 +42,11 @@ class App(Protocol):
 
 
 class Flow(Generic[K, V]):
-    """What streams and tables have in common: the node whose records they are, and how to store these.
+    """The base class of streams and tables: the records that come out of one node of the topology.
 
-    rekeyed   the key was changed, so equal keys may be in different partitions
+    node         the operation whose results these records are
+    key, value   the serdes with which their keys and values are stored
+    rekeyed      whether an operation has changed the keys, so that equal keys may be in different partitions
     """
 
     def __init__(self, app: App, node: Node, key: Serde = TEXT, value: Serde = JSON, rekeyed: bool = False) -> None:
@@ -70,12 +72,10 @@ class Flow(Generic[K, V]):
         topic: str | None = None,
         format: StoreFormat | None = None,
     ) -> Node:
-        """Add an operation to the topology that gets this flow's records, and those of `other_parents`.
+        """Add an operation to the topology that gets the records of this flow and of `other_parents`. Return its node.
 
-        Return its node.
-
-        Without `name`, it gets a generated one. `Node` describes the other arguments. Raises STREAMS_INVALID_TOPOLOGY
-        if the name or a store is taken.
+        Without `name`, it gets a generated one. `ports` names the method of the operator that gets the records of each
+        parent. `Node` describes the other arguments. Raises STREAMS_INVALID_TOPOLOGY if the name or a store is taken.
         """
         topology = self._app.topology
         label = name or topology.new_name(operation)
@@ -88,9 +88,11 @@ class Flow(Generic[K, V]):
     ) -> str:
         """Add a sink that sends all records to a new internal topic, and return the topic's name.
 
-        `partitions` is its number of partitions, or a node whose records must be in the same partitions, or None.
+        `partitions` is the topic's number of partitions, or a node with whose records the topic must be co-partitioned.
+        With None, the number is chosen when the app starts.
         """
-        topic = f"{self._app.application_id}-{label}"  # the start may choose another one: `Topology.move_topics`
+        # When the app starts, `Topology.move_topics` may replace this topic. So the sink reads `node.topic` only later.
+        topic = f"{self._app.application_id}-{label}"
         node: Node = self._add_node(
             "sink",
             lambda task: sink(task, str(node.topic), key, value, internal=True),
@@ -115,8 +117,8 @@ def add_source(
 ) -> Node:
     """Add a node that reads a topic to the app's topology, and return it.
 
-    Of records with equal timestamps, those of a topic that `is_table` come first. Raises STREAMS_INVALID_TOPOLOGY if
-    `timestamp` is not a function.
+    `is_table` says that the topic is read as a table. Its records are then processed before those of streams with the
+    same timestamp. Raises STREAMS_INVALID_TOPOLOGY if `timestamp` is not a function.
     """
     if timestamp is not None and not callable(timestamp):
         raise build_topology_error(f"timestamp={timestamp!r} is not a function. Fix: timestamp=lambda value: value[…]")
@@ -125,5 +127,6 @@ def add_source(
     app.topology.sources[topic] = source
     if internal:
         sink, _ = app.topology.internal[topic]
+        # These operations send changes of rows: `group_by` of a table, and the two halves of a foreign-key join.
         source.has_row_changes = sink.parents[0].operation in ("group_by", "refer", "answer")
     return node

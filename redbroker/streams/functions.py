@@ -23,9 +23,10 @@ POSITIONAL_KINDS = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIO
 
 
 def takes_key(function: Callable[..., Any], extra_arguments: int = 0) -> bool:
-    """Return whether a function takes key and value, and not only the value.
+    """Return whether an application's function takes key and value, and not only the value.
 
-    That is so if it requires two positional arguments before its `extra_arguments`, such as an aggregate.
+    `extra_arguments` is how many more arguments follow the value. For example, it is 1 for `update(value, aggregate)`
+    and `update(key, value, aggregate)`. Only required positional parameters count.
     """
     parameters = resolve_signature(function).parameters.values()
     positional = [parameter for parameter in parameters if parameter.kind in POSITIONAL_KINDS]
@@ -41,7 +42,7 @@ def adapt_to_key(
     If the function does not take the key, a wrapper drops it. Raises STREAMS_INVALID_TOPOLOGY if it is no function, has
     other parameters, or is of a kind that is not allowed:
 
-    allow_generator   it may be a generator. Otherwise, the generator would be its result, which is always true
+    allow_generator   it may be a generator function. Elsewhere, a generator object would be mistaken for its result
     allow_async       it may be async
     """
     if not callable(function):
@@ -63,7 +64,7 @@ def adapt_to_key(
             f"{name} has the wrong number of parameters. Fix: {argument_count}, or {argument_count + 1} to get the"
             " key, too"
         )
-    if extra_arguments == 1:  # faster than the next line
+    if extra_arguments == 1:  # a common case, which is faster without *arguments
         return lambda key, value, other: function(value, other)
     return lambda key, *arguments: function(*arguments)
 
@@ -74,7 +75,8 @@ def warn_if_return_missing(
     """Wrap `update(key, value, aggregate)`, so that a warning is logged if the application's `return` is missing.
 
     `update` calls the application's `function`, and returns the next aggregate. A `return` seems to be missing if the
-    result is None although the aggregate was changed. Checks end with the first result, or the first warning.
+    result is None although the aggregate was changed in place. The wrapper stops checking once a checked call has
+    returned something other than None, or has caused the warning.
     """
     is_checked = False
 
@@ -91,10 +93,10 @@ def warn_if_return_missing(
 
 
 def warn_if_changed(function: Callable[..., Any], key: Any, repr_before: str, value: Any) -> bool:
-    """Log a warning and return True if a function that returned None has changed its argument `value`.
+    """Log a warning and return True if a function that returned None has changed its argument `value` in place.
 
-    `repr_before` is the `repr` of the value before the call. None deletes a value, and can be the intention. But if the
-    argument is changed, `return` may be missing.
+    `repr_before` is the `repr` of the value before the call. A function may return None on purpose, to delete a value.
+    But if it has also changed the value, its author has probably forgotten the `return`.
     """
     if repr_before == repr(value):
         return False
@@ -136,7 +138,7 @@ def adapt_mapper_to_batch(function: Callable[..., Any]) -> Callable[[Records], l
     """Return a function that maps all values of a batch with an application's function.
 
     It warns if the function changes a value and returns None, because its `return` may be missing. Only the first
-    record of a batch is checked, and only until there is a result or a warning.
+    record of each batch is checked. The checks stop once such a call has returned a value, or has caused the warning.
     """
     call_for_batch = adapt_to_batch(function)
     is_checked = False
@@ -158,8 +160,8 @@ def adapt_mapper_to_batch(function: Callable[..., Any]) -> Callable[[Records], l
 def call_for_each_row(function: Callable[..., Any], *columns: Sequence[Any]) -> list[Any]:
     """Call a function of the application for each row of some columns, and return the results.
 
-    Raises ValueError if the function raises StopIteration, as `next` does: `map` would end without an error, and all
-    later rows would be missing.
+    Raises ValueError if the function raises StopIteration, for example in a call of `next`. `list(map(…))` takes that
+    exception for the end of the rows, so all later rows would be dropped silently.
     """
     results = list(map(function, *columns))
     if len(results) < len(columns[0]):
@@ -170,8 +172,8 @@ def call_for_each_row(function: Callable[..., Any], *columns: Sequence[Any]) -> 
 def copy_if_mutable(value: Any) -> Any:
     """Return a deep copy of a value, or the value itself if it cannot be changed.
 
-    A function may change a value before the next operation gets it. Kafka Streams passes each result on at once, but
-    here results wait for the others of their batch.
+    A result waits for the rest of its batch before the next operation gets it, whereas Kafka Streams passes it on at
+    once. Without a copy, the application's function could change the result meanwhile.
     """
     return value if type(value) in IMMUTABLE_TYPES else deepcopy(value)
 
@@ -180,8 +182,9 @@ def copy_if_mutable(value: Any) -> Any:
 def treat_cancel_as_failure() -> Iterator[None]:
     """Turn a CancelledError into a ValueError, unless the current asyncio task is really being cancelled.
 
-    A function of the application can raise it, for example because it awaits a cancelled task. Then its record must
-    fail. Otherwise asyncio would take this for the end of the stream task, and nothing would report it.
+    A function of the application can raise CancelledError, for example because it awaits a cancelled task. The record
+    that it was processing must then fail like after any other error. Otherwise asyncio would treat the stream task as
+    cancelled, and it would end without any report.
     """
     try:
         yield

@@ -72,7 +72,8 @@ class GlobalRows(RowLookup):
         if not self._is_complete:
             await self._wait_until_complete()
             self._is_complete = True
-        return await self._query.get_each(call_for_each_row(self._on, records.keys, records.values))
+        row_keys = call_for_each_row(self._on, records.keys, records.values)
+        return await self._query.get_each(row_keys)
 
     async def _wait_until_complete(self) -> None:
         """Wait until the table's tasks have processed all that its topic has now. Logs a warning every `WARN_S`."""
@@ -110,4 +111,8 @@ class GlobalRows(RowLookup):
 
     async def _load_task_offset(self, task: TaskKeys) -> int:
         """Return the offset up to which a task of the table has committed; 0 before its first commit."""
-        return int(await self._stores.call(task.task, "HGET", task.task, f"in {self._table.topic}") or 0)
+        task_hash = task.task
+        offset_field = f"in {self._table.topic}"
+        # The first argument of `call` only selects the Redis server. The command follows it.
+        offset = await self._stores.call(task_hash, "HGET", task_hash, offset_field)
+        return int(offset or 0)

@@ -31,19 +31,24 @@ class JoinWindow(NamedTuple):
 
     @property
     def kept_ms(self) -> int:
-        """How long a record can have a partner, by the time of its own side."""
+        """How long a stored record can still get a partner, measured in the stream time of its own side."""
         return self.before_ms + self.after_ms + self.grace_ms
 
     @property
     def storage_window_ms(self) -> int:
-        """The span of time whose records are stored together. Each record looks into at most two such windows."""
+        """The length of the time buckets in which the join stores its records.
+
+        A bucket is at least as long as the join window, so the partners of a record are in at most two buckets. The
+        other two lower bounds keep the number of buckets small: about 100 cover `kept_ms`.
+        """
         return max(self.before_ms + self.after_ms, self.kept_ms // 100, WINDOWS_MIN_MS)
 
 
 def build_join_window(within: Span | None, before: Span | None, after: Span | None, grace: Span | None) -> JoinWindow:
     """Convert the durations of `join` to a window. Raises STREAMS_INVALID_TOPOLOGY if they are missing or wrong."""
     within_ms = None if within is None else parse_duration_ms("within", within)
-    no_minimum = -(1 << 62)  # one of them can be negative: partners come only later, or only earlier
+    # `before` or `after` can be negative. Then partners are only later, or only earlier, than the record.
+    no_minimum = -(1 << 62)
     before_ms = within_ms if before is None else parse_duration_ms("before", before, min_ms=no_minimum)
     after_ms = within_ms if after is None else parse_duration_ms("after", after, min_ms=no_minimum)
     if before_ms is None or after_ms is None:

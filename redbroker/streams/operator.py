@@ -27,19 +27,25 @@ class Operator:
 
     @property
     def next_due_ms(self) -> float:
-        """The earliest stream time at which `advance` may have work. -infinity means before the next record."""
+        """The earliest stream time at which `advance` may have work.
+
+        Infinity means that nothing is due. Minus infinity means that `advance` must run before the next record.
+        """
         return math.inf
 
     @property
     def next_due_clock_ms(self) -> float:
-        """The earliest time of the clock at which `advance` may have work.
+        """The earliest wall-clock time at which `advance` may have work; infinite if no work depends on the clock.
 
-        It is compared with the task's `clock_ms`.
+        It is compared with the task's `clock_ms`, and not with the stream time.
         """
         return math.inf
 
     async def advance(self, now_ms: int) -> bool:
-        """Do what is due at this stream time. Returns True if there is more: it follows after a commit."""
+        """Do the work that is due at the stream time `now_ms`, such as closing windows or firing timers.
+
+        Return True if some of it is left. The task then commits, and calls this again.
+        """
         return False
 
     async def forward(self, records: Records) -> None:

@@ -42,18 +42,20 @@ KINDS = ("values", "states", "windows", "key-windows")
 
 
 class StoreLocation(NamedTuple):
-    """Where a store is, and how to read it.
+    """Where a store is in Redis, and how to decode it. `tasks` has the Redis keys of each partition's task.
 
-    kind   values        one value per key, after its time
-           states        one value per key, without a time
-           windows       a hash for each window, see window_store.py
-           key-windows   all windows of a key in one value, see key_window.py
+    `kind` says how the store is laid out:
+
+    values        one value per key, with its timestamp as a prefix
+    states        one value per key, without a timestamp
+    windows       a hash for each window, see window_store.py
+    key-windows   all windows of a key in one value, see key_window.py
     """
 
     kind: str
     key: Serde
     value: Serde
-    get_window_end: Callable[[int], int]  # by its start, for the kind `windows`
+    get_window_end: Callable[[int], int]  # returns a window's end for its start; only for the kind `windows`
     tasks: list[TaskKeys]
 
     @property
@@ -62,15 +64,16 @@ class StoreLocation(NamedTuple):
         return "windows" in self.kind
 
     def decode(self, stored: bytes) -> Any:
-        """Decode the stored value of a field, without the time before it."""
+        """Decode a stored value, and skip its timestamp prefix. Only the kind `states` has no such prefix."""
         return self.value.decode(stored if self.kind == "states" else stored[TIME.size :])
 
 
 class Stores:
-    """The stores of one application, as its last process has described them.
+    """Finds the stores of one application, by the description that the process that started last has stored.
 
-    `topology`: that of this process. Queries of its stores return the declared types, others text, JSON or bytes.
-    `reads`: for a task, which reads again if Redis is unreachable.
+    topology   the topology of this process. Stores that it declares are decoded with their declared types, and all
+               others as text, JSON or bytes
+    reads      a stream task passes this, so that its reads are retried while Redis is unreachable
     """
 
     def __init__(
@@ -107,9 +110,11 @@ class Stores:
         store = part.stores[stored_name]
         if store.kind not in KINDS or not {store.key, store.value} <= self._serdes.keys():
             raise make_later_version_error(f"The store {name!r} has an unknown form")
+        # Only the first store of a node can be queried, and `node.format` describes that one.
         declared_format = next((node.format for node in self._topology.nodes if name in node.stores[:1]), None)
         key = declared_format.key if declared_format else self._serdes[store.key]
         value = declared_format.value if declared_format else self._serdes[store.value]
+        # Other kinds never call `get_window_end`, so `int` is only a placeholder.
         get_window_end = make_window_end_function(store.window) if store.kind == "windows" else int
         tasks = [
             TaskKeys(self._prefix, self._application_id, part.name, partition, stored_names)
@@ -179,7 +184,8 @@ class Query:
                     f"The store {self._store!r} has windows. Its keys are windows, too: WindowedKey(key, start_ms,"
                     " end_ms). Fix: use windows(key)."
                 )
-            return (await self._read_windows(location, key.key, key.start_ms, key.start_ms)).get(key)
+            windows = await self._read_windows(location, key.key, first_ms=key.start_ms, last_ms=key.start_ms)
+            return windows.get(key)
         field = location.key.encode(key) or b""
         stored = (await self._read_fields(location, [field])).get(field)
         return None if stored is None else location.decode(stored)
@@ -203,13 +209,11 @@ class Query:
     async def get_each(self, keys: Sequence[Any]) -> list[Any]:
         """Return a list with the value of each key, in their order; None for a missing key.
 
-        It is for stores without windows.
-
-        A key that is there twice gets two separate objects. Raises a KafkaError with RESOURCE_NOT_FOUND if the
-        application has no such store.
+        The store must have no windows. A key that occurs twice in `keys` gets two separately decoded values. Raises a
+        KafkaError with RESOURCE_NOT_FOUND if the application has no such store.
         """
         location = await self._stores.find(self._store)
-        fields = [None if key is None else location.key.encode(key) or b"" for key in keys]
+        fields = [None if key is None else (location.key.encode(key) or b"") for key in keys]
         stored = await self._read_fields(location, [field for field in fields if field is not None])
         values = [None if field is None else stored.get(field) for field in fields]
         return [None if value is None else location.decode(value) for value in values]
@@ -239,12 +243,12 @@ class Query:
         """
         location = await self._stores.find(self._store)
         for task in location.tasks:
-            if location.kind == "windows":
+            if location.kind == "windows":  # one hash per window, with a field per key
                 for start_ms in await self._load_window_starts(task, first_ms=0, last_ms=END_OF_TIME_MS):
                     async for field, stored in self._scan(task.window(self._store, start_ms)):
                         key = WindowedKey(location.key.decode(field), start_ms, location.get_window_end(start_ms))
                         yield key, location.decode(stored)
-            elif location.kind == "key-windows":
+            elif location.kind == "key-windows":  # one hash, whose values each have all windows of a key
                 async for field, stored in self._scan(task.store(self._store)):
                     key = location.key.decode(field)
                     for window in decode_windows(stored):
@@ -266,9 +270,10 @@ class Query:
                 return
 
     async def _read_fields(self, location: StoreLocation, fields: Iterable[bytes]) -> dict[bytes, bytes]:
-        """Return the stored values of those fields that exist.
+        """Return the stored value of each of these hash fields (encoded keys) that exists in the store.
 
-        Each is read in the partition that its key belongs to. What is missing there is searched in all others.
+        Each field is first read in the partition that Kafka's partitioner selects. Fields that are missing there are
+        searched in all other partitions, because producers may choose partitions as they like.
         """
         partition_count = len(location.tasks)
         fields_by_partition: list[list[bytes]] = [[] for _ in location.tasks]
@@ -308,13 +313,14 @@ class Query:
         """
         field = location.key.encode(key) or b""
         decode = location.value.decode
-        if location.kind == "key-windows":
+        if location.kind == "key-windows":  # one stored value has all windows of the key
             stored = (await self._read_fields(location, [field])).get(field)
             return {
                 WindowedKey(key, window.start_ms, window.end_ms): decode(window.data)
                 for window in decode_windows(stored)
                 if first_ms <= window.start_ms <= last_ms
             }
+        # Otherwise each window is a hash of its own, with a field per key.
         expected_task = location.tasks[choose_partition(get_partitioning_bytes(field), len(location.tasks))]
         values = await self._read_task_windows(expected_task, field, first_ms, last_ms)
         if not values:
@@ -328,7 +334,10 @@ class Query:
         }
 
     async def _read_task_windows(self, task: TaskKeys, field: bytes, first_ms: int, last_ms: int) -> dict[int, bytes]:
-        """Return a field's encoded value in each window of one task that starts between two times, by start."""
+        """Return the encoded values of one key (`field`) in the windows of one task, by the start of the window.
+
+        Only windows that start from `first_ms` to `last_ms` are read. The values lose their timestamp prefix.
+        """
         values: dict[int, bytes] = {}
         for starts in split_into_chunks(await self._load_window_starts(task, first_ms, last_ms), PAGE_KEYS):
             redis_keys = [task.window(self._store, start_ms) for start_ms in starts]
@@ -341,11 +350,16 @@ class Query:
         return values
 
     async def _load_window_starts(self, task: TaskKeys, first_ms: int, last_ms: int) -> list[int]:
-        """Return the starts of a task's time windows between two times. A single time is returned without a request."""
+        """Return the starts of a task's time windows, from `first_ms` to `last_ms`.
+
+        The store has a timer for each window: a member of a sorted set, whose name is the window's start. If both times
+        are equal, that time is returned without a request, whether or not such a window exists.
+        """
         if first_ms == last_ms:
             return [first_ms]
         timers_key = task.timers(self._store)
         reply = await self._stores.call(
             timers_key, "ZRANGEBYSCORE", timers_key, "-inf", "+inf", "WITHSCORES", "LIMIT", 0, WINDOWS_MAX
         )
-        return [start_ms for start_ms in map(int, reply[::2]) if first_ms <= start_ms <= last_ms]
+        members = reply[::2]  # members and scores alternate
+        return [start_ms for start_ms in map(int, members) if first_ms <= start_ms <= last_ms]

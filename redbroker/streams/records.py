@@ -68,7 +68,7 @@ class Records(NamedTuple):
 
     def split_into_single(self) -> Iterator[Records]:
         """Yield a batch of one record for each record."""
-        columns = self[:-1] if self.old is None else self
+        columns = self[:-1] if self.old is None else self  # `old` is the last column, and None cannot be zipped
         for row in zip(*columns, strict=True):
             yield Records(*([item] for item in row))
 

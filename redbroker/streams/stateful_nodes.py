@@ -25,10 +25,10 @@ UNKNOWN_HASH = ""
 
 
 class Likeness(NamedTuple):
-    """A sign that two nodes are the same one.
+    """A criterion for deciding that a node of the old topology and one of the new topology are the same node.
 
-    get_sign   returns what must be equal in both. A false value means that the node has no such sign
-    is_weak    it is not enough for a store that the application has named
+    get_sign   returns what must be equal in both nodes. A false value means that the criterion cannot judge the node
+    is_weak    whether the criterion is too weak for a store that the application has named
     """
 
     get_sign: Callable[[StatefulNode], object]
@@ -36,11 +36,11 @@ class Likeness(NamedTuple):
 
 
 LIKENESSES = (
-    Likeness(lambda node: (node.before, node.ends)),
-    Likeness(lambda node: any(node.ends) and node.ends, is_weak=True),
-    Likeness(lambda node: node.before),
-    Likeness(lambda node: [node.keys]),
-    Likeness(lambda node: True, is_weak=True),
+    Likeness(lambda node: (node.before, node.ends)),  # the same operations before it, and the same destinations
+    Likeness(lambda node: any(node.ends) and node.ends, is_weak=True),  # the same destinations, if one is named
+    Likeness(lambda node: node.before),  # the same operations before it
+    Likeness(lambda node: [node.keys]),  # the same functions. In a list, even `UNKNOWN_HASH` is a true value
+    Likeness(lambda node: True, is_weak=True),  # only what all criteria need: see `_group_by_likeness`
 )
 """The best sign comes first."""
 
@@ -65,7 +65,9 @@ def list_stateful_nodes(app: Application, other: Application) -> list[StatefulNo
             is_topic = graph.is_internal_sink(operation)
             if is_topic or operation.stores or operation.operation in ("join", "table_lookup"):
                 node = graph.describe_node(operation, part)
-                tie_breaker = (len(node.name), node.name) if is_topic else ()  # for descriptions without `place`
+                # `place` is the position in the declaration, which old descriptions lack. Their topics are sorted by
+                # name instead, shorter names first, so that `repartition-9` comes before `repartition-10`.
+                tie_breaker = (len(node.name), node.name) if is_topic else ()
                 sortable.append(((operation.place, tie_breaker), node))
     sortable.sort(key=lambda pair: pair[0])
     return [node for _, node in sortable]
@@ -91,6 +93,7 @@ class _Graph:
         for name in self._operations:
             self._children[name] = [child for child in self._operations if name in self._parents[child]]
         all_operations = [*self._operations.values(), *other.operations()]
+        # `code` is "<version of Python> <hash of bytecode>". Hashes of different versions cannot be compared.
         python_versions = {operation.code.partition(" ")[0] for operation in all_operations}
         self._compares_code = len(python_versions) == 1
 
@@ -164,9 +167,13 @@ class _Graph:
         return self._find_origins(parent), _hash_steps(steps)
 
     def _collect(self, name: str, edges: Mapping[str, list[str]]) -> list[Operation]:
-        """Return an operation and all that `edges` lead to from it, without the two ends of internal topics."""
+        """Return the operation `name` and all that `edges` lead to from it, directly or indirectly.
+
+        `edges` has the parents or the children of each operation. The search passes through internal topics, but their
+        sinks and sources are left out of the result.
+        """
         names = [name]
-        for current in names:  # grows
+        for current in names:  # the loop appends to the list
             names += [neighbour for neighbour in edges[current] if neighbour not in names]
         operations = [self._operations[reached] for reached in names]
         return [operation for operation in operations if operation.topic not in self._internal_topics]
@@ -190,7 +197,11 @@ class _Graph:
         return sorted(str(operation.topic) for operation in upstream if not operation.parents)
 
     def _find_grouped_stores(self, source: Operation) -> list[str]:
-        """Return the stores that have the rows of a grouped table, if `source` reads its changes. Otherwise none."""
+        """Return the stores that have the rows of a grouped table, if `source` reads the changes of that table.
+
+        `Table.group_by` sends these changes through an internal topic. The result is the nearest stores upstream of
+        that `group_by`. It is empty if `source` does not read such a topic.
+        """
         if source.topic not in self._sinks:
             return []
         sink = self._sinks[source.topic]
@@ -210,7 +221,10 @@ def _hash_steps(steps: list[str]) -> str:
 
 
 def list_destinations(operations: Iterable[Operation]) -> list[str]:
-    """Return the topics and stores that these operations write, sorted. All with generated names count as one: ""."""
+    """Return the names of the topics and stores that these operations write, sorted.
+
+    Generated names such as `count-1` can shift between versions, so they are all replaced by one empty string.
+    """
     names = set()
     for operation in operations:
         if operation.operation == "sink":
@@ -226,8 +240,13 @@ def list_destinations(operations: Iterable[Operation]) -> list[str]:
 
 
 def has_other_records(old: StatefulNode, new: StatefulNode) -> bool:
-    """Return whether an internal topic has another purpose: another sender, or other records for other destinations."""
-    feeds_numbered_node = "" in old.ends  # see `list_destinations`
+    """Return whether an internal topic gets other records in the `new` topology than in the `old` one.
+
+    That is so if another kind of operation writes it. It is also so if the operations upstream have changed, and the
+    topic no longer feeds any of its old destinations (`ends`: topics and stores).
+    """
+    feeds_numbered_node = "" in old.ends  # "" stands for the destinations with generated names, such as `count-1`
+    # `keys` is a hash of only the functions that make keys and times. `before` lists all operations upstream.
     is_changed = old.keys != new.keys if feeds_numbered_node else old.before != new.before
     return old.operation != new.operation or (is_changed and set(old.ends).isdisjoint(new.ends))
 
@@ -237,9 +256,11 @@ def match_nodes(
 ) -> list[tuple[StatefulNode | None, StatefulNode]]:
     """Return (old node or None, node) for each node of the `current` topology, and set its `stored_as` and `rivals`.
 
-    `used` are the nodes of the previous topology, and `unused` those that only earlier ones had. Given names decide
-    first, then the operations around a node, and last generated names. `stored_as` is a node's name in Redis, and its
-    `rivals` are the old nodes that it may have been, if that is ambiguous.
+    `used` are the nodes of the previous topology, and `unused` those that only earlier ones had. Nodes are matched
+    first by the names that the application has given them, then by the operations around them, and last by generated
+    names such as `count-1`.
+
+    `stored_as` is a node's name in Redis. Its `rivals` are the old nodes that it may have been, if that is ambiguous.
     """
     matches = _Matches(current)
     matches.match_by_name([*used, *unused], fits=lambda old, new: not is_numbered(new))
@@ -267,7 +288,10 @@ def _may_have_same_keys(old: StatefulNode, new: StatefulNode) -> bool:
 
 
 class _Matches:
-    """Which old node each node of the current topology is. Nodes can be equal, so they are known by their `id`."""
+    """Records which old node each node of the current topology continues.
+
+    Two different nodes can compare equal, so nodes are identified by `id()`.
+    """
 
     def __init__(self, current: list[StatefulNode]) -> None:
         self._current = current
@@ -310,9 +334,9 @@ class _Matches:
 
 
 def _group_by_likeness(nodes: list[StatefulNode], likeness: Likeness) -> dict[str, list[StatefulNode]]:
-    """Group nodes by kind, operation, form, origins and one sign.
+    """Group the nodes that look alike: by kind, operation, state layout, origin topics, and the criterion `likeness`.
 
-    Nodes for which the sign does not count are omitted.
+    A node is omitted if the criterion cannot judge it, or if the criterion is weak and the node is a named store.
     """
     groups: defaultdict[str, list[StatefulNode]] = defaultdict(list)
     for node in nodes:
@@ -324,7 +348,11 @@ def _group_by_likeness(nodes: list[StatefulNode], likeness: Likeness) -> dict[st
 
 
 def _assign_stored_names(pairs: list[tuple[StatefulNode | None, StatefulNode]], taken: set[tuple[str, str]]) -> None:
-    """Set `stored_as` of each current node: to that of its old node, or to a name whose (kind, name) is not `taken`."""
+    """Set `stored_as`, the name in Redis, of the new node in each (old, new) pair.
+
+    A node that continues an old one takes over its name. Any other node keeps its own name, with a number appended if
+    its (kind, name) is in `taken`. The assigned names are added to `taken`.
+    """
     for old, new in pairs:
         if old is not None:
             new.stored_as = old.stored_as
@@ -338,10 +366,14 @@ def _assign_stored_names(pairs: list[tuple[StatefulNode | None, StatefulNode]], 
 
 
 def may_be_renamed(old: StatefulNode, new: StatefulNode) -> bool:
-    """Return whether `old`, a store with a generated name, may have been named `new`, together with other changes."""
+    """Return whether `new` may be the store `old`, which the application has both named and changed otherwise.
+
+    For that, `old` must have had a generated name such as `count-1`, and `new` must be able to use its state.
+    """
     old_key_steps = [step for step in old.before if step.startswith(KEY_MAKING_OPERATIONS)]
     new_key_steps = [step for step in new.before if step.startswith(KEY_MAKING_OPERATIONS)]
-    is_alike = old.operation == new.operation and old.form[1:] == new.form[1:] and old_key_steps == new_key_steps
+    has_same_layout = old.form[1:] == new.form[1:]  # windows and encodings; the first item is the subtopology
+    is_alike = old.operation == new.operation and has_same_layout and old_key_steps == new_key_steps
     has_got_name = is_numbered(old) and not is_numbered(new)
     return is_alike and old.has_state and has_got_name and find_broken_rule(old, new) is None
 
@@ -349,22 +381,28 @@ def may_be_renamed(old: StatefulNode, new: StatefulNode) -> bool:
 def _continues_state(old: StatefulNode, new: StatefulNode) -> bool:
     """Return whether `new` continues with what `old`, which looks alike, has stored.
 
-    A store that gets another given name begins anew, unless it is correct only with all records of its topics.
+    If the application replaces a store's name by another one of its own choice, the store starts empty. The exception
+    is a store that is correct only with all records of its topics (`is_whole`), such as a topic's table.
     """
-    if new.kind != "store":
-        return new.kind == "rows" or not has_other_records(old, new)
+    if new.kind == "rows":  # a join of tables, which has no store of its own
+        return True
+    if new.kind != "store":  # an internal topic
+        return not has_other_records(old, new)
     if is_numbered(old) and is_numbered(new):
         return True
-    return (is_numbered(old) or is_numbered(new) or new.is_whole) and find_broken_rule(old, new) is None
+    may_continue = is_numbered(old) or is_numbered(new) or new.is_whole
+    return may_continue and find_broken_rule(old, new) is None
 
 
 def _find_rivals(new: StatefulNode, old_nodes: list[StatefulNode], current_nodes: list[StatefulNode]) -> list[str]:
     """Return the names of the old nodes that `new` may have been, if generated names can have shifted.
 
-    That is so if `new` has a generated name, and there are now more or fewer such nodes like it with state.
+    For example, `count-2` becomes `count-1` if the count before it is removed. A shift is possible if `new` has a
+    generated name, and the number of similar unnamed nodes that have or feed state has changed.
     """
 
     def is_rival(node: StatefulNode) -> bool:
+        # The first item of `form` is the subtopology. In `ends`, "" stands for the stores with generated names.
         is_alike = (node.kind, node.operation, node.form[:1]) == (new.kind, new.operation, new.form[:1])
         leads_to_state = node.has_state or (node.kind == "topic" and "" in node.ends)
         shares_origin = not set(node.origins).isdisjoint(new.origins)

@@ -129,21 +129,22 @@ class Stream(Flow[K, V]):
         map_batch = adapt_to_batch(function, allow_generator=True)
 
         def expand(records: Records) -> Records:
-            # A generator may change what it has yielded, so its items are copied.
+            # `values` has a list of results for each record. A generator may change an object after it has yielded
+            # it, so its items are copied.
             values = [
                 list(map(copy_if_mutable, items) if isgenerator(items) else items) for items in map_batch(records)
             ]
             sizes = list(map(len, values))
 
-            def repeated(column: Any) -> list[Any]:
+            def repeat_per_result(column: Any) -> list[Any]:
                 return list(chain.from_iterable(map(repeat, column, sizes)))
 
             return Records(
-                repeated(records.keys),
+                repeat_per_result(records.keys),
                 list(chain.from_iterable(values)),
-                repeated(records.times_ms),
-                repeated(records.headers),
-                repeated(records.now_ms),
+                repeat_per_result(records.times_ms),
+                repeat_per_result(records.headers),
+                repeat_per_result(records.now_ms),
             )
 
         return self._transform("flat_map", expand, name=name, value=self._types.register_value_functions(function))
@@ -211,6 +212,7 @@ class Stream(Flow[K, V]):
         tests = [adapt_to_batch(predicate) for predicate in predicates]
         node = self._add_node("branch", lambda task: Branch(tests), name=None)
         split = Stream(self._app, node, self._key, self._value, self._rekeyed)
+        # Each branch is a child node that only forwards. The extra one gets the records that match no predicate.
         return [split._transform("branch", lambda records: records, name=None) for _ in range(len(tests) + 1)]
 
     @overload
@@ -239,6 +241,7 @@ class Stream(Flow[K, V]):
             ports=("process",) * (1 + len(others)),
         )
         rekeyed = self._rekeyed or any(other._rekeyed for other in others)
+        # The other streams may have values of other types, which a JSON serde must then be able to store, too.
         value = self._types.make_merged_serde(self._value) if detect_encoding(self._value) == "json" else self._value
         return Stream(self._app, node, self._key, value, rekeyed)
 
@@ -332,9 +335,7 @@ class Stream(Flow[K, V]):
         return Grouped(stream._app, stream._node, stream._key, stream._value)
 
     def repartition(self, *, partitions: int | None = None, name: str | None = None) -> Stream[K, V]:
-        """Send all records through an internal topic, so that equal keys are in the same partition.
-
-        Return them as a stream.
+        """Return a stream of the same records, sent through an internal topic so that equal keys share a partition.
 
         partitions   how many the topic gets when it is created. Default: as many as the topics that it is joined with,
                      or as the largest topic that its records come from
@@ -504,6 +505,7 @@ class Stream(Flow[K, V]):
                 how=how,
             )
 
+        # `ports` names the operator's method for each parent. A self-join has one parent, which feeds both sides.
         node = left._add_node(
             "join",
             make_operator,
@@ -524,11 +526,10 @@ class Stream(Flow[K, V]):
     def _join_table(
         self, table: Table[Any, Any], joiner: Joiner, how: How, grace_ms: int | None, name: str | None
     ) -> Stream[K, Any]:
-        """Add a lookup in a table to the topology, and return its results.
+        """Add an operation that joins each record with the table's row for its key, and return the stream of results.
 
-        With `grace_ms`, records wait so long before it.
-
-        Raises STREAMS_INVALID_TOPOLOGY if there is a grace, and the table has no history.
+        With `grace_ms`, each record waits that long before the lookup, so that late changes of the table still count.
+        This needs a table with `history`; otherwise it raises STREAMS_INVALID_TOPOLOGY.
         """
         stream = self.repartition() if self._rekeyed else self
         rows = table.readable()
@@ -547,10 +548,10 @@ class Stream(Flow[K, V]):
             lambda task: make(task, rows=rows.view(task), joiner=task.left_out.wrap_joiner(label, joiner)),
             name=label,
             other_parents=(rows._node,),
-            ports=("process", "ignore"),
+            ports=("process", "ignore"),  # the stream's records are processed; the table's changes cause no results
             stores=() if grace_ms is None else (label,),
         )
-        node.is_timed = grace_ms is not None
+        node.is_timed = grace_ms is not None  # a lookup that is due must run before later records are processed
         node.arguments = {"types": [detect_encoding(self._key), detect_encoding(self._value)]}
         return Stream(self._app, node, stream._key, self._types.value)
 
@@ -739,6 +740,7 @@ class Grouped(Flow[K, V]):
         key = self._key
         call = adapt_to_key(function, extra_arguments=1)
         value = self._types.register_value_functions(function, on_timer)
+        # `value` is a special serde if `on_timer` is annotated to return an enum or a UUID. Then state uses it, too.
         state = self._types.state if value is self._types.value else value
         node = self._add_node(
             "process",

@@ -39,12 +39,14 @@ INTERNAL_HEADERS = frozenset((STREAM_TIME_HEADER, *MARKS))
 
 
 class Limit(NamedTuple):
-    """How far the tasks upstream were at one moment.
+    """How far the tasks upstream, which send to this task's internal topics, were at one moment.
 
-    slowest_ms   the stream time of the slowest of those that have more to process; infinite if there is none
-    fastest_ms   that of the fastest one. The task behind them may have got none of its records
-    ends         up to where internal topics had records then
-    latest_ms    the latest time of a record that the task had read before
+    It limits how far this task may move its stream time.
+
+    slowest_ms   the stream time of the slowest task upstream that has more to process; infinite if there is none
+    fastest_ms   the stream time of the fastest task upstream. This task may have got none of that task's records
+    ends         the end offset of each internal topic at that moment, in this task's partition
+    latest_ms    the latest time of a record that this task had read before that moment; -1 if there is none
     """
 
     slowest_ms: float
@@ -56,17 +58,20 @@ class Limit(NamedTuple):
 class StreamTime:
     """The stream time of one task, in ms; -1 before its first record.
 
-    now_ms     everything that is due up to this time is done. It never goes back
+    Tasks upstream are those that send to the internal topics that this task reads.
+
+    now_ms     all timers and windows that are due up to this time are done. It never goes back
     seen_ms    the largest time of a record, of this task or of one upstream
-    limit_ms   all records before this time have arrived, as far as the tasks upstream know. Infinite without them
-    held_ms    the earliest own time of the records that wait behind a later one. Nothing after it is due before them
-    causes     for messages: by time, what has moved the stream time of this task, or of those upstream, there
+    limit_ms   all records before this time have arrived, as far as the tasks upstream know. Infinite without such tasks
+    held_ms    the earliest time among the records that are read, but must wait behind a record with a later time, to
+               keep the order of their sender. Nothing after this time is due until they are processed
+    causes     for messages: what has moved the stream time (here or upstream) to a time, by that time
     """
 
     def __init__(self, fields: Mapping[str, bytes], *, internal: bool) -> None:
-        """Continue with the `fields` of the stored task (see keys.py).
+        """Continue with the times in `fields`, the task's hash in Redis (see keys.py).
 
-        `internal` says that it waits for tasks upstream.
+        `internal` says that the task reads internal topics whose senders limit its stream time.
         """
         self.now_ms = int(fields.get("time", -1))
         self.seen_ms = int(fields.get("seen", -1))
@@ -84,9 +89,9 @@ class StreamTime:
 
         The records are kept, so that `describe_cause` can name the one that has moved the time.
         """
-        if self.seen_ms not in self.causes:
+        if self.seen_ms not in self.causes:  # save the cause of the current time before `_last_batch` is replaced
             self.causes = {self.seen_ms: self.describe_cause(self.seen_ms)}
-        stream_times_ms = list(accumulate(times_ms, max, initial=self.seen_ms))[1:]
+        stream_times_ms = list(accumulate(times_ms, max, initial=self.seen_ms))[1:]  # the running maximum
         self.seen_ms = stream_times_ms[-1]
         self._last_batch = (times_ms, records)
         return stream_times_ms
@@ -105,25 +110,26 @@ class StreamTime:
     def observe_internal_records(self, times_ms: Sequence[int], headers: Sequence[Headers]) -> list[int]:
         """Move `seen_ms` over records of an internal topic, and return the stream time at each of them.
 
-        That is the stream time of the task that first read the record. But this task may have been at its end, and so
-        did not hold back ours. Then what is done here counts, also before earlier records of the same batch: a window
-        that has closed stays closed.
+        Normally, that is the stream time that the sending task had at the record. But a sender that had nothing more to
+        process did not hold this task back, so this task may be further already. Then the record gets the time up to
+        which this task has closed its windows, or will have closed them after the earlier records of this batch. So a
+        window that has closed stays closed.
         """
-        done_ms = self.now_ms
+        closed_until_ms = self.now_ms
         stream_times_ms = []
         for time_ms, record_headers in zip(times_ms, headers, strict=True):
             sender_ms = time_ms if not record_headers else read_sender_time(time_ms, record_headers)
-            if sender_ms > done_ms:
-                done_ms = max(done_ms, self.cap_due_time(sender_ms))
-            stream_times_ms.append(max(done_ms, sender_ms))
+            if sender_ms > closed_until_ms:
+                closed_until_ms = max(closed_until_ms, self.cap_due_time(sender_ms))
+            stream_times_ms.append(max(closed_until_ms, sender_ms))
         self.seen_ms = max(self.seen_ms, *stream_times_ms)
         return stream_times_ms
 
     def cap_due_time(self, now_ms: int) -> int:
         """Return up to which time timers and windows are due before a record with the stream time `now_ms`.
 
-        That is `now_ms`, unless earlier records may still come: from tasks upstream (`limit_ms`), or among those that
-        wait (`held_ms`).
+        That is `now_ms`, unless records with earlier times may still be processed. Tasks upstream may still send
+        records from `limit_ms` on, and records from `held_ms` on are read but still wait behind a later one.
         """
         if now_ms <= self.held_ms and now_ms <= self.limit_ms:
             return now_ms
@@ -137,10 +143,10 @@ class StreamTime:
         self._seen_clock_ms = clock_ms
 
     def compute_idle_deadline(self, next_due_ms: float, idle_ms: float) -> float:
-        """Return the time of the clock at which to call `follow_clock` if no records arrive; infinite before the first.
+        """Return the wall-clock time at which to call `follow_clock` if no records arrive.
 
         By then, the inputs have been idle for `idle_ms`, and the clock has gone far enough to move the stream time to
-        `next_due_ms`.
+        `next_due_ms`. The result is infinite if the task has not seen any record yet.
         """
         if self.seen_ms < 0:
             return math.inf
@@ -158,28 +164,30 @@ class StreamTime:
 
     @property
     def has_pending_limit(self) -> bool:
-        """Whether a limit waits for records to be read."""
+        """Whether a report of the progress upstream is not applied yet, because records sent before it are unread."""
         return self._pending_limit is not None
 
     def set_limit(self, limit: Limit) -> bool:
-        """Keep how far the tasks upstream were as the pending limit, if it lets this task go on.
+        """Remember how far the tasks upstream were, if this lets the stream time advance. Return whether it does.
 
-        Return whether it does.
-
-        The limit takes effect in `apply_pending_limit`.
+        The limit is only pending at first. `apply_pending_limit` applies it when the records that were sent before it
+        have been read.
         """
-        # Records can be ahead of the time of their senders. So the time may move although the limit does not.
+        # A record's time can be later than its sender's stream time, so `limit_ms` can be beyond all senders already.
+        # If these then advance and have nothing more to process, our time can follow although `limit_ms` stays.
         is_upstream_later = limit.slowest_ms == math.inf and limit.fastest_ms > self.fastest_upstream_ms
-        if self._compute_limit_ms(limit) <= self.limit_ms and not is_upstream_later:
+        is_limit_later = self._compute_limit_ms(limit) > self.limit_ms
+        if not is_limit_later and not is_upstream_later:
             return False
         self._pending_limit = limit
         return True
 
     def apply_pending_limit(self, read_to: Callable[[str], int]) -> None:
-        """Apply the pending limit once all records that were sent before it are here.
+        """Raise `limit_ms` to the last reported progress upstream, once all records sent before that report are read.
 
-        `read_to` returns the offset up to which a topic was read. If the tasks upstream had processed everything, the
-        limit applies to what was here at that moment. One of them may have fallen behind since.
+        `read_to` returns the offset up to which a topic was read. If the tasks upstream had nothing more to process,
+        the limit does not become infinite, because one of them may have fallen behind since. It only covers the times
+        that are known so far.
         """
         limit = self._pending_limit
         if limit is None or any(read_to(topic) < end for topic, end in limit.ends.items()):
@@ -189,15 +197,20 @@ class StreamTime:
         self._pending_limit = None
 
     def _compute_limit_ms(self, limit: Limit) -> float:
-        """Return the time of the slowest task upstream; or, if none has more to process, just after all known times."""
+        """Return the time before which all records have been sent, according to `limit`.
+
+        That is the stream time of the slowest task upstream that has more to process. If there is no such task, it is 1
+        ms after the latest time that is known here or upstream.
+        """
         if limit.slowest_ms < math.inf:
             return limit.slowest_ms
         return max(limit.latest_ms, limit.fastest_ms, self.seen_ms) + 1
 
     def advance(self, next_record_ms: float = math.inf) -> int:
-        """Move `now_ms` as far as possible, but not past the next record that is here, and return it.
+        """Move `now_ms` as far as the tasks upstream allow, but not past the next record, and return it.
 
-        `seen_ms` can be later than this record: earlier versions did not process records in the order of time.
+        `next_record_ms` is the time of the next record that is read but not processed. Even `seen_ms` can be later than
+        that, because earlier versions of RedBroker did not process records in the order of time.
         """
         upstream_ms = int(min(self.fastest_upstream_ms, self.limit_ms, next_record_ms))
         self.seen_ms = max(self.seen_ms, upstream_ms)
@@ -224,11 +237,12 @@ def read_sender_time(time_ms: int, headers: Headers) -> int:
 
 
 def add_time_headers(headers: Headers, time_ms: int, now_ms: int, sort_ms: int) -> Headers:
-    """Return the headers of a record for an internal topic, with those times that the reader cannot derive.
+    """Return the headers of a record for an internal topic, plus the times that the reader cannot derive.
 
     time_ms   the timestamp of the record
-    now_ms    the stream time of its sender
-    sort_ms   the time by which the reader sorts it. It is later if the record must not pass an earlier one
+    now_ms    the stream time of its sender. It needs no header if all three times are equal
+    sort_ms   the time by which the reader sorts the record. It is later than `now_ms` if the record must not overtake
+              an earlier one of its sender. Only then is it added, as a second header with the same name
     """
     if now_ms < sort_ms:
         return (*headers, (STREAM_TIME_HEADER, b"%d" % now_ms), (STREAM_TIME_HEADER, b"%d" % sort_ms))

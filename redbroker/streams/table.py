@@ -49,8 +49,9 @@ class Table(Flow[K, V]):
     Each method adds an operation to the app's topology. Functions get the value, or key and value if they have two
     parameters.
 
-    view       creates what other operators of a task use to read the table. `raise_unreadable` if nothing has its rows
-    with_old   an operation needs the previous values. Otherwise, they are not read
+    view       creates the object with which other operators of a task look up rows. It is `raise_unreadable` if the
+               table is only a sequence of changes, without stored rows
+    with_old   whether a later operation needs the previous value of each changed key. If not, that is not read
 
     users = app.table("users")
     users.filter(lambda user: user["active"]).to("active-users")
@@ -220,11 +221,12 @@ class Table(Flow[K, V]):
         """
         group = adapt_to_key(function)
         key = self._types.register_key_function(function)
+        # If the app continues after failures (`has_marks`), each change names its row, which needs the key's serde.
         node = self.changes()._add_node(
             "group_by", lambda task: Transform(make_regrouper(group, self._key if task.has_marks else None))
         )
         changes = self.stream_type(self._app, node, key, make_change_serde(self._value)).repartition(name=name)
-        changes._node.row_serdes = key, changes._value
+        changes._node.row_serdes = key, changes._value  # lets a task leave out a single change that fails
         return GroupedTable(self._app, changes._node, key)
 
     def to_stream(self, *, name: str | None = None) -> Stream[K, V]:
@@ -257,8 +259,8 @@ class Table(Flow[K, V]):
     def readable(self) -> Table[K, V]:
         """Return a table whose rows other operations can look up: this one, or a stored copy of it.
 
-        The result of a foreign-key join is only a sequence of changes. Its copy is added to the topology at the first
-        call.
+        The result of a foreign-key join is only a sequence of changes, and has no stored rows. For such a table, the
+        first call adds a stored copy to the topology.
         """
         if self.view is not raise_unreadable:
             return self
@@ -269,15 +271,20 @@ class Table(Flow[K, V]):
     def changes(self) -> Table[K, V]:
         """Return a table whose changes also carry the previous value of each key. Operations that need it call this.
 
-        That is this table, or a stored copy of it if nothing has its rows. Reading previous values is extra work, so it
-        is off until an operation needs them. To get the changes as a stream, use `to_stream`.
+        This sets `with_old` on this table, or on a stored copy if this table has no rows that can be looked up. Reading
+        previous values is extra work, so it is off until an operation needs them. To get the changes as a stream, use
+        `to_stream`.
         """
         table = self.readable()
         table.with_old = True
         return table
 
     def _join_by_key(self, other: Table[Any, Any], join: RowJoiner, name: str | None) -> Table[K, Any]:
-        """Add an operation that joins the rows with the same key, and return its table, which is not stored."""
+        """Add an operation that joins the rows with the same key, and return its table, which is not stored.
+
+        In an app that continues after failures, `task.left_out` wraps the joiner, so that a change for which it fails
+        can be left out. It also wraps the view, so that lookups do not see such a change either.
+        """
 
         def make(task: TaskContext) -> TableJoin:
             joiner = join._replace(function=task.left_out.wrap_joiner(node.name, join.function))
@@ -296,15 +303,21 @@ class Table(Flow[K, V]):
     ) -> Table[K, Any]:
         """Add the operations that join each row with the row of `other` whose key `on` returns. Return the result.
 
-        Subscriptions go to the tasks of `other` through one internal topic, and responses come back through a second
-        one. operators/foreign_key.py explains the protocol.
+        The other row may be in another task, so the join has three steps, with an internal topic between each two:
+
+        refer    sends a subscription for each changed row of this table to the task that has the other row
+        answer   stores the subscription, and responds with the other row, now and whenever that row changes
+        join     joins each response with the row of this table
+
+        operators/foreign_key.py explains the protocol.
         """
         app = self._app
         label = name or self._app.topology.new_name("foreign-join")
         key = self._key
         other_key = other._key
         other_value = other._value
-        value = remove_shapes(self._value)  # for the hashes of rows, which are stored
+        # Subscriptions store a hash of the encoded row, so all versions of RedBroker must encode it to the same bytes.
+        value = remove_shapes(self._value)
         subscription_name = f"{label}-subscription"
         response_name = f"{label}-response"
         left_join = join.keeps_left
@@ -343,9 +356,10 @@ class Table(Flow[K, V]):
         name: str | None,
         skip_unchanged: bool = False,
     ) -> Table[K, Any]:
-        """Add an operation that computes its rows with `change(key, value)`, and return its table, which is not stored.
+        """Add an operation that maps each row with `change(key, value)`, and return its table, which is not stored.
 
-        With `skip_unchanged`, it does not forward that a row is deleted which did not exist before.
+        `value` is the serde of the new rows. With `skip_unchanged`, a change is not forwarded if both its old and its
+        new row are None, for example because a filter rejects both.
         """
         table = self.changes()
 
@@ -372,8 +386,8 @@ class Table(Flow[K, V]):
 class GroupedTable(Flow[K, V]):
     """The rows of a table in groups, as `Table.group_by` returns them.
 
-    If a row changes, the old one is subtracted from its group, and the new one is added to its group. Different tasks
-    may process these two. So for a moment, a row can be in none.
+    If a row changes, its old value is subtracted from its old group, and its new value is added to its new group.
+    Different tasks may process these two steps. So for a moment, the row can be in no group.
     """
 
     def count(self, *, store: str | None = None) -> Table[K, int]:
@@ -476,7 +490,7 @@ class GroupedTable(Flow[K, V]):
             value,
             store=name,
         )
-        table._node.row_serdes = key, value
+        table._node.row_serdes = key, value  # lets a task leave out a single change that fails
         return table
 
 
@@ -488,9 +502,10 @@ def raise_unreadable(task: TaskContext) -> View:
 def add_stored_table(
     flow: Flow[K, Any], operation: str, make: MakeOperator, value: Serde, store: str, ttl: Span | None = None
 ) -> Table[K, Any]:
-    """Add an operator that keeps one value per key in `store`, each after its time. Return the table of these values.
+    """Add an operator that keeps one value per key in `store`, and return the table of these values.
 
-    With `ttl`, rows are deleted that are not updated for so long.
+    `make` creates the operator, which must store each value with its timestamp as a prefix. With `ttl`, rows that are
+    not updated for so long are deleted.
     """
     key = flow._key
     ttl_ms = None if ttl is None else parse_duration_ms("ttl", ttl, min_ms=1)
@@ -530,6 +545,7 @@ def add_table(flow: Flow[K, V], store: str | None, *, ttl: Span | None = None) -
     key = flow._key
     value = flow._value
     name = store or flow._app.topology.new_name("table")
+    # The lambda reads `table.with_old` only when a task starts, so later operations can still set it.
     table = add_stored_table(
         flow, "table", lambda task: TableSource(task, name, key, value, table.with_old), value, store=name, ttl=ttl
     )

@@ -52,11 +52,13 @@ class Node:
     make            creates its operator for one task
     ports           the method of the operator that gets the records of each parent
     stores          the names of its stores
-    format          that of its first store, if queries can read it
+    format          the format of its first store; None if queries cannot read that store
     idle_ms         after so long without records, the stream time goes on with the clock
-    is_timed        what is due there must not see later records, also if these are of other topics
-    feeds_windows   a sink whose records next reach the state of windows, or of a join. `Topology.subtopologies` sets it
-    row_serdes      those of keys and values, if single changes of its rows can be left out: see tasks/left_out.py
+    is_timed        whether its delayed work must be done before the task processes any later record, of any topic
+    feeds_windows   whether it is a sink whose records next reach the state of windows, or of a join of streams.
+                    `Topology.subtopologies` sets it
+    row_serdes      the serdes of its keys and values. They are set if a task can leave out a single change of a row
+                    after a failure: see tasks/left_out.py
     """
 
     name: str
@@ -71,8 +73,8 @@ class Node:
     is_timed: bool = False
     feeds_windows: bool = False
     table: str | None = None  # the store that a global join reads
-    arguments: dict[str, Any] = field(default_factory=dict)  # those that `changes.py` compares
-    joined_key: Serde | None = None  # of the windows in which a join of streams keeps its sides
+    arguments: dict[str, Any] = field(default_factory=dict)  # what `changes.py` compares between versions
+    joined_key: Serde | None = None  # for a join of streams: the serde of the keys under which it stores records
     row_serdes: tuple[Serde, Serde] | None = None
 
     @property
@@ -83,11 +85,14 @@ class Node:
 
 @dataclass(eq=False)
 class Source:
-    """A topic that the application reads. `timestamp` returns the time of a value in ms; None: of the record.
+    """A topic that the application reads.
 
-    is_awaited        its senders hold back the stream time of the tasks that read it. `Topology.subtopologies` sets it
+    timestamp         returns the time of a record, given its value. If it is None, the record's timestamp is used
+    is_awaited        whether it is an internal topic whose readers keep their stream time behind that of its senders.
+                      `Topology.subtopologies` sets it
     on_failure, dlq   what happens to a record that cannot be processed, see `RedBroker.stream`
-    is_global         of a global table. Joins wait for it, so their tasks must not read the topic
+    is_global         whether it feeds a global table. Joins wait until that table is complete, so their own tasks must
+                      not read the topic
     """
 
     topic: str
@@ -132,7 +137,7 @@ class Subtopology:
 
     def reaches_windows(self, source: Source) -> bool:
         """Return whether the records of a source reach windows or a join of streams without passing another store."""
-        stateless = {source.node}
+        stateless = {source.node}  # the nodes that the records reach without passing a store; parents come first
         for node in self.nodes:
             if stateless.isdisjoint(node.parents):
                 continue
@@ -153,13 +158,16 @@ class Subtopology:
     def is_one_by_one(self, source: Source) -> bool:
         """Return whether each record of a source must have all its effects before the next one is processed.
 
-        That is so if an operation `is_timed`, or if the record can reach an operation or a topic in two ways: in a
-        self-join, for example. A sink without a topic can reach all.
+        That is so in these cases, in which whole batches would change the order of effects:
+
+        - An operation has delayed work that must not see later records (`is_timed`).
+        - A record can reach one operation or topic in two ways, as in a self-join. A sink that chooses the topic for
+          each record can reach any topic, so it counts as a second way if there is another sink.
         """
         if any(node.is_timed for node in self.nodes):
             return True
         reached: set[Node | str] = {source.node}
-        sink_topics: list[str | None] = []
+        sink_topics: list[str | None] = []  # None for a sink that chooses the topic for each record
         for node in self.nodes:
             way_count = sum(parent in reached for parent in node.parents)
             if way_count == 0:
@@ -187,9 +195,9 @@ class Topology:
     types: Types = field(default_factory=Types)
     sources: dict[str, Source] = field(default_factory=dict)
     internal: dict[str, tuple[Node, int | Node | None]] = field(default_factory=dict)
-    """Internal topics: the node whose records they get, and their number of partitions if it is set.
+    """For each internal topic: the sink that writes it, and what decides its number of partitions.
 
-    It can be another node, whose records must be in the same partitions.
+    That is the number itself, a node with whose records the topic must be co-partitioned, or None for the default.
     """
     names: dict[str, str] = field(default_factory=dict)
     """The names of subtopologies in Redis, if they are not their first topics in alphabetical order.
@@ -239,7 +247,11 @@ class Topology:
         return f"{operation}-{suffix}"
 
     def move_topics(self, topics: Mapping[str, str]) -> None:
-        """Replace the internal topics everywhere. `topics` has the new topic for each one's name in the topology."""
+        """Point the sinks and sources of all internal topics to the topics that the app really uses.
+
+        `topics` has the actual topic for each internal topic's name in the topology, such as `repartition-1`. After a
+        change of the topology, that can be a topic that an earlier version has created under another name.
+        """
         moved = {topic: topics[sink.name.removesuffix("-sink")] for topic, (sink, _) in self.internal.items()}
         for node in self.nodes:
             if node.topic in moved:
@@ -252,7 +264,7 @@ class Topology:
     def subtopologies(self) -> list[Subtopology]:
         """Return the groups of connected nodes, sorted by name. Sets `Source.is_awaited` and `Node.feeds_windows`."""
         groups: list[set[Node]] = []
-        for node in self.nodes:
+        for node in self.nodes:  # each node merges the groups of its parents into one
             connected = [group for group in groups if not group.isdisjoint(node.parents)]
             groups = [group for group in groups if group.isdisjoint(node.parents)]
             groups.append({node}.union(*connected))
@@ -263,7 +275,8 @@ class Topology:
     def _choose_awaited(self, subtopologies: list[Subtopology]) -> None:
         """Set `is_awaited` for the source of each internal topic, and `feeds_windows` for its sink.
 
-        Readers wait for the senders of a topic, except in a circle, as in a foreign-key join: no task waits for itself.
+        A topic is awaited if its readers keep their stream time behind that of its senders. That is the normal case.
+        The exception is a cycle, as in a foreign-key join: the reader is upstream of itself, and would wait for itself.
         """
         subtopology_of = {node: subtopology for subtopology in subtopologies for node in subtopology.nodes}
 
@@ -275,7 +288,7 @@ class Topology:
                 if not source.internal:
                     continue
                 upstream = [get_sender(source)]
-                for subtopology in upstream:  # grows
+                for subtopology in upstream:  # the loop appends to the list, until it has all indirect senders
                     senders = [get_sender(earlier) for earlier in subtopology.sources if earlier.internal]
                     upstream += [sender for sender in senders if sender not in upstream]
                 source.is_awaited = reader not in upstream
@@ -287,9 +300,10 @@ class Topology:
         return sink
 
     def uncertain(self) -> list[str]:
-        """Return the internal topics whose order is not certain in a replay, because their readers also write them.
+        """Return the internal topics whose records may be processed in another order in a replay.
 
-        Those of foreign-key joins are left out, because these do not depend on the order.
+        These topics are part of a cycle, so their readers cannot wait for their senders. The topics of foreign-key
+        joins (written by `refer` and `answer`) are left out, because such joins do not depend on the order.
         """
         topics = []
         for subtopology in self.subtopologies():
@@ -339,7 +353,7 @@ class Topology:
         return Application(id=application_id, parts=parts, orders=self.types.get_field_orders())
 
     def _describe_operation(self, node: Node) -> Operation:
-        """Describe one node, with the fingerprint of its functions. That of a source is its `timestamp=`."""
+        """Describe one node, with a hash of the application's functions in it: for a source, of `timestamp=`."""
         source = next((source for source in self.sources.values() if source.node is node), None)
         if source is None:
             code = compute_fingerprint(node.make)
@@ -365,7 +379,7 @@ class Topology:
         origins_by_node: dict[Node, set[str]] = {}
         for node in self.nodes:
             origins = {topic for parent in node.parents for topic in origins_by_node[parent]}
-            if not node.parents and node.topic is not None:
+            if not node.parents and node.topic is not None:  # a source; it has a sink only if its topic is internal
                 sink, _ = self.internal.get(node.topic, (None, None))
                 origins = {node.topic} if sink is None else origins_by_node.get(sink, {node.topic})
             origins_by_node[node] = origins
@@ -375,7 +389,7 @@ class Topology:
 def _describe_store(node: Node, index: int, origins: set[str]) -> StoredState:
     """Describe the store `node.stores[index]`. Only the first store of a node with a `format` can be queried."""
     store = StoredState(operation=node.operation, origins=sorted(origins))
-    if node.format is None or index:
+    if node.format is None or index > 0:
         return store
     key = detect_encoding(node.format.key)
     value = detect_encoding(node.format.value)
@@ -385,17 +399,18 @@ def _describe_store(node: Node, index: int, origins: set[str]) -> StoredState:
 def detect_encoding(serde: Serde) -> str:
     """Return how a serde stores values: "text", "bytes" or "json", or "windows of" one of these.
 
-    It finds out by decoding `"x"` with its quotes, which stays the same as text and as bytes, but not as JSON.
+    It finds out by decoding the sample `"x"`, including its quotes. A serde for text or bytes keeps the quotes, and one
+    for JSON removes them or fails.
     """
     if isinstance(serde, WindowedSerde):
 
         def decode_key(key: bytes | None) -> Any:
-            return serde.decode((key or b"") + b"@0/1").key
+            return serde.decode((key or b"") + b"@0/1").key  # append any window, as in `key@start/end`
 
         return f"windows of {detect_encoding(Serde(serde.encode, decode_key))}"
     try:
         decoded = serde.decode(b'"x"')
-    except Exception:  # a type that a JSON string does not have
+    except Exception:  # the serde expects JSON of another type than a string
         return "json"
     if isinstance(decoded, bytes) and decoded == b'"x"':
         return "bytes"

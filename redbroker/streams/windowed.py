@@ -57,9 +57,9 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         self._idle_ms = idle_ms
 
     def final(self) -> Windowed[Stream[Any, Any], K, V]:
-        """Ask for one result per key and window, when the window closes.
+        """Ask for only one result per key and window, when the window closes.
 
-        So the aggregate that follows returns a stream.
+        The `count`, `reduce` or `aggregate` that follows then returns a stream instead of a table.
 
         In Kafka Streams, this is `emitStrategy(onWindowClose())`, or `suppress(untilWindowCloses(…))`. Raises a
         KafkaError with STREAMS_INVALID_TOPOLOGY if `windowed_by` has got a `retention`, because final results are not
@@ -189,6 +189,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         check_initial(initial)
         self._types.register_value_functions(initial, update, merge)
         update_with_key = warn_if_return_missing(update, adapt_to_key(update, extra_arguments=1))
+        # Only sessions call the merge function. For other windows, `update` is a placeholder.
         merge_with_key = adapt_to_key(merge or update, extra_arguments=1)
         return self._aggregate("aggregate", initial, update_with_key, merge_with_key, store)
 
@@ -202,7 +203,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
     ) -> Flow[Any, Any]:
         """Add a windowed aggregate to the topology, whose functions all take the key.
 
-        Return its stream if final, else its table.
+        Return the stream of its results after `final()`, and otherwise their table.
         """
         windows = self._windows
         key = self._key

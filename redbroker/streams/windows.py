@@ -44,9 +44,9 @@ Period = Literal["day", "week", "month", "year"]
 class PeriodRule(NamedTuple):
     """How to count the periods of a calendar, such as months.
 
-    max_days        the length of the longest one
-    get_number      returns the consecutive number of the period that has a day
-    get_first_day   returns the first day of the period with a number
+    max_days        the length of the longest such period, in days
+    get_number      given a day, returns the number of its period. Consecutive periods have consecutive numbers
+    get_first_day   given the number of a period, returns its first day
     """
 
     max_days: int
@@ -88,9 +88,10 @@ class TimeWindows:
         return f"{self.size_ms}/{self.advance_ms}"
 
     def starts(self, times_ms: Sequence[int]) -> tuple[Sequence[int], Sequence[int]]:
-        """Return two lists with one item for each pair of a time and a window that contains it.
+        """Find the windows that contain each of these times. Hopping windows overlap, so a time can be in several.
 
-        The first has the start of the window, and the second the index of the time.
+        Return two sequences of equal length, with one item for each pair of a time and a window: the start of the
+        window, and the index of the time in `times_ms`.
         """
         size = self.size_ms
         advance = self.advance_ms
@@ -99,6 +100,7 @@ class TimeWindows:
         starts: list[int] = []
         indexes: list[int] = []
         for index, time_ms in enumerate(times_ms):
+            # The first multiple of `advance` after `time_ms - size`. No window starts before 0.
             first_start = max(0, time_ms - size + advance) // advance * advance
             window_starts = range(first_start, time_ms + 1, advance)
             starts += window_starts
@@ -106,7 +108,7 @@ class TimeWindows:
         return starts, indexes
 
     def closed(self, now_ms: Sequence[int]) -> Sequence[int]:
-        """Return a limit for each stream time: the windows that start at or before it are closed."""
+        """Return a cutoff for each stream time in `now_ms`: windows that start at or before it are closed by then."""
         open_ms = self.open_ms
         return [stream_ms - open_ms for stream_ms in now_ms]
 
@@ -138,7 +140,7 @@ class CalendarWindows(TimeWindows):
         return starts, range(len(times_ms))
 
     def closed(self, now_ms: Sequence[int]) -> Sequence[int]:
-        """Return a limit for each stream time: the windows that start at or before it are closed."""
+        """Return a cutoff for each stream time in `now_ms`: windows that start at or before it are closed by then."""
         oldest_open_starts, _ = self.starts([stream_ms - self.grace_ms for stream_ms in now_ms])
         return [start - 1 for start in oldest_open_starts]
 
@@ -154,7 +156,8 @@ class CalendarWindows(TimeWindows):
         local_day = datetime.fromtimestamp(time_ms // 1000, time_zone).date()
         period_number = rule.get_number(local_day)
         starts = []
-        for nearby_number in range(period_number - 1, period_number + 3):  # a clock can go back to the day before
+        # Look at the neighbouring periods, too: a change of daylight saving time can set the clock back over midnight.
+        for nearby_number in range(period_number - 1, period_number + 3):
             day = rule.get_first_day(nearby_number)
             midnight = datetime(day.year, day.month, day.day, tzinfo=time_zone)
             starts.append(round(midnight.timestamp() * 1000))

@@ -22,19 +22,24 @@ def count_bytes(values: Iterable[bytes | None]) -> int:
 
 
 class SentAhead:
-    """Counts the records that one task has sent to internal `topics`, and that are ahead of the slowest sender."""
+    """Counts the records that one task has sent to internal `topics`, and that their readers cannot process yet.
+
+    A reader waits for the slowest task that sends to its topic. Records with a later stream time than that task's are
+    "ahead", and pile up in the reader's memory. In a replay, a task that has sent too many of them must wait.
+    """
 
     def __init__(self, topics: Set[str], sender_count: int) -> None:
-        """Give this task an equal share of `AHEAD_RECORDS` among the `sender_count` tasks that send to the topics."""
+        """Limit this task to an equal share of `AHEAD_RECORDS` among the `sender_count` senders to `topics`."""
         self.topics = topics
         self._max_records = AHEAD_RECORDS // sender_count
-        self._sent: deque[tuple[int, int]] = deque()  # stream time after a commit, and its records
+        self._sent: deque[tuple[int, int]] = deque()  # for each commit: the stream time after it, and its record count
         self._record_count = 0
 
     def add(self, time_ms: int, record_count: int, value_bytes: int = 0) -> None:
-        """Count the records of a commit as ahead. Each KiB of their values counts as another record.
+        """Count the records that a commit has sent, until the slowest other sender has reached their stream time.
 
-        `time_ms` is the stream time up to which all records are sent now, as the other tasks report it.
+        `time_ms` is the stream time up to which this task has now sent all records, as the other tasks see it. Each KiB
+        of `value_bytes` counts as one more record.
         """
         weight = record_count + value_bytes // 1024
         if weight and self.topics:
@@ -42,16 +47,23 @@ class SentAhead:
             self._record_count += weight
 
     def release_until(self, slowest_ms: float) -> None:
-        """Stop counting the commits up to the time of the slowest other task, which is infinite if all are done."""
-        while self._sent and self._sent[0][0] <= slowest_ms:
-            self._record_count -= self._sent.popleft()[1]
+        """Stop counting the records up to the stream time `slowest_ms`, because their readers can process them now.
+
+        `slowest_ms` is the time of the slowest other sender. It is infinite if no other sender has more to process.
+        """
+        while self._sent:
+            time_ms, weight = self._sent[0]
+            if time_ms > slowest_ms:
+                break
+            self._sent.popleft()
+            self._record_count -= weight
 
     @property
     def is_large(self) -> bool:
-        """Whether the task should find out how far the others are."""
+        """Whether the task is ahead by over half its limit of records, so it should check the other senders."""
         return self._record_count > self._max_records // 2
 
     @property
     def is_too_large(self) -> bool:
-        """Whether the task must wait in a replay."""
+        """Whether the task is too many records ahead of the slowest sender, so that it must wait in a replay."""
         return self._record_count > self._max_records

@@ -38,29 +38,32 @@ SEQUENCE_ERRORS = frozenset({ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, ErrorCode.U
 
 
 class TopicMissing(StateError):
-    """A topic that streams write to was deleted. The app creates it as declared, and takes the task again."""
+    """A topic that a stream task writes to was deleted. The app then creates it as declared, and restarts the task."""
 
     def __init__(self, topic: str) -> None:
         super().__init__(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Topic {topic} was deleted.")
 
 
 class Delivery:
-    """Sends the entries of an outbox to their partitions, in order."""
+    """Sends the entries of a task's outbox to their partitions, in order.
+
+    The outbox is a Redis list to which each commit adds the task's outputs. An entry is `<topic> <partition> <batch>`.
+    """
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._waiting: list[bytes] = []
         self._task: asyncio.Task[None] | None = None
         self.delivered = 0
-        """Entries at the beginning of the outbox that are in their partitions."""
+        """How many entries at the beginning of the outbox have reached their partitions."""
         self.error: KafkaError | None = None
-        """Why the next ones are sent again now."""
+        """The error because of which entries are being retried; None if there is none."""
 
     async def begin(self, outbox: list[bytes]) -> None:
         """Begin to deliver what the task's previous owner has left in the outbox, after creating its missing topics.
 
-        The app has created its declared topics again if they were deleted. So those that are still missing were chosen
-        by a function.
+        Each entry is `<topic> <partition> <batch>`. The app has already created the topics that it declares. But a
+        topic that a function has chosen, as in `to(lambda …)`, may still be missing.
         """
         for topic in {entry.split(b" ", 1)[0].decode() for entry in outbox}:
             await self._engine.topics.ensure(topic)
@@ -73,30 +76,31 @@ class Delivery:
             self._task = asyncio.create_task(self._deliver(self._task))
 
     async def catch_up(self) -> None:
-        """Wait until everything is delivered, but only if entries are waiting behind those that are being sent.
+        """Wait until everything is delivered, but only if entries are queued behind those that are being sent.
 
-        So the outputs of at most one commit stay undelivered.
+        So a task can go on while the outputs of one commit are being sent, but cannot build up a larger backlog.
         """
         if self._waiting:
             await self.finish()
 
     async def finish(self) -> None:
-        """Wait until everything is delivered. Raises what prevents it."""
+        """Wait until everything is delivered. If the delivery fails with an error that cannot be retried, raise it."""
         if self._task is not None:
             await await_shielded(self._task)
 
     def cancel(self) -> None:
-        """Stop. The next owner of the task continues."""
+        """Stop delivering. The remaining entries stay in the outbox, where the next owner of the task finds them."""
         if self._task is not None:
             self._task.cancel()
 
     async def _deliver(self, previous_task: asyncio.Task[None] | None) -> None:
         """Append the waiting entries to their partitions until none is left, with retries where that fails.
 
-        Raises errors that only a person can solve, also that of `previous_task`.
+        Raises errors that cannot be retried. `previous_task` is the finished asyncio task that ran this method before.
+        If that has failed, its error is raised again, so that later outputs cannot overtake those that it has not sent.
         """
         if previous_task is not None:
-            await previous_task  # if it has failed, later outputs must not pass those that it has left
+            await previous_task
         while self._waiting:
             entries = self._waiting
             self._waiting = []
@@ -104,16 +108,17 @@ class Delivery:
             for entry in entries:
                 topic_name, partition_number, batch = entry.split(b" ", 2)
                 batches[TopicPartition(topic_name.decode(), int(partition_number))].append(batch)
-            failed = await self._append(batches)
-            if failed:
-                await asyncio.gather(*(self._retry(partition, batches[partition]) for partition in failed))
+            errors_by_partition = await self._append(batches)
+            if errors_by_partition:
+                await asyncio.gather(*(self._retry(partition, batches[partition]) for partition in errors_by_partition))
             self.delivered += len(entries)
             self.error = None
 
     async def _append(self, batches: dict[TopicPartition, list[bytes]]) -> dict[TopicPartition, KafkaError]:
-        """Append batches once, and return the first error of each partition that can be retried.
+        """Try once to append the batches. Return the first error of each partition that needs a retry.
 
-        Raises other errors.
+        Raises an error that a retry cannot solve. Errors about sequence numbers can be solved, by sending other
+        batches.
         """
         appends = []
         partitions = []
@@ -135,10 +140,10 @@ class Delivery:
         return errors
 
     async def _retry(self, partition: TopicPartition, batches: list[bytes]) -> None:
-        """Send the batches that a partition does not have again and again, until it has all.
+        """Keep sending those of the `batches` that a partition does not have yet, until it has all of them.
 
-        They are dropped if the topic has no such partition any more. Raises TopicMissing, and errors that cannot be
-        retried.
+        The batches are dropped if the topic has no such partition any more. Raises TopicMissing if the topic was
+        deleted, and errors that cannot be retried.
         """
         attempts = 0
         while batches:
@@ -178,21 +183,23 @@ class Delivery:
         return None
 
     async def _select_missing(self, topic: Topic, partition: TopicPartition, batches: list[bytes]) -> list[bytes]:
-        """Return the batches to send again: those after the newest one that the partition has of this producer.
+        """Return those of the `batches` that must be sent again, judging by the partition's sequence numbers.
 
-        The newest one is included, because too few copies may have it. If the partition has lost earlier records, that
-        is logged, and it is made to accept the gap.
+        These are the batches after the newest one that the partition has from this producer. That newest batch is sent
+        again, too, because it may not have reached enough replicas. If the partition has lost earlier records in a
+        failover, this logs an error, and makes the partition accept the gap in the sequence numbers.
         """
         headers = list(map(read_header, batches))
         producer_id = headers[0].producer_id
         newest_range = await self._engine.log.load_last_sequences(topic, partition.partition, producer_id)
-        if newest_range is None:
+        if newest_range is None:  # the partition knows no batch of this producer
             return batches
         _, last_appended = newest_range
         for index, header in enumerate(headers):
             first, last = get_sequence_range(header)
             if (first, last) == newest_range:
                 return batches[index:]
+            # 0: this batch is the next one. Positive: records before it are lost. Negative: it begins with duplicates.
             gap = measure_distance(last_appended + 1, first)
             if gap > 0:
                 log.error(

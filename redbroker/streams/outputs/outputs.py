@@ -41,18 +41,24 @@ Columns = tuple[Sequence[Any], ...]
 
 
 class Outputs:
-    """Collects the outputs of a task until its next commit."""
+    """Collects the records that a task sends, until its next commit adds them to the task's outbox in Redis."""
 
     def __init__(self, engine: Engine, keys: TaskKeys, partition: int, fields: Mapping[str, bytes]) -> None:
-        """Continue with the producer id, sequences and sort times in the `fields` of the stored task (keys.py)."""
+        """Continue with what the task's last commit has stored in `fields`, its hash in Redis (see keys.py):
+
+        producer                  the task's producer id
+        out <topic> <partition>   the next sequence number for that partition
+        latest <topic>            the sort time of the last record that the task has sent to that internal topic
+        """
         self._topics = engine.topics
         self._keys = keys
         self._partition = partition
         self.entries: list[bytes] = []
         """What the last commit adds to the outbox."""
         self.record_count = 0
+        """The number of records in `entries`."""
         self.value_bytes = 0
-        """How many records that are, and the size of their values."""
+        """The total size of the values in `entries`."""
         self._producer_id = int(fields["producer"])
         self._sequences: dict[TopicPartition, int] = {}
         self._latest_ms: dict[str, int] = {}  # by internal topic
@@ -66,7 +72,8 @@ class Outputs:
         self._records: defaultdict[TopicPartition, list[tuple[Any, ...]]] = defaultdict(list)
         self._accepted_counts: dict[TopicPartition, int] = {}
         self._compression: defaultdict[TopicPartition, AutoCompression] = defaultdict(AutoCompression)
-        self._partitioners: dict[str, tuple[int, Callable[[bytes | None], TopicPartition]]] = {}  # with their size
+        # By topic: its number of partitions, and the partitioner that was made for that number.
+        self._partitioners: dict[str, tuple[int, Callable[[bytes | None], TopicPartition]]] = {}
 
     @property
     def topics(self) -> set[str]:
@@ -77,7 +84,8 @@ class Outputs:
         """Return a function that chooses a partition of a topic by a key. Raises TopicMissing if the topic was deleted.
 
         Call this for each batch: the topic may get more partitions. Records without a key go to the partition with the
-        task's number, modulo the number of partitions.
+        task's number, modulo the number of partitions. In an `internal` topic, a key can begin with the name of its
+        type, which does not count for its partition.
         """
         metadata = self._topics.get(topic)
         if metadata is None:
@@ -108,7 +116,8 @@ class Outputs:
     def assign_sort_times(self, topic: str, now_ms: Sequence[int]) -> list[int]:
         """Return the times by which the reader of an internal topic sorts the next records, and remember the last one.
 
-        These are their stream times `now_ms`, raised so that they never go back, also not behind earlier batches.
+        The sort times are the running maximum of the records' stream times `now_ms`, continued from earlier batches. So
+        they never go back, and sorting keeps the order in which this task has sent its records.
         """
         sort_times_ms = list(accumulate(now_ms, max, initial=self._latest_ms.get(topic, -1)))
         self._latest_ms[topic] = sort_times_ms[-1]
@@ -125,10 +134,10 @@ class Outputs:
     ) -> None:
         """Add encoded records to the next commit. Raises MESSAGE_TOO_LARGE if the topic does not accept one of them."""
         limit = self._get_max_message_bytes(topic)
-        if _estimate_max_size(keys, values, headers) > limit:
+        if _estimate_max_size(keys, values, headers) > limit:  # otherwise, no single record can be too large
             for key, value, record_headers in zip(keys, values, headers, strict=False):
                 nbytes = _estimate_max_size((key,), (value,), (record_headers,))
-                if nbytes > limit + RECORD_BYTES:
+                if nbytes > limit + RECORD_BYTES:  # do not count the overhead that the estimate adds
                     raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, format_too_large("A record", nbytes, limit, topic))
         records = self._records
         for partition, record in zip(partitions, zip(keys, values, times_ms, headers, strict=True), strict=True):
@@ -153,12 +162,13 @@ class Outputs:
             del records[self._accepted_counts.get(partition, 0) :]
 
     def save(self, changes: Changes) -> None:
-        """Encode the collected records as batches, and add these to a commit: for the outbox, with the new sequences.
+        """Encode the collected records as batches, and add commands to a commit that append these to the outbox.
 
-        Sets `entries`, `record_count` and `value_bytes`.
+        The commit also stores the next sequence number of each partition, and the last sort time of each internal
+        topic, in the task's hash. This sets `entries`, `record_count` and `value_bytes`.
         """
         entries: list[bytes] = []
-        fields: list[Any] = []
+        fields: list[Any] = []  # for HSET: names and values alternate
         self.record_count = 0
         self.value_bytes = 0
         for partition, records in self._records.items():
@@ -198,21 +208,23 @@ class Outputs:
             "base_sequence": sequence,
         }
         topic = self._topics.get(partition.topic)
-        if topic is None:  # deleted: `Delivery` creates it again
-            return build_batch_from_payload(payload, count, count - 1, times_ms[0], max_ms, **producer_fields)
+        if topic is None:  # it was deleted, so its compression is unknown. It is created again for the delivery
+            last_offset_delta = count - 1
+            return build_batch_from_payload(payload, count, last_offset_delta, times_ms[0], max_ms, **producer_fields)
         compression = self._compression[partition]
         return build_compressed_batch(
             payload, count, first_ms=times_ms[0], max_ms=max_ms, topic=topic, compression=compression, **producer_fields
         )
 
     def saved(self) -> None:
-        """Do nothing: `Commits` passes the entries to `Delivery`."""
+        """Do nothing after a commit. The protocol `State` needs this method; `Commits` starts the delivery itself."""
 
 
 def _estimate_max_size(keys: Sequence[bytes | None], values: Sequence[bytes | None], headers: Sequence[Headers]) -> int:
     """Return an upper bound for the size of these records in a batch, in bytes."""
     nbytes = RECORD_BYTES * len(keys) + sum(map(len, filter(None, chain(keys, values))))
     for name, data in chain.from_iterable(headers):
+        # 8 bytes are for the two lengths, and a character takes at most 4 bytes in UTF-8.
         nbytes += 8 + 4 * len(name) + len(data or b"")
     return nbytes
 

@@ -31,10 +31,13 @@ NOT_TEXT = re.compile(
 
 
 def _decode(data: bytes | None) -> Any:
-    """Decode a value as JSON, or else as a string. Raises ValueError for a broken JSON object, and for other bytes."""
+    """Decode a value as JSON, or as a string if it is not JSON.
+
+    Raises ValueError if it begins like a JSON object but is broken, if it has too many items, or if it is not UTF-8.
+    """
     if data is None:
         return None
-    if len(data) > ITEMS_MAX:
+    if len(data) > ITEMS_MAX:  # shorter data cannot have too many items
         check_json(data)
     try:
         return from_json(data)
@@ -60,12 +63,13 @@ ANY = Serde(JSON.encode, _decode)
 def decode_value(serde: Serde, data: bytes | None, headers: Headers) -> Any:
     """Decode the value of a record, with the help of its headers.
 
-    They can have the id of a schema, or mark the value of an untyped topic as a string. Objects and arrays are always
-    JSON.
+    A header can have the id of the value's schema. In a topic without a declared type, `content-type: text/plain` says
+    that a value such as `42` is a string. JSON objects and arrays are parsed even with that header.
     """
     if headers and type(serde) is SchemaSerde:
         return serde.decode(prepend_header_id(data, headers, serde.schema.part))
-    if data is None or serde.decode is not _decode or TEXT_PLAIN not in headers:
+    is_untyped_topic = serde.decode is _decode
+    if data is None or not is_untyped_topic or TEXT_PLAIN not in headers:
         return serde.decode(data)
     parsed = _parse_json_or_none(check_json(data))
     return parsed if isinstance(parsed, dict | list) else _decode_text(data)
@@ -96,7 +100,7 @@ def mark_plain_text(
     """
     if str not in set(map(type, values)) and not any(header_column):
         return header_column
-    # This runs for each record, so most strings are passed without a call.
+    # This runs for each record, so the condition avoids a call for records whose headers cannot change.
     return [
         _set_content_type(value, data, headers)
         if headers or (type(value) is str and NOT_TEXT.match(value))
@@ -106,12 +110,16 @@ def mark_plain_text(
 
 
 def _set_content_type(value: Any, data: bytes | None, headers: Headers) -> Headers:
-    """Return a record's headers with `TEXT_PLAIN` added if its string needs it, or removed if it is no string."""
+    """Return a record's headers with `content-type: text/plain` added or removed, as its value needs it.
+
+    `data` is the encoded `value`. The header is added for a string that readers would otherwise parse as JSON, such as
+    "42" (`NOT_TEXT` matches these). It is removed if the value is not sent as a plain string.
+    """
     is_text = type(value) is str and data == value.encode()
-    is_marked = TEXT_PLAIN in headers
-    if is_marked and not is_text:
+    has_header = TEXT_PLAIN in headers
+    if has_header and not is_text:
         return [header for header in headers if header != TEXT_PLAIN]
-    if is_marked or not is_text or not NOT_TEXT.match(value):
+    if has_header or not is_text or not NOT_TEXT.match(value):
         return headers
     if isinstance(_parse_json_or_none(value), dict):  # the application has called json.dumps, and means an object
         return headers

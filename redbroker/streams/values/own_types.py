@@ -64,23 +64,31 @@ encode_json, decode_json = JSON
 
 
 class ResultSerde(Serde):
-    """Encodes values that functions return."""
+    """Encodes the results of an application's functions: as JSON, with what is needed to restore their types."""
 
     def adapt_for_other_apps(self) -> Self:
-        """Return the serde for a topic that other applications read: plain JSON, without type names and shapes."""
+        """Return the serde for a topic that other applications read, which writes plain JSON.
+
+        It leaves out what restores Python types: the line `@[…]` before the JSON, and the white space after it.
+        """
         encode_without_shapes = remove_shapes(self).encode
 
         def encode(value: Any) -> bytes | None:
             data = encode_without_shapes(value)
             if data is None or data[:1] != b"@":
                 return data
-            return data.partition(b"\n")[2]  # the first line has the type names
+            _type_line, _, plain_json = data.partition(b"\n")
+            return plain_json
 
         return type(self)(encode, self.decode)
 
 
 def remove_shapes(serde: Serde) -> Serde:
-    """Return a serde that does not append shapes (see shapes.py), so that it makes the same bytes as all versions."""
+    """Return a serde that encodes without the trailing shape, and so makes the same bytes as earlier versions.
+
+    A shape is white space after the JSON that says where tuples, enums and UUIDs were (see shapes.py). Only a
+    `ResultSerde` appends one, so other serdes are returned unchanged.
+    """
 
     def encode(value: Any) -> bytes | None:
         data = serde.encode(value)
@@ -112,31 +120,36 @@ class Types:
         self._checked_serdes: dict[type, Serde] = {}
         self.value = ResultSerde(self._encode, self._decode)
         self.state = ResultSerde(partial(self._encode, is_state=True), partial(self._decode, is_state=True))
-        """For what comes back to the function that has made it. Later functions get enums and UUIDs as their values."""
+        """The serde for state, such as aggregates, which is passed again to the function that has made it.
+
+        It restores enums and UUIDs, whereas `value` decodes them as plain strings or numbers.
+        """
         self.key = KeySerde(self._encode_key, self._decode_key)
 
     def declare(self, *types: Any) -> None:
         """Add the types of a topic to the known ones."""
         self._declared += types
-        self._types_by_name = {}
+        self._types_by_name = {}  # `_get_known_types` collects them again
 
     def register_value_functions(self, *functions: Callable[..., Any] | None) -> Serde:
-        """Add the types that these functions name to the known ones, and return the serde for the last one's results.
+        """Add the types that these functions mention to the known ones. Return the serde for the last one's results.
 
-        If it is annotated to return an enum or a UUID, the serde decodes the stored values as that type.
+        That is usually `self.value`, which decodes enums and UUIDs as strings or numbers. But if the last function is
+        annotated to return an enum or a UUID, the serde decodes the stored values as that type.
         """
         self._functions += functions
-        self._types_by_name = {}
+        self._types_by_name = {}  # `_get_known_types` collects them again
         return_types = [hint for hint in get_annotated_types(functions[-1], "return") if hint is not type(None)]
         if len(return_types) != 1 or not is_enum_or_uuid(return_types[0]):
             return self.value
         return self._make_serde_with_fallback(self._encode, self._serializer(return_types[0]).decode)
 
     def make_merged_serde(self, first_serde: Serde) -> Serde:
-        """Return the serde for the values of merged streams.
+        """Return the serde for the values of merged streams, which can have different types.
 
-        It uses `first_serde`, that of the first stream, where it can. Values of other types are stored with type names,
-        or with an empty list of them.
+        It uses `first_serde`, that of the first stream, where it can. A value that this serde rejects is stored as JSON
+        after a line `@[…]` with its type names. The line is there even if the list is empty, because it shows the
+        decoder not to use `first_serde`.
         """
         if isinstance(first_serde, ResultSerde):
             return first_serde
@@ -153,7 +166,10 @@ class Types:
     def _make_serde_with_fallback(
         self, encode: Callable[[Any], bytes | None], fallback_decode: Callable[[bytes | None], Any]
     ) -> Serde:
-        """Return a serde that decodes values with type names by these names, and all others with `fallback_decode`."""
+        """Return a serde that encodes with `encode`, and chooses the decoder for each value.
+
+        Data that begins with a line `@[…]` of type names is decoded as these types, all other with `fallback_decode`.
+        """
 
         def decode(data: bytes | None) -> Any:
             has_type_names = data is not None and data[:1] == b"@"
@@ -169,21 +185,28 @@ class Types:
     # --- values --------------------------------------------------------------------------------------------------
 
     def _encode(self, value: Any, is_state: bool = False) -> bytes | None:
-        """Encode a value as JSON, after a line `@[…]` with the names and paths of the types that JSON does not have.
+        """Encode a value as JSON, together with what is needed to restore the types that JSON does not have.
 
-        With `is_state`, enums and UUIDs keep their types, too. Raises TypeError for a type that the app does not know.
+        Such types are listed in a first line, each with the path to its object within the value:
+
+            Song("Radio")              @[["Song"]]⏎{"name":"Radio"}
+            {"best": Song("Radio")}    @[["Song","best"]]⏎{"best":{"name":"Radio"}}
+
+        Tuples are noted in white space after the JSON (`append_shape`). With `is_state`, so are enums and UUIDs. Raises
+        TypeError for a type that the app does not know.
         """
         if type(value) in SCALAR_TYPES:
             return encode_json(value)
         if type(value) in CONTAINER_TYPES or is_enum_or_uuid(type(value)):
             try:
                 data = encode_json(value) or b""
-            except TypeError:
+            except TypeError:  # it may contain objects that need a type name
                 typed_parts: list[list[Any]] = []
                 json_value = self._extract_types(value, path=[], typed_parts=typed_parts)
                 if not typed_parts:
                     raise
                 data = b"@%b\n%b" % (orjson.dumps(typed_parts), encode_json(json_value) or b"")
+            # The name "" means that the type is not noted.
             get_type_name = self._get_enum_or_uuid_name if is_state else lambda value_type: ""
             return append_shape(value, data, get_type_name)
         name, data = self._encode_with_type_name(value)
@@ -208,7 +231,12 @@ class Types:
         return from_json(data)
 
     def _decode(self, data: bytes | None, is_state: bool = False) -> Any:
-        """Decode what `_encode` has made. Raises ChangedClass if a stored object does not fit its class any more."""
+        """Decode what `_encode` has made: JSON, with an optional line before it and optional white space after it.
+
+        The line `@[[type name, *path], …]` lists the objects that JSON does not have. The white space says where
+        tuples, enums and UUIDs were; enums and UUIDs are only restored with `is_state`. Raises ChangedClass if a stored
+        object does not fit its class any more.
+        """
         restore_named = self._restore_enum_or_uuid if is_state else _keep_as_stored
         if data is None or data[:1] != b"@":
             value = decode_json(data)
@@ -218,7 +246,8 @@ class Types:
         type_line, _, body = data.partition(b"\n")
         typed_parts = orjson.loads(type_line[1:])
         if typed_parts and len(typed_parts[0]) == 1:  # a name without a path: the whole value has this type
-            return self._find_serde(typed_parts[0][0], fallback=JSON).decode(body)
+            [type_name] = typed_parts[0]
+            return self._find_serde(type_name, fallback=JSON).decode(body)
         value = from_json(body)
         for type_name, *path, last_step in typed_parts:
             parent = value
@@ -229,9 +258,10 @@ class Types:
         return apply_trailing_shape(value, body, restore_named)
 
     def _get_enum_or_uuid_name(self, value_type: type) -> str:
-        """Return the name of an enum or of UUID, and "" for other types.
+        """Return the name under which an enum class or UUID is noted in stored state, or "" if it is not noted.
 
-        Warns and returns "" if the app does not know it.
+        The result is "" for all other types. It is also "" for an enum that the app does not know, which could not be
+        restored. That case logs a warning.
         """
         if not is_enum_or_uuid(value_type):
             return ""
@@ -244,9 +274,10 @@ class Types:
         return ""
 
     def _restore_enum_or_uuid(self, name: str, value: Any) -> Any:
-        """Convert a stored string or number to the type `name`. If the app does not know it, return the value itself.
+        """Convert a stored string or number to the enum or UUID type `name`.
 
-        That is logged, except in an app without functions, which only queries.
+        If the app does not know this type, return the value unchanged, and log a warning. An app without stream
+        functions gets no warning: it only queries the stores of another app, and need not know its types.
         """
         if name in self._get_known_types():
             return self._find_serde(name, JSON).decode(to_json(value))
@@ -257,7 +288,7 @@ class Types:
     # --- keys ----------------------------------------------------------------------------------------------------
 
     def _encode_key(self, key: Any) -> bytes | None:
-        """Encode a string as it is, and a key of another known type after `TYPE_MARK` and the name of its type."""
+        """Encode a key. A string is stored as it is, and a key of another type as `<TYPE_MARK><type name>:<data>`."""
         if type(key) is str:
             return key.encode()
         if key is None or isinstance(key, str | bytes):
@@ -299,8 +330,8 @@ class Types:
     def _find_serde(self, name: str, fallback: Serde) -> Serde:
         """Return the serde that decodes stored objects of the type `name`, and checks that they still fit it.
 
-        For an unknown type, an app without functions, which only queries, gets `fallback`. Any other app gets
-        ChangedClass.
+        Raises ChangedClass if the app does not know the type. But an app without stream functions only queries the
+        stores of another app, and need not know its types. So it gets the serde `fallback` instead.
         """
         known_type = self._get_known_types().get(name)
         if known_type is not None:
@@ -315,7 +346,10 @@ class Types:
         )
 
     def get_field_orders(self) -> dict[str, list[str]]:
-        """Return the field names, in order, of each known class that is stored as a list, without these names."""
+        """Return the field names, in order, of each known class whose objects are stored as JSON lists.
+
+        These are named tuples, and msgspec structs with `array_like`. Only the position identifies their stored fields.
+        """
         field_orders = {}
         for name, cls in self._get_known_types().items():
             if cls in ALWAYS_KNOWN_TYPES:
@@ -338,7 +372,7 @@ class Types:
         candidates = list(self._declared)
         for function in self._functions:
             candidates += find_referenced_objects(function)
-        for candidate in candidates:  # grows
+        for candidate in candidates:  # the loop appends type arguments and the types of fields
             candidates += get_args(candidate)
             is_new_class = isinstance(candidate, type) and candidate.__qualname__ not in self._types_by_name
             if is_new_class and (candidate in ALWAYS_KNOWN_TYPES or is_data_class(candidate)):
@@ -393,9 +427,10 @@ def get_annotated_types(annotated: Any, name: str | None = None) -> list[Any]:
 
 
 def find_referenced_objects(function: Any) -> Iterator[Any]:
-    """Yield a function and all that it refers to, in its annotations and in its code. The caller picks the types.
+    """Yield a function and all objects that it refers to, in its annotations and in its code.
 
-    For referenced objects that are not classes, such as other functions, their annotated types follow.
+    The caller picks the classes among them. For a referenced object that is not a class, such as a helper function, the
+    types in its annotations are yielded, too.
     """
     while isinstance(function, partial):
         function = function.func
@@ -429,10 +464,10 @@ def find_names_in_code(code: CodeType) -> Iterator[str]:
 
 
 def get_partitioning_bytes(key: bytes) -> bytes:
-    """Return the bytes of an internally encoded key that decide its partition.
+    """Return the part of an encoded key that decides its partition, for keys of stores and internal topics.
 
-    The type name does not count, so the key goes where it would in a topic of its type. A window goes where its key
-    goes.
+    Such a key can begin with the name of its type. That prefix is removed, so the key gets the same partition as in an
+    ordinary topic. Of a `WindowedKey`, start and end are removed, too, so all windows of a key share a partition.
     """
     if key.startswith(TYPE_MARK + b"WindowedKey:"):
         key = extract_inner_key(remove_type_name(key)) or b""

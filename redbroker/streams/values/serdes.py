@@ -31,7 +31,7 @@ class CustomSerde(Serde):
 class RegistrySchema(Protocol):
     """The schema of a topic. `load` and `register` wait while its registry is unavailable."""
 
-    part: str
+    part: str  # which part of a record the schema describes: "key" or "value"
 
     def needs_load(self, records: Iterable[Any]) -> bool:
         """Return whether a schema that these records need is not loaded yet."""
@@ -44,7 +44,10 @@ class RegistrySchema(Protocol):
 
 
 class SchemaSerde(CustomSerde):
-    """`decode` needs `schema.load` before it, and `encode` needs `schema.register`."""
+    """The serde of a topic with a schema in a registry.
+
+    Await `schema.load` before you call `decode`, and `schema.register` before you call `encode`.
+    """
 
     schema: RegistrySchema
 
@@ -66,8 +69,9 @@ def encode_json(value: Any, options: int | None = STRICT_JSON_OPTIONS) -> bytes 
         data = orjson.dumps(value, None, options)
     except TypeError as error:
         if "64-bit" in str(error):  # orjson cannot encode such a large integer, but pydantic can
+            # pydantic would also accept what we must reject, such as a date. So check each item with orjson first.
             for item in _get_items(value):
-                encode_json(item, options)  # raises for a date after such a number
+                encode_json(item, options)
             return _reject_nan(to_json(value, inf_nan_mode="constants"))
         if "key must be str" in str(error):
             raise TypeError("a dict has a key that is not text, as JSON needs it. Fix: {str(key): …}") from None
@@ -135,8 +139,9 @@ BYTES = Serde(lambda value: value, lambda data: data)
 
 
 def add_string_encoding(keys: Serde) -> Serde:
-    """Return a serde for keys that are bytes, which also encodes strings.
+    """Return a serde for a topic whose keys are bytes, which also accepts strings as keys.
 
-    It is needed because bytes that a function returns as a key are decoded as a string later.
+    If a function returns bytes as a key, and the key then passes a store or an internal topic, it comes back as a
+    string. A sink must still be able to encode it.
     """
     return Serde(lambda key: key.encode() if isinstance(key, str) else keys.encode(key), keys.decode)

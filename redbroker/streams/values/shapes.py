@@ -24,7 +24,7 @@ from redbroker.streams.values.serdes import Serde
 SCALAR_TYPES = frozenset((str, int, float, bool, type(None)))
 CONTAINER_TYPES = frozenset((dict, list, tuple))
 BLANKS = b" \t\n\r"
-"""The digits of a number with base 4."""
+"""The four characters that JSON ignores. A shape is written with them, as the digits 0 to 3 of a number in base 4."""
 DIGITS = bytes.maketrans(BLANKS, b"0123")
 
 
@@ -35,24 +35,27 @@ def append_shape(value: Any, data: bytes, get_type_name: Callable[[type], str]) 
     it out.
     """
     if type(value) is not tuple:
-        # This is faster than a look at each item: `marshal` refuses other types, and begins a tuple with "(".
+        # Most values need no shape, and `marshal` finds that out faster than a walk through the value. It raises
+        # ValueError for enums and UUIDs, and in its format 2 it begins each tuple with "(". A nested tuple also shows
+        # in the JSON, as a "[" after the first byte. Both signs can have other causes, so parse the JSON to be sure.
         try:
             may_have_tuple = b"(" in marshal.dumps(value, 2) and data.find(b"[", 1) >= 0
             if not may_have_tuple or orjson.loads(data) == value:
                 return data
         except ValueError:
-            pass
+            pass  # the value may have an enum or a UUID
     shape = _compute_shape(value, get_type_name)
     return data + _encode_blanks(shape) if shape else data
 
 
 def apply_trailing_shape(value: Any, data: bytes, restore_named: Callable[[str, Any], Any]) -> Any:
-    """Restore the tuples, enums and UUIDs in `value`, parsed from `data`, by the shape in the white space after it.
+    """Return `value` with its tuples, enums and UUIDs restored, which JSON has turned into lists and scalars.
 
-    `restore_named` gets the name of a type and its string or number, and returns the object.
+    `value` was parsed from `data`. The white space at the end of `data` encodes the value's shape, which says where
+    these types were. `restore_named` gets the name of a type and its string or number, and returns the object.
     """
     blanks = data[len(data.rstrip()) :]
-    if len(blanks) < 4:  # each byte of a shape takes four
+    if len(blanks) < 4:  # too short for a shape, each byte of which takes four blanks
         return value
     return _restore_shape(value, _decode_blanks(blanks), restore_named)
 
@@ -104,7 +107,7 @@ def _compute_shape(value: Any, get_type_name: Callable[[type], str]) -> Any:
         return tuple_flag
     has_only_tuples = set(map(type, items)) == {tuple}
     if has_only_tuples and SCALAR_TYPES.issuperset(map(type, chain.from_iterable(items))):
-        return tuple_flag, 1
+        return tuple_flag, 1  # a shortcut for a common case: each item is a tuple of scalars
     item_shapes = list(map(_compute_shape, items, repeat(get_type_name)))
     if not any(item_shapes):
         return tuple_flag
@@ -114,7 +117,13 @@ def _compute_shape(value: Any, get_type_name: Callable[[type], str]) -> Any:
 
 
 def _restore_shape(value: Any, shape: Any, restore_named: Callable[[str, Any], Any]) -> Any:
-    """Return a parsed JSON value with the tuples and named types that `shape` (of `_compute_shape`) describes."""
+    """Return a parsed JSON value with the tuples, enums and UUIDs that its `shape` describes. A shape is one of:
+
+    0                    the value stays as it is
+    1                    the value is a tuple, whose items stay as they are
+    a string             the name of an enum, or "UUID". `restore_named(name, value)` returns the object
+    [is tuple, shape…]   a container, and the shape of each item; only one shape if it applies to all
+    """
     if type(shape) is not list:
         if shape == 1:
             return tuple(value)
@@ -133,7 +142,10 @@ def _restore_shape(value: Any, shape: Any, restore_named: Callable[[str, Any], A
 
 @lru_cache(256)
 def _encode_blanks(shape: Any) -> bytes:
-    """Encode a shape as white space: each two bits of its JSON select one of the four `BLANKS`."""
+    """Encode a shape as white space, which can follow a JSON value without changing it.
+
+    The shape is converted to JSON. Each pair of bits of that JSON then selects one of the four `BLANKS`.
+    """
     blanks = bytearray()
     for byte in orjson.dumps(shape):
         blanks.extend(BLANKS[(byte >> shift) & 3] for shift in (6, 4, 2, 0))

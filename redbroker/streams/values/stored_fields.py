@@ -21,7 +21,7 @@ log = logging.getLogger("redbroker.streams.continuation")
 
 
 class ChangedClass(StateError, ValueError):
-    """Stored state does not fit its class. No record is the reason, so the app stops."""
+    """Stored state does not fit its class any more. Skipping a record would not help, so the app stops."""
 
     def __init__(self, problem: str, fix: str) -> None:
         super().__init__(ErrorCode.STREAMS_INVALID_TOPOLOGY, f"{problem}. Fix: {fix}, or reset the app.")
@@ -55,7 +55,7 @@ def add_class_check(serde: Serde, name: str) -> Serde:
                 "give a new field a default, a renamed one its old name as an alias, and let a changed one accept its"
                 " old type, too",
             ) from None
-        if data and data != last_checked and data[0] in b"{[":
+        if data and data != last_checked and data[0] in b"{[":  # only JSON objects and arrays can contain fields
             _check_lost_fields(serde, name, data, value)
             last_checked = data
         return value
@@ -64,16 +64,17 @@ def add_class_check(serde: Serde, name: str) -> Serde:
 
 
 def _check_lost_fields(serde: Serde, name: str, data: bytes, value: Any) -> None:
-    """Look for fields of the stored JSON `data` that decoding it to `value` has ignored.
+    """Check whether the stored JSON `data` has fields that were ignored when it was decoded to `value`.
 
-    Raises ChangedClass if another field has got its default, because the field was probably renamed. Otherwise logs a
-    warning.
+    This encodes the value again, and compares the fields. If a field is lost and another one is new, the field was
+    probably renamed, and the new one has silently got its default: that raises ChangedClass. A field that is only lost
+    causes a warning. `name` is what the messages call the value.
     """
     value_type: Any = type(value)
     try:
         encoded_again = _make_fast_encoder(value_type)(value)
     except Exception:
-        encoded_again = b""
+        encoded_again = b""  # the slower `serde.encode` is used below
     if encoded_again == data:
         return
     try:
@@ -83,7 +84,9 @@ def _check_lost_fields(serde: Serde, name: str, data: bytes, value: Any) -> None
         return
     lost_fields, new_fields = _diff_fields(stored, current)
     for parent, field in lost_fields:
-        # An alias or a validator may read the field. Then nonsense in it has an effect.
+        # The field is not lost if an alias or a validator reads it. To find out, put nonsense into it and decode again:
+        # if that fails or changes the result, the field is read. The second comparison rules out that the results
+        # differ anyway, for example because of a random default.
         original = parent[field]
         parent[field] = {"": [None]}
         try:
@@ -111,7 +114,7 @@ def _diff_fields(stored: Any, current: Any) -> tuple[list[tuple[dict[str, Any], 
     lost_fields: list[tuple[dict[str, Any], str]] = []
     new_fields: list[str] = []
     pairs = [(stored, current)]
-    for old, new in pairs:  # grows
+    for old, new in pairs:  # the loop appends the nested values
         if type(old) is type(new) is dict:
             lost_fields += [(old, field) for field in old if field not in new]
             new_fields += [field for field in new if field not in old]

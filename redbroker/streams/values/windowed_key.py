@@ -14,7 +14,7 @@ __all__ = ["TYPE_MARK", "WindowedKey", "WindowedSerde", "extract_inner_key", "ma
 
 K = TypeVar("K")
 TYPE_MARK = b"\xffis "
-"""Begins keys that are not text, within an application: see own_types.py."""
+"""In stores and internal topics, a key that is not a string is encoded as `<TYPE_MARK><type name>:<data>`."""
 
 
 class WindowedKey(NamedTuple, Generic[K]):
@@ -50,7 +50,7 @@ def make_windowed_serde(key: Serde) -> WindowedSerde:
             return None
         if not isinstance(value, tuple):
             raise TypeError(f"a key is a WindowedKey(key, start_ms, end_ms), not {type(value).__name__}")
-        return b"%b@%d/%d" % (key.encode(value[0]) or b"", value[1], value[2])
+        return b"%b@%d/%d" % (key.encode(value[0]) or b"", value[1], value[2])  # key@start_ms/end_ms
 
     def decode(data: bytes | None) -> Any:
         if data is None:
@@ -63,10 +63,13 @@ def make_windowed_serde(key: Serde) -> WindowedSerde:
 
 
 def remove_type_name(key: bytes | None) -> bytes | None:
-    """Remove the type name from an encoded key, if it has one. The result is what a topic with such keys has."""
+    """Remove the prefix `<TYPE_MARK><type name>:` from an encoded key, if it has one.
+
+    The result is the key as an ordinary topic with keys of that type has it.
+    """
     return key if key is None or not key.startswith(TYPE_MARK) else key.partition(b":")[2]
 
 
 def extract_inner_key(encoded: bytes | None) -> bytes | None:
-    """Return the key within an encoded `WindowedKey`, without start and end."""
+    """Return the key within an encoded `WindowedKey`, which is `key@start/end`."""
     return None if encoded is None else encoded[: encoded.rindex(b"@")]
