@@ -149,7 +149,8 @@ class Admin:
         async with contextlib.AsyncExitStack() as stack:
             if not self._shared:
                 await stack.enter_async_context(self._connection)
-            _make_cluster(self._connection)  # it imports now, and raises if a shared connection is closed
+            # Called only to do its slow imports now, and to raise if a shared connection is closed.
+            _make_cluster(self._connection)
             self._stack = stack.pop_all()
         return self
 
@@ -284,7 +285,7 @@ class Admin:
             if not isinstance(cluster, OverRedis):
                 for name in {partition.topic for partition in new_starts}:
                     await cluster.require_trimmable(name)
-            warnings = await describe_effects(cluster, "trim", "", new_starts, emptied=emptied)
+            warnings = await describe_effects(cluster, "trim", name="", offsets=new_starts, emptied=emptied)
             with _log_on_success(warnings):
                 return await topics.trim(cluster, new_starts, force=force, emptied=emptied)
 
@@ -346,7 +347,8 @@ class Admin:
         """
         async with self._use_cluster() as cluster:
             warnings = []
-            with contextlib.suppress(KafkaError):  # `seek` raises the error that comes first
+            # This block only collects warnings. If the request is wrong, `groups.seek` below raises the fitting error.
+            with contextlib.suppress(KafkaError):
                 new_offsets = await resolve_exact_offsets(cluster, _normalize_keys(offsets))
                 warnings = await describe_effects(
                     cluster, "seek", name, new_offsets, emptied=_list_emptied_partitions(offsets)
@@ -389,9 +391,10 @@ class Admin:
 
     @contextlib.asynccontextmanager
     async def _use_cluster(self) -> AsyncIterator[OverRedis | ThroughEngine]:
-        """Yield the cluster with its present topics.
+        """Reload the topics, and yield the access to the cluster for one call.
 
-        Errors of the block are reworded for programs, not for commands.
+        The block runs code of the `redbroker` command, so its errors are reworded for programs. A refused change
+        becomes POLICY_VIOLATION. "there is no …" becomes a sentence, without the hint to run `redbroker … list`.
         """
         cluster = self._get_cluster()
         await cluster.reload_topics()
@@ -410,7 +413,7 @@ class Admin:
 def _make_cluster(connection: Connection) -> OverRedis | ThroughEngine:
     """Return the access to the cluster that fits the connection: over Redis, through workers, or on Apache Kafka.
 
-    Each call needs a new one, because it keeps the topics that it has read.
+    The returned object caches the topics that it has read, so each call of the admin client makes a new one.
     """
     if not connection.engine.is_remote:
         return OverRedis(require_redis(connection.engine))

@@ -65,9 +65,10 @@ def from_async(method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]]) -> C
 
 
 def from_sync(method: Callable[Concatenate[A, P], T]) -> Callable[Concatenate[Any, P], T]:
-    """Return the blocking version of a method that is not async.
+    """Return the blocking version of an async client's synchronous method.
 
-    It runs in the event loop: clients are not thread-safe.
+    The method still runs in the thread of the event loop, because async clients are not thread-safe. `from_async` does
+    that for both kinds of methods; this function only has other type annotations.
     """
     return from_async(cast(Any, method))
 
@@ -161,7 +162,8 @@ class Blocking:
         call = Call(portal, work, cancelled_message=f"This {client_name} was closed by another thread.")
         self._calls.add(call)
         try:
-            if self._portal is None and self.cancels_calls:  # closed since then, and `_close` may have missed this call
+            # Another thread may have closed the client before this call was in `_calls`, and so has not cancelled it.
+            if self._portal is None and self.cancels_calls:
                 call.cancel()
             return call.wait()
         finally:
@@ -268,7 +270,10 @@ class Transaction:
 
 
 class SendLimit:
-    """Limits the records and bytes that threads have sent and that are not done. One record of any size is accepted."""
+    """Makes sending threads wait while too many records or bytes are neither stored nor failed.
+
+    If no record is outstanding, a record of any size is accepted. Otherwise one above the limit would wait forever.
+    """
 
     def __init__(self, records_max: int, nbytes_max: int) -> None:
         self._records_max = records_max
@@ -285,7 +290,7 @@ class SendLimit:
             self._nbytes += nbytes
 
     def _accepts(self, nbytes: int) -> bool:
-        if not self._records:
+        if not self._records:  # accept any size, or a record above the limit would wait forever
             return True
         return self._records < self._records_max and self._nbytes + nbytes <= self._nbytes_max
 
@@ -428,15 +433,21 @@ class Consumer(Blocking):
 
     @contextlib.contextmanager
     def _track_reader(self) -> Iterator[None]:
-        """Remember the reading thread, but not if the call is interrupted: its records may be lost."""
+        """Wrap a poll, and remember which thread has received its records. `_close` needs that to decide on the commit.
+
+        If the poll raises, as after Ctrl-C, no thread is remembered. Its records may never have reached the
+        application, so closing must not count them as finished.
+        """
         self._reader_thread_id = None
         yield
         self._reader_thread_id = threading.get_ident()
 
     def _close(self, error: BaseException | None) -> None:
-        """Close the consumer.
+        """Close the consumer, as a `with` block does that ends with `error`.
 
-        Its last records count as finished only if this thread has read them, without an error.
+        The async consumer counts the last polled records as finished only if it is closed without an error. If the
+        closing thread has not received these records itself, they may be unprocessed, so an error is passed in any
+        case.
         """
         if self._reader_thread_id != threading.get_ident():
             error = error or ClientClosed("The last records are not processed.")

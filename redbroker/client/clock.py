@@ -41,7 +41,8 @@ class Clock:
     async def sleep_at_least(self, seconds: float) -> None:
         """Wait for `seconds` or longer, before work that may be late, such as cleaning up.
 
-        A test that moves its clock by a year does not stop at the end of each such sleep.
+        On the system's clock, this equals `sleep`. The manual clock of tests leaves such sleeps out of `next_due_ms`,
+        so a test that moves time by a year does not have to stop for each of them.
         """
         await asyncio.sleep(seconds)
 
@@ -55,7 +56,7 @@ class ManualClock(Clock):
     """A clock that only `advance` moves. That also ends the sleeps and timeouts which are due."""
 
     def __init__(self, now_ms: int = 1_767_225_600_000) -> None:
-        self._now_ms = now_ms
+        self._now_ms = now_ms  # by default 2026-01-01 00:00 UTC
         self._sleeps: dict[asyncio.Future[None], int] = {}  # when each one ends
         self._lenient_sleeps: dict[asyncio.Future[None], int] = {}  # those of `sleep_at_least`
         self._timeouts: dict[asyncio.Timeout, int] = {}  # when each one expires

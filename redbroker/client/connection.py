@@ -92,7 +92,7 @@ class Connection:
     async def __aenter__(self) -> Connection:
         if self._engine is not None:
             raise RuntimeError("This connection is open already.")
-        load_opentelemetry()  # a slow import
+        load_opentelemetry()  # do this slow import now; the result is cached
         if self.api == "sdk" and self.logs_risks and isinstance(self.settings.storage_url, NotGiven):
             storage_name = format_storage_name(self.settings.storage_url)
             warn_once(
@@ -116,7 +116,11 @@ class Connection:
         self._context = context
 
     async def _connect_to_redis(self) -> None:
-        """Open the engine on Redis, log the risks of its servers, and publish the cluster rules of this process."""
+        """Open the engine on Redis, and log the risks of its servers.
+
+        An SDK process also publishes those of its settings that should be equal in the whole cluster and differ from
+        their defaults, so that commands can show them.
+        """
         context = Engine.open(self.settings)
         engine = await context.__aenter__()
         self._engine = engine
@@ -128,8 +132,8 @@ class Connection:
                 warn_once(str(risk))
         if self.api == "sdk":
             process = f"app {socket.gethostname()} (pid {os.getpid()})"
-            # As in Kafka, a client can forbid the creation of topics for itself.
-            engine.own_rules.publish(process, f" {id(self):x}", excluded=("auto_create_topics",))
+            # Left out: as in Kafka, a client may turn `auto_create_topics` off for itself, so it is no cluster rule.
+            engine.own_rules.publish(process, instance=f" {id(self):x}", excluded=("auto_create_topics",))
 
     async def __aexit__(
         self, error_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None

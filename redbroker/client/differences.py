@@ -19,10 +19,11 @@ from pydantic import BaseModel
 
 
 def describe_difference(sent: Any, read: Any, path: str = "", *, defaults: bool = False) -> str | None:
-    """Describe the first part in which a decoded value differs from the sent one; return None if they are equal.
+    """Describe the first part in which the decoded value `read` differs from `sent`; return None if they are equal.
 
-    The description names the part by its `path`, and omits its value, which may be secret. `defaults` is for values
-    with a schema: a dict may then be read with further keys and without its `-type`, and an enum in it as its value.
+    The description names the part by its `path`, and omits its value, which may be secret. Set `defaults` for values
+    that are encoded with a schema. Then three differences in a dict are allowed: `read` has further keys, which the
+    schema fills with defaults; it lacks the key `-type`; or it has the plain value of an enum.
     """
     try:
         if sent == read:
@@ -34,7 +35,8 @@ def describe_difference(sent: Any, read: Any, path: str = "", *, defaults: bool 
         read = {key: _unwrap_enums(item) for key, item in read.items() if key in sent}
     if type(sent) is not type(read):
         return _describe_mismatch(sent, read, path)
-    if isinstance(sent, datetime) and sent.tzinfo and read.tzinfo:  # in a repeated hour, `==` is false between zones
+    if isinstance(sent, datetime) and sent.tzinfo and read.tzinfo:
+        # Compare in UTC: in the hour that daylight saving time repeats, `==` is always false between time zones.
         return None if sent.astimezone(UTC) == read.astimezone(UTC) else _describe_mismatch(sent, read, path)
     if isinstance(sent, datetime) and bool(sent.tzinfo) != bool(read.tzinfo):
         if sent.tzinfo:
@@ -73,7 +75,7 @@ def _get_parts(value: Any) -> Mapping[Any, Any] | None:
         return value
     if isinstance(value, (list, tuple, deque)):
         return dict(enumerate(value))
-    if names := getattr(value, "__struct_fields__", None):
+    if names := getattr(value, "__struct_fields__", None):  # a Struct of msgspec
         return {name: getattr(value, name) for name in names}
     defines_equality = any("__eq__" in vars(cls) for cls in type(value).__mro__[:-1])  # all but `object`
     return None if defines_equality else getattr(value, "__dict__", None)

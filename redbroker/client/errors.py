@@ -114,7 +114,11 @@ class Fenced(KafkaError):
 
 
 def to_ordinary_exception(error: BaseException) -> Exception:
-    """Return the error, or wrap it in a RuntimeError if asyncio treats it specially, as it does KeyboardInterrupt."""
+    """Return the error of a handler in a form that can safely be raised in an asyncio task or set on a future.
+
+    asyncio treats StopIteration specially, and also errors that are no `Exception`, such as KeyboardInterrupt. These
+    are wrapped in a RuntimeError. Other errors are returned as they are.
+    """
     if isinstance(error, Exception) and not isinstance(error, StopIteration):
         return error
     wrapped = RuntimeError(f"The handler raised {error!r}.")

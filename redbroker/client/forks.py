@@ -17,13 +17,20 @@ last_user_pid: int | None = None
 
 
 def after_fork(function: Callable[[], None]) -> Callable[[], None]:
-    """Register a function that forgets what belongs to the parent process, and return it. It may be called twice."""
+    """Register `function` to run in a child process after a fork, and return it. Use this as a decorator.
+
+    The function should drop state that belongs to the parent process. It must be safe to run more than once: it also
+    runs before the first use of the SDK in each process.
+    """
     RESET_FUNCTIONS.append(function)
     return function
 
 
 def check_fork() -> None:
-    """Call the functions of `after_fork` if this process has not used the SDK yet: it may be a new child process."""
+    """Run the functions that `after_fork` has registered, if this is the first use of the SDK in this process.
+
+    The process may be a child that Python's fork hooks have missed, as with uWSGI, which forks its workers in C.
+    """
     global last_user_pid
     if last_user_pid == os.getpid():
         return

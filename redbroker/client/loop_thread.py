@@ -19,10 +19,10 @@ class ClientClosed(RuntimeError):
 
 
 class Portal:
-    """An event loop in a thread of its own.
+    """An event loop in a thread of its own, in which other threads can call functions.
 
-    Names of `threading` are looked up at each call: a web server may replace them, for gevent, after it has loaded the
-    service.
+    This class writes `threading.Thread` and `threading.get_ident` instead of importing these names, because a web
+    server with gevent may replace them after this module was imported.
     """
 
     def __init__(self) -> None:
@@ -106,9 +106,10 @@ class Call:
         self._done = False
 
     def wait(self) -> Any:
-        """Run the call, block until it ends, and return its result.
+        """Run the call in the event loop, block until it ends, and return its result.
 
-        Raises `ClientClosed` after `cancel`; an interrupt cancels it.
+        Raises `ClientClosed` if another thread calls `cancel`. If the wait is interrupted, as by Ctrl-C, the call is
+        cancelled.
         """
         try:
             return self._portal.start_task_soon(self._run).result()
@@ -124,6 +125,7 @@ class Call:
                     return await self._work()
         finally:
             self._done = True
+        # Reached only after a cancellation: the work was skipped, or the scope has swallowed the CancelledError.
         raise ClientClosed(self._cancelled_message)
 
     def cancel(self) -> None:

@@ -31,9 +31,10 @@ BY_ALIAS_OR_NAME: dict[str, Any] = {} if VERSION.startswith("2.10.") else {"by_a
 
 
 def make_adapter(annotation: Any) -> TypeAdapter[Any]:
-    """Return pydantic's adapter for a type. Read with it with the arguments `BY_ALIAS_OR_NAME`.
+    """Return pydantic's adapter for a type. Pass `**BY_ALIAS_OR_NAME` when you validate data with it.
 
-    Raises TypeError for a field with an alias if pydantic lacks these arguments: it would give the field its default.
+    Pydantic 2.10 lacks these arguments, so `BY_ALIAS_OR_NAME` is empty there. A field with an alias could then silently
+    get its default instead of its value. So with that version, a type that has such a field raises TypeError.
     """
     adapter: TypeAdapter[Any] = TypeAdapter(annotation)
     if not BY_ALIAS_OR_NAME and "'validation_alias': " in repr(dict(adapter.core_schema)):
@@ -63,11 +64,13 @@ STR = Serde(_encode_string, lambda data: None if data is None else data.decode()
 
 
 def make_verified_serializer(read: Callable[[bytes], Any], *writers: Callable[[Any], bytes]) -> Serde:
-    """Return a serializer that uses the first of `writers` whose bytes `read` decodes to an equal value.
+    """Return a serializer that checks, before a value is sent, that consumers would decode an equal value.
 
-    If there is none, its encoder raises ValueError with the problem of the first writer. It decodes each value before
-    it is sent. That takes a microsecond, and is more reliable than an analysis of types. A record that consumers cannot
-    decode would stop all of them.
+    Its encoder tries each of `writers` in turn, decodes the bytes with `read`, and returns the first bytes that give an
+    equal value. If none do, it raises ValueError with the problem of the first writer.
+
+    The check matters because a record that cannot be decoded would stop all consumers. It takes a microsecond, and is
+    more reliable than an analysis of types.
     """
 
     decode = limit_json_decoder(read)
@@ -125,7 +128,7 @@ def make_serializer(annotation: Any) -> Serde:
     if annotation in (Any, dict, list):
         return JSON
     if annotation is WindowedKey or get_origin(annotation) is WindowedKey:
-        [key_type] = get_args(annotation) or [str]
+        [key_type] = get_args(annotation) or [str]  # a bare `WindowedKey` has a str as its key
         return make_windowed_serde(make_serializer(key_type))
     try:
         if has_structs(annotation):
@@ -208,5 +211,6 @@ def decode_record(record: ConsumerRecord, key: Serde, value: Serde) -> ConsumerR
         return decoded._replace(headers=remove_schema_ids(record.headers, key, value)) if record.headers else decoded
     except Exception as error:
         name = format_record_position(record.topic, record.partition, record.offset)
-        why = describe_error(error).rstrip(".")  # first, because lists cut the message
-        raise DeserializationError(f"{why}. The {part} of {name} cannot be decoded.", record) from error
+        # The reason comes first, because listings of failed records show only the start of the message.
+        reason = describe_error(error).rstrip(".")
+        raise DeserializationError(f"{reason}. The {part} of {name} cannot be decoded.", record) from error

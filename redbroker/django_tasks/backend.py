@@ -57,7 +57,8 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
         _discover_tasks()
         for name in self.queues:
             queue = self._app.queues[name]
-            # `queue.function` would fail after the first send, as in `AppConfig.ready`.
+            # Register the tasks directly with the worker. The public `queue.function` fails after the first send,
+            # and a project may have enqueued one already, for example in `AppConfig.ready`.
             worker = queue._functions_worker
             for path in TASKS.keys() - worker.targets.keys():
                 run = partial(self._run_task, TASKS[path], queue.name)
@@ -76,7 +77,8 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
 
     def validate_task(self, task: Any) -> None:
         """Check a task as Django does, and remember it. Django calls this for each task that is declared or changed."""
-        is_delay = isinstance(task.run_after, timedelta)  # Django documents it, but its own check fails on it
+        # Django documents that `run_after` may be a timedelta, but its own check fails on one. So hide it from that.
+        is_delay = isinstance(task.run_after, timedelta)
         super().validate_task(replace(task, run_after=None) if is_delay else task)
         TASKS.setdefault(task.module_path, task)
 
@@ -131,6 +133,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
     def _app(self) -> RedBroker:
         """The app that all backends with these settings share. It can send tasks; `app` also lets it run them."""
         key = repr((self.alias, sorted(self.queues), self.options))
+        # If two threads create an app at the same time, `setdefault` gives both the same one.
         return APPS.get(key) or APPS.setdefault(key, self._create_app())
 
     def _create_app(self) -> RedBroker:
@@ -144,7 +147,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
             app = RedBroker(**options)
             for name in sorted(self.queues):
                 queue = app.queue(name, priorities=True, **queue_options)
-                queue._stores_calls = True
+                queue._stores_calls = True  # keep each job's function and arguments with its state, for `get_result`
         except (TypeError, ValueError, KafkaError) as error:
             raise SettingsError(f"TASKS[{self.alias!r}]: {error}") from None
         return app
@@ -171,7 +174,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
         try:
             return_value = task.call(*context, *result.args, **result.kwargs)
             value = json.dumps(base.normalize_json(return_value))
-            if encode_result(value, str).startswith(b"!"):  # an error would be stored instead
+            if encode_result(value, str).startswith(b"!"):  # "!" marks a stored error: the value is too large
                 raise ValueError("The return value has more than 1 MiB. Fix: store it, and return its id.")
         except BaseException as error:
             path = f"{type(error).__module__}.{type(error).__qualname__}"

@@ -24,7 +24,7 @@ def build_task_result(task: Any, alias: str, call: Mapping[str, Any], job: JobSt
     """Return Django's `TaskResult` for a job of a task. `call` has its arguments, and `alias` names the backend."""
     attempt = job.progress or {}
     state = STATES.get(job.state, "READY")
-    if state == "RUNNING" and not attempt:  # its first report follows at once
+    if state == "RUNNING" and not attempt:  # the worker has the job, but has not reported its start time yet
         state = "READY"
     errors = [base.TaskError(**attempt["error"])] if "error" in attempt else []
     if state == "FAILED" and not errors:

@@ -18,17 +18,19 @@ if TYPE_CHECKING:
 
 
 def hide_aborted(batches: Sequence[StoredBatch], aborted: Sequence[AbortedTransaction]) -> list[StoredBatch]:
-    """Return the batches of one read, with those of aborted transactions emptied. `aborted` is sorted by first offset.
+    """Return the batches of one read, with the records removed from those of aborted transactions.
 
-    A transaction begins at its first offset. It ends with the next marker of its producer after that.
+    The emptied batches stay in the list, because the consumer's position must move past them. `aborted` is sorted by
+    first offset. An aborted transaction contains the batches of its producer from that offset up to the producer's next
+    control batch, which is the abort marker.
     """
     visible = []
-    not_begun = list(reversed(aborted))
+    not_begun = list(reversed(aborted))  # reversed, so that `pop` returns the earliest transaction
     aborting_producers = set[int]()
     for stored in batches:
         try:
             header = read_header(stored.batch)
-        except KafkaError:  # the poll reports it
+        except KafkaError:  # a damaged batch: keep it, so that the error is reported when a poll decodes it
             visible.append(stored)
             continue
         while not_begun and not_begun[-1].first_offset < stored.next_offset:

@@ -53,7 +53,7 @@ class Assignment:
         """IDs of the topics that existed when the consumer subscribed. Newer topics are read from their start."""
 
     def add(self, partitions: Collection[TopicPartition], *, rebalancing: bool = False) -> None:
-        """Add partitions. They are read as soon as `rebalancing` is false.
+        """Add partitions. With `rebalancing`, they are not read until that flag of their state is cleared.
 
         A topic that was created after the subscription is marked to be read from its start.
         """
@@ -120,9 +120,9 @@ class Assignment:
             self.remove(partitions)
 
     async def _wait_until_finished(self, revoked: list[PartitionState]) -> None:
-        """Wait until the caller has finished the polled records.
+        """Wait until the application has finished the records that it has polled from the revoked partitions.
 
-        After half of `rebalance_timeout_ms`, log and return.
+        After half of `rebalance_timeout_ms`, log a warning and return, so that the rebalance can still end in time.
         """
         try:
             async with timeout(self._config.rebalance_timeout_ms / 1000 / 2):

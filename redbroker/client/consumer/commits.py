@@ -49,7 +49,10 @@ PendingOffsets = dict[TopicPartition, tuple[OffsetAndMetadata, PartitionState | 
 
 
 class Commits:
-    """Commits and fetches offsets of `config.group_id`. `engine` raises if the consumer is closed."""
+    """Commits and fetches the offsets of the group `config.group_id`.
+
+    `engine` is a function that returns the consumer's engine, or raises RuntimeError if the consumer is closed.
+    """
 
     def __init__(
         self,
@@ -82,20 +85,23 @@ class Commits:
     async def commit(self, offsets: Offsets | None, timeout_ms: float | None = None) -> None:
         """Commit these offsets, or the positions of all partitions, after the commits that were requested before."""
         pending = self._collect_offsets(offsets)
-        self._waiting_commit = None
+        self._waiting_commit = None  # later offsets must not be merged into a commit that runs before this one
         await self._let_background_begin()
         await self._commit_within(pending, timeout_ms)
 
     def commit_nowait(self, offsets: Offsets | None) -> asyncio.Task[None]:
         """Start a task that commits these offsets, or the current positions, and return it. A failure is logged.
 
-        If the last such task has not begun, and these offsets replace all of its own, that task commits them and is
-        returned. So the number of tasks stays small.
+        If the previous background commit is still waiting to begin, and all its partitions are also in the new commit,
+        no task is started. Instead, the waiting task gets the new offsets and is returned. So tasks do not pile up when
+        commits are requested faster than they are stored.
         """
         pending = self._collect_offsets(offsets)
         if self._waiting_commit is not None:
             waiting_offsets, task = self._waiting_commit
-            if waiting_offsets.keys() <= pending.keys() and not (task.done() or task.cancelling()):
+            covers_waiting_partitions = waiting_offsets.keys() <= pending.keys()
+            task_is_ending = task.done() or task.cancelling()
+            if covers_waiting_partitions and not task_is_ending:
                 waiting_offsets.update(pending)
                 return task
         task = self._background.start(self._commit_within(pending, timeout_ms=None))
@@ -130,8 +136,10 @@ class Commits:
         limit_ms = self._config.default_api_timeout_ms if timeout_ms is None else timeout_ms
         try:
             async with timeout(limit_ms / 1000), self.lock:
-                if self._waiting_commit is not None and self._waiting_commit[0] is pending:
-                    self._waiting_commit = None
+                if self._waiting_commit is not None:
+                    waiting_offsets, _ = self._waiting_commit
+                    if waiting_offsets is pending:  # it begins now, so `commit_nowait` must not change its offsets
+                        self._waiting_commit = None
                 await self._commit(pending)
         except TimeoutError:
             setting = "default_api_timeout_ms" if timeout_ms is None else "timeout_ms"
@@ -160,7 +168,8 @@ class Commits:
             return
         await self._let_background_begin()
         try:
-            async with self.lock:  # first: the commits before may change what is left to commit
+            # Collect the offsets only with the lock held: earlier commits may change what is left to commit.
+            async with self.lock:
                 await self._commit(self._collect_finished(partitions))
         except KafkaError as error:
             log.warning(
@@ -200,20 +209,26 @@ class Commits:
         )
 
     def get_leader_epoch(self, partition: TopicPartition) -> int:
-        """Return the leader epoch to commit with any offset up to the position; -1 if it is unknown."""
+        """Return the leader epoch of the partition's position; -1 if it is unknown or the partition is not assigned.
+
+        This epoch may be committed with any offset up to the position.
+        """
         self._buffer.sync_position()
         state = self._partitions.get(partition)
         return -1 if state is None else state.record_epoch
 
     async def find_truncation_offset(self, partition: TopicPartition, leader_epoch: int) -> int | None:
-        """Return the offset from which records that were read in a leader epoch are lost; None if it is unknown."""
+        """Return the offset at which `leader_epoch` ends in the partition's log; None if that epoch is unknown.
+
+        If records at or after this offset were read in that epoch, a failover has removed them from the log.
+        """
         return await load_epoch_end_offset(self._engine(), partition, leader_epoch)
 
     def get_first_positions(self) -> dict[TopicPartition, int]:
         """Return the offset at which reading began, for each partition that had no committed offset.
 
-        It is worth a commit, because the next consumer would begin later. With `earliest` it would not, so the result
-        is empty.
+        These offsets should be committed. Otherwise the next consumer would apply `auto_offset_reset` again, begin at a
+        later offset, and skip records. With `earliest` that cannot happen, so the result is empty.
         """
         if self._config.auto_offset_reset == "earliest":
             return {}
@@ -224,7 +239,10 @@ class Commits:
         }
 
     def forget_first_position(self, partition: TopicPartition) -> None:
-        """Leave a partition out of `get_first_positions`: a commit of that offset could now undo a later one."""
+        """Leave a partition out of the results of `get_first_positions` from now on.
+
+        Call this when a later offset may be committed: a commit of the first position would then move the group back.
+        """
         if state := self._partitions.get(partition):
             state.first_position = UNKNOWN
 
@@ -248,7 +266,10 @@ class Commits:
         return self._config.group_id
 
     async def _let_background_begin(self) -> None:
-        """Let the tasks of earlier background commits wait for their turn first."""
+        """Yield to the event loop once, so that background commits that were just requested queue up for the lock.
+
+        The caller's own commit then gets the lock after them, which keeps commits in the order of their requests.
+        """
         if self._background:
             await asyncio.sleep(0)
 
@@ -272,7 +293,7 @@ class Commits:
                 return
             for _, state in pending.values():
                 if state is not None:
-                    state.committed = UNKNOWN  # until the response: a commit that fails may be stored
+                    state.committed = UNKNOWN  # until the response, because even a failed commit may be stored
             try:
                 errors = await self._engine().offsets.commit(
                     group,
@@ -287,7 +308,7 @@ class Commits:
                 if error.code is ErrorCode.STALE_MEMBER_EPOCH and membership is not None:
                     with contextlib.suppress(TimeoutError):
                         async with timeout(1):
-                            await membership.wait_for_heartbeat()  # it has the new epoch
+                            await membership.wait_for_heartbeat()  # its response has the new member epoch
                 elif error.retriable:
                     await asyncio.sleep(RETRY_S * (attempt + 1))
                 else:
@@ -302,16 +323,17 @@ class Commits:
     def _check_still_assigned(self, pending: PendingOffsets) -> None:
         """Raise KafkaError unless each partition has been assigned without a break since the commit was requested.
 
-        If one was assigned again since, another member may have committed a later offset.
+        A partition that was revoked and assigned again has a new state object. It is rejected, too, because another
+        member may have committed a later offset in between.
         """
         for partition, (_, state) in pending.items():
             if state is None or self._partitions.get(partition) is not state:
                 raise make_not_assigned_error(partition)
 
     def get_topic(self, partition: TopicPartition) -> Topic | None:
-        """Return the topic whose records are read, also if another one has its name now.
+        """Return the topic that this consumer reads the partition from; None if it is not assigned or not found yet.
 
-        None if it is not assigned or found.
+        If the topic was deleted and another one was created with its name, this can still be the deleted one.
         """
         state = self._partitions.get(partition)
         return None if state is None else state.topic
@@ -321,9 +343,10 @@ class Commits:
         return topic is not None and self._engine().topics.by_id(topic.id) is None
 
     def _mark_committed(self, pending: PendingOffsets) -> None:
-        """Note that offsets are committed.
+        """Store the committed offsets in the states of their partitions.
 
-        Polled records before them count as finished, which a revocation may wait for.
+        Polled records before a committed offset count as finished. So this also sets the event `finished`, on which a
+        revocation waits for such records.
         """
         for offset, state in pending.values():
             if state is not None:

@@ -117,7 +117,7 @@ class Consumer:
             self.config, self._partitions, self._buffer, self.commits.commit_finished, on_change=self._wake
         )
         self._work_source = WorkSource(self._partitions, self._buffer, self.commits, poll=self.getmany, wake=self._wake)
-        self._yielded_s = 0.0
+        self._yielded_s = 0.0  # monotonic time at which a poll last let other tasks run
         self._open_engine: ClientEngine | None = None  # None while the consumer is closed
         self._open_fetcher: Fetcher | None = None
         self.membership: Membership | None = None
@@ -184,7 +184,7 @@ class Consumer:
                 self.commits.cancel_background()
                 self._work_source.cancel()
             finally:
-                for task in self._tasks.values():  # `__aexit__` itself was cancelled
+                for task in self._tasks.values():  # tasks are left only if the steps above were interrupted
                     task.cancel()
                 self._tasks.clear()
                 self._wake()
@@ -347,7 +347,7 @@ class Consumer:
         """
         buffer = self._buffer
         index = buffer.index
-        try:  # cheaper than a comparison: it fails once in hundreds of records
+        try:  # cheaper than checking the length first, because only one call in hundreds finds the buffer used up
             record = buffer.records[index]
         except IndexError:
             pass
@@ -383,7 +383,8 @@ class Consumer:
             if not buffer.records:
                 if buffer.decoded_bytes >= decoded_bytes_max:
                     break
-                if not buffer.fill(self._fetcher.on_taken, raising=False):  # the next poll raises an error
+                # Raising the error of a partition now would lose `records`, so leave that to the next poll.
+                if not buffer.fill(self._fetcher.on_taken, raising=False):
                     break
             records += buffer.take(max_records - len(records))
         return records
@@ -400,8 +401,13 @@ class Consumer:
         return self._buffer.take(len(self._buffer.records))
 
     async def _poll(self, timeout_ms: Duration) -> bool:
-        """Finish the polled records, and wait until the buffer has others; False after the timeout."""
-        if (type(timeout_ms) is int or type(timeout_ms) is float) and timeout_ms >= 0:  # saves a call for each poll
+        """Mark the records of earlier polls as finished, and wait until the buffer has a record to return.
+
+        Returns True if it has one, and False after the timeout. If the group session may have expired, this also waits
+        for a heartbeat, because the buffered records may belong to another member by now.
+        """
+        # A plain number is converted here, which saves the call of `parse_wait_s` in each poll.
+        if (type(timeout_ms) is int or type(timeout_ms) is float) and timeout_ms >= 0:
             timeout_s = timeout_ms / 1000
         else:
             timeout_s = parse_wait_s("timeout_ms", timeout_ms)
@@ -444,15 +450,17 @@ class Consumer:
     async def _wait_for_records(self, timeout_s: float | None) -> bool:
         """Wait until the group session is valid and the buffer has records. Return False after the timeout.
 
-        Raises the errors that the caller must solve.
+        Raises errors that retrying cannot solve, such as a record that cannot be decoded or the end of the membership.
         """
         buffer = self._buffer
         try:
             async with timeout(timeout_s):
                 if self.membership is not None:
                     await self.membership.confirm_session()
-                while buffer.index == len(buffer.records):  # another task may fill the buffer
-                    buffer.sync_position()  # another task may still work on the last record
+                # Several tasks may poll, so another one may fill or use up the buffer while this one waits.
+                while buffer.index == len(buffer.records):
+                    # Update the position, but do not finish the last record: another task may still work on it.
+                    buffer.sync_position()
                     fetcher = self._fetcher
                     self._raise_failure()
                     if not buffer.fill(fetcher.on_taken):
@@ -463,7 +471,10 @@ class Consumer:
         return True
 
     async def _let_other_tasks_run(self) -> None:
-        """Let heartbeats and fetches run, if no poll has done so for `YIELD_S`."""
+        """Yield to the event loop, unless a poll has done so within the last `YIELD_S`.
+
+        While records are buffered, polls never have to wait. Without this, heartbeats and fetches would not run.
+        """
         if time.monotonic() - self._yielded_s > YIELD_S:
             await asyncio.sleep(0)
             self._yielded_s = time.monotonic()

@@ -31,7 +31,7 @@ def decode_batch(
     position: int,
     config: ConsumerConfig,
     skipped: Counter[str],
-    on_size: Callable[[int], object] = int,
+    on_size: Callable[[int], object] = lambda _nbytes: None,
 ) -> tuple[list[ConsumerRecord], int, KafkaError | None]:
     """Decode one batch.
 
@@ -44,12 +44,13 @@ def decode_batch(
         end_offset = stored.base_offset + header.last_offset_delta + 1
         if header.control:  # the marker of a transaction
             return [], end_offset, None
-        # The class of each record, and the fields before and after those that the batch stores.
+        # `decode_records` makes each record as ConsumerRecord(topic, partition, <stored fields>, leader_epoch).
         shape = (ConsumerRecord, tuple(partition), (stored.leader_epoch,))
         payload, append_ms = read_payload(stored.batch, header, config.batch_bytes_max)
         records = decode_records(payload, header.count, stored.base_offset, header.first_timestamp, append_ms, shape)
         nbytes = len(payload)
-        if nbytes > 2 * ITEM_BYTES * header.count:  # otherwise each record has few headers
+        # Each decoded header needs memory, too. Small records cannot have many headers, so theirs are not counted.
+        if nbytes > 2 * ITEM_BYTES * header.count:
             header_count = sum(map(len, map(GET_HEADERS, records)))  # without a Python call for each record
             nbytes += ITEM_BYTES * header_count
         on_size(nbytes)

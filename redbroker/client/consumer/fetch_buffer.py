@@ -80,24 +80,27 @@ class FetchBuffer:
         self._in_progress.clear()
 
     def fill(self, on_taken: Callable[[PartitionState, int], None], *, raising: bool = True) -> bool:
-        """Decode records of the next partition that has some. Return False if none has. Partitions take turns.
+        """Fill the buffer with decoded records of the next partition that has some. Return False if none has.
 
-        `on_taken` is called with the partition, and the bytes that it had buffered before. A partition with an error
-        raises it; with `raising=False`, it is skipped.
+        Partitions are served round-robin. After batches were taken from a partition, `on_taken` is called with its
+        state and the number of bytes that it had buffered before. If a partition has a stored error, that error is
+        raised; with `raising=False`, the partition is skipped instead.
         """
         for partition, state in list(self._partitions.items()):
             if not state.fetchable:
                 continue
             error = state.error
-            if error is not None and state.set_aside is None:  # records before the error come first
+            # Records that were decoded before the error and set aside are returned first.
+            if error is not None and state.set_aside is None:
                 if not raising:
                     continue
-                if error.code in ACCESS_ERRORS:  # raised once: the next read may have the permission
+                if error.code in ACCESS_ERRORS:  # raise it only once: the permission may be granted later
                     state.error = None
                 raise error
             if not state.batches and state.set_aside is None:
                 continue
-            self._partitions[partition] = self._partitions.pop(partition)  # the next call begins with the others
+            # Move the partition to the end of the dict, so that the next call tries the others first.
+            self._partitions[partition] = self._partitions.pop(partition)
             bytes_before = state.buffered_bytes
             filled = self._fill_from(state)
             state.progress_s = time.monotonic()
@@ -109,9 +112,10 @@ class FetchBuffer:
         return False
 
     def _fill_from(self, state: PartitionState) -> bool:
-        """Fill the buffer with the records that a partition has set aside, or else by decoding some of its batches.
+        """Fill the buffer with records of one partition, and return whether it has records now.
 
-        Returns whether the buffer has records now.
+        Records that were decoded earlier and put back into `state.set_aside`, as during a pause, come first. If there
+        are none, some of the partition's fetched batches are decoded.
         """
         if state.set_aside is not None:
             self.records, self.index, self._end_offset, self._end_epoch = state.set_aside
@@ -179,15 +183,18 @@ class FetchBuffer:
         return taken
 
     def sync_position(self) -> None:
-        """Update the position after `async for`. Its last record is in progress, the ones before are finished."""
+        """Bring the partition's position up to date with the records that `async for` has returned.
+
+        For speed, `async for` only increases `index`. The application may still work on the last record that it got, so
+        only the records before that one are marked as finished.
+        """
         state = self.state
         index = self.index
         if state is not None and index > self._first_iterated_index:
             self._advance_position(state)
             last_record = self.records[index - 1]
-            state.finished_offset = max(
-                state.finished_offset, last_record.offset
-            )  # a commit may have finished it already
+            # Never move back: an explicit commit may have marked the last record as finished already.
+            state.finished_offset = max(state.finished_offset, last_record.offset)
 
     def _advance_position(self, state: PartitionState) -> None:
         """Move the position to the next record that is not polled, and mark the partition as in progress."""
@@ -224,17 +231,24 @@ class FetchBuffer:
             self._drop_records()
 
     def set_all_aside(self) -> None:
-        """Keep all decoded records for later. The next poll waits for `fill`."""
+        """Move all decoded records that are not polled into their partition's state, until `fill` takes them back."""
         if self.state is not None:
             self.set_aside(self.state)
 
     def discard(self, state: PartitionState) -> None:
-        """Discard this partition's decoded records. Polled ones stay in progress."""
+        """Discard the decoded records, if they belong to this partition.
+
+        Records that were polled already are still tracked, so that they can be finished and committed.
+        """
         if self.state is state:
             self.sync_position()
             self._drop_records()
 
     def forget(self, state: PartitionState) -> None:
-        """Discard this partition's decoded records, and ignore when the caller finishes polled ones."""
+        """Discard this partition's decoded records, and stop tracking those that were polled.
+
+        Finishing the polled records then no longer moves the offset to commit. This is for a seek or a removed
+        partition.
+        """
         self.discard(state)
         self._in_progress.discard(state)

@@ -104,8 +104,12 @@ class Fetcher:
         return max(2, self._config.prefetch_bytes // max(1, len(self._partitions)))
 
     def on_taken(self, state: PartitionState, bytes_before: int) -> None:
-        """Wake the fetcher if a partition that had `bytes_before` buffered has just fallen below half of its share."""
-        if bytes_before >= self.partition_bytes // 2 > state.buffered_bytes:
+        """Wake the fetcher if a poll has just taken so many batches of a partition that it should be read again.
+
+        That is when its buffered bytes have fallen from `bytes_before` to less than half of its buffer size.
+        """
+        refill_below_bytes = self.partition_bytes // 2
+        if state.buffered_bytes < refill_below_bytes <= bytes_before:
             self.wakeup.wake()
 
     # --- positions -----------------------------------------------------------------------------------------------
@@ -125,7 +129,7 @@ class Fetcher:
         if not states:
             return
         existing = [state for state in states if self._resolve_topic(state)]
-        versions = [state.version for state in existing]
+        versions = [state.version for state in existing]  # a seek changes the version
         without_reset = [
             state.partition for state in existing if state.reset_to is None and state.reset_time_ms is None
         ]
@@ -141,7 +145,7 @@ class Fetcher:
             try:
                 if state.version == version:
                     await self._find_position(state, committed.get(state.partition))
-            except KafkaError as error:  # other partitions may be on a server that responds
+            except KafkaError as error:  # do not stop the other partitions: their servers may respond
                 self._retry_later(state, error)
 
         states_with_versions = list(zip(existing, versions, strict=True))
@@ -151,7 +155,7 @@ class Fetcher:
 
     async def _find_position(self, state: PartitionState, committed: Committed | None) -> None:
         """Set a partition's position: as a seek has requested, else to its committed offset, else to the default."""
-        if committed is UNSTABLE:
+        if committed is UNSTABLE:  # an open transaction may still change the committed offset
             self._wait_for_transaction(state)
         elif state.reset_time_ms is not None:
             await self._seek_to_time(state, state.reset_time_ms)
@@ -179,9 +183,9 @@ class Fetcher:
         state.first_position = state.position
 
     def _wait_for_transaction(self, state: PartitionState) -> None:
-        """Try a partition again later, because an open transaction may change its committed offset.
+        """Look up a partition's position again later, because an open transaction may change its committed offset.
 
-        If that lasts, log why.
+        If the partition has waited for `EXPLAIN_AFTER_S`, log a warning, at most once in `EXPLAIN_AGAIN_S`.
         """
         message = (
             f"{state.partition}: waiting for the end of a transaction that changes its committed offset. To find the"
@@ -213,8 +217,9 @@ class Fetcher:
             state.topic = topic
             return True
         error = KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"{state.partition} does not exist (yet).")
+        # If the brokers have refused access to the topic, report that error instead.
         self._retry_later(state, self._engine.topics.refused.get(state.partition.topic, error))
-        self._engine.topics.changed()
+        self._engine.topics.changed()  # makes the engine reload the topics soon
         return False
 
     async def _apply_reset_policy(self, state: PartitionState, reason: str) -> None:
@@ -251,7 +256,10 @@ class Fetcher:
             state.update_log(bounds, committed=committed)
 
     async def _seek_to_time(self, state: PartitionState, time_ms: int) -> None:
-        """Seek to the first record at or after a time, or to the end if there is none. A seek meanwhile wins."""
+        """Seek to the first record at or after a time, or to the end if there is none.
+
+        If the application seeks during the look-up, which changes `state.version`, its position is kept.
+        """
         assert state.topic is not None
         version = state.version
         [result] = await self._engine.log.find_time([(state.topic, state.partition.partition, time_ms)], fail_fast=True)
@@ -276,7 +284,11 @@ class Fetcher:
     # --- reading -------------------------------------------------------------------------------------------------
 
     async def _read(self) -> None:
-        """Read all partitions whose buffer is less than half full, once. If that changes nothing, wait for news."""
+        """Read once from all partitions whose buffer is less than half full, and buffer the batches.
+
+        If there is nothing to read, or the read returns nothing, wait until records are appended, the fetcher is woken,
+        or a time limit ends.
+        """
         now_s = time.monotonic()
         partition_bytes = self.partition_bytes
         free_bytes = self._config.prefetch_bytes - sum(state.buffered_bytes for state in self._partitions.values())
@@ -284,7 +296,7 @@ class Fetcher:
         if not ready or free_bytes <= 0:
             await self.wakeup.wait(asyncio.sleep(self._choose_wait_s(now_s)))
             return
-        # Rotate, because the first partitions may use up `free_bytes`.
+        # Begin each read with another partition. The first ones may use up `free_bytes`, and would starve the others.
         self._first_index = (self._first_index + 1) % len(ready)
         ready = ready[self._first_index :] + ready[: self._first_index]
         reads = self._build_reads(ready, partition_bytes)
@@ -357,10 +369,10 @@ class Fetcher:
         if error.code is ErrorCode.FENCED_LEADER_EPOCH:
             await self._check_truncation(state)
         elif error.code is ErrorCode.UNKNOWN_LEADER_EPOCH:
-            state.leader_epoch = -1
+            state.leader_epoch = -1  # unknown, so the next read does not check the epoch
         elif error.code is ErrorCode.OFFSET_OUT_OF_RANGE:
             await self._handle_out_of_range(state)
-        elif error.code is ErrorCode.CORRUPT_MESSAGE:  # the log is lost
+        elif error.code is ErrorCode.CORRUPT_MESSAGE:  # the stored log is lost or damaged, so a retry cannot help
             self._raise_at_poll(state, error)
         elif error.code in DELETED:
             await self._handle_deleted_topic(state)
@@ -416,15 +428,16 @@ class Fetcher:
         await self._apply_reset_policy(state, reason)
 
     async def _check_truncation(self, state: PartitionState) -> None:
-        """After a failover, check whether the log was truncated before the position (KIP-320). If so, go back.
+        """After a failover, check whether the log was truncated before the position (KIP-320), and handle that.
 
-        Records that are fetched and not polled may be truncated, too, so they are fetched again. Until the check has
-        succeeded, reads send the old leader epoch. Therefore no read continues after the truncation.
+        Records that are fetched and not polled may be truncated, too, so they are discarded and fetched again.
+        `state.leader_epoch` is updated only when the check has succeeded. Until then, the log rejects each read for its
+        old epoch, so the consumer cannot read past a truncation without noticing it.
         """
         assert state.topic is not None
         self._discard(state)
         state.clear_buffer()
-        if state.record_epoch < 0:
+        if state.record_epoch < 0:  # the epoch of the position is unknown, so there is nothing to check
             state.leader_epoch = -1
             return
         version = state.version
@@ -439,7 +452,12 @@ class Fetcher:
             await self._handle_truncation(state, end)
 
     async def _handle_truncation(self, state: PartitionState, end: EpochEnd) -> None:
-        """React to a log that ends before the position: raise at the next poll, reassign the partition, or go back."""
+        """React to a failover that has truncated the log to `end.end_offset` (-1: unknown), before the position.
+
+        With `auto_offset_reset="none"`, the next poll raises an error. If the application has polled records and
+        `reassign` is set, the partition is taken away and assigned again, so that the application forgets its offsets.
+        Otherwise reading continues at the truncation or, if that is unknown, where `auto_offset_reset` says.
+        """
         if self._config.auto_offset_reset == "none":
             self._raise_at_poll(state, LogTruncatedError(state.partition, state.position, end.end_offset))
         elif state.was_polled and self.reassign is not None:

@@ -17,10 +17,10 @@ largest_block_bytes = 0
 
 
 def keep_freed_memory(nbytes: int) -> None:
-    """Let glibc keep up to twice `nbytes` of free memory. Has no effect with other C libraries.
+    """Let glibc keep up to twice `nbytes` of freed memory for reuse. Has no effect with other C libraries.
 
-    This allocates one block of `nbytes` and frees it at once. glibc reacts to a freed block that is larger than all
-    before by raising the limit above which it returns free memory to the kernel.
+    Returning memory to the kernel and mapping it again is slow. glibc keeps up to twice the size of the largest block
+    that was ever freed (mallopt(3)). So this allocates one block of `nbytes`, and frees it at once.
     """
     global largest_block_bytes
     nbytes = min(nbytes, NBYTES_MAX)

@@ -151,9 +151,10 @@ class Membership:
             await cancel_and_wait(self._reconciling)
 
     async def confirm_session(self) -> None:
-        """Wait until the group has responded to a heartbeat within the session timeout. Usually it returns at once.
+        """Return at once if the last successful heartbeat is within the session timeout; otherwise wait for a new one.
 
-        Until then, other members may own the partitions. Raises `fatal` or RuntimeError if the membership has ended.
+        Without such a heartbeat, the group may have given the partitions to other members, so their records must not be
+        polled. If the membership has ended, no heartbeat will come: then this raises `fatal`, or RuntimeError.
         """
         while self.is_session_overdue:
             if self._ended:
@@ -167,13 +168,16 @@ class Membership:
         await self._responded.wait()
 
     def reassign(self, partition: TopicPartition) -> None:
-        """Let this member lose a partition and get it again, in the background. The group does not take part."""
+        """Take a partition from the consumer and assign it again, in the background, to restart at its commit.
+
+        This happens only in this process: for the group, the member owns the partition all the time.
+        """
         self._to_reassign.add(partition)
         self._start_reconciling()
 
     async def leave(self) -> None:
         """Leave the group; a failure is only logged. A static member keeps its partitions until its session expires."""
-        if self.epoch <= 0 and not self._is_joining:
+        if self.epoch <= 0 and not self._is_joining:  # not a member, and no request to join is unanswered
             return
         epoch = LEAVE if self._config.group_instance_id is None else LEAVE_STATIC
         try:
@@ -181,7 +185,7 @@ class Membership:
                 self.group, ConsumerHeartbeat(self.member_id, epoch, self._config.group_instance_id)
             )
         except KafkaError as error:
-            if self.epoch <= 0:  # the group has not accepted it
+            if self.epoch <= 0:  # it may never have joined, so a warning would mislead
                 return
             log.warning(
                 "Group %r: member %s could not send its request to leave. Other members get its partitions when its"
@@ -198,18 +202,22 @@ class Membership:
     # --- heartbeats ----------------------------------------------------------------------------------------------
 
     async def _send_heartbeat(self) -> None:
-        """Send one heartbeat, store the epoch and target in its response, and start to reconcile if `owned` differs."""
-        had_expired = self._check_session()
+        """Send one heartbeat, and store the member epoch and the target assignment from its response.
+
+        If the target differs from the partitions that this member owns, start the task that revokes and assigns them.
+        """
+        had_expired = self._warn_if_session_overdue()
         was_reported = self._owned_reported
         sent_owned = self.owned
         sent_s = asyncio.get_running_loop().time()
         self._is_joining = self.epoch == 0
         response: HeartbeatResponse = await self._engine.groups.consumer_heartbeat(self.group, self._build_heartbeat())
         self._is_joining = False
-        if had_expired or self._check_session():  # the event loop may also be blocked during the request
-            self._warned_s = sent_s
+        # Check again, because the event loop may have been blocked during the request.
+        if had_expired or self._warn_if_session_overdue():
+            self._warned_s = sent_s  # equal to the new `_confirmed_s`, which prevents a second warning for this gap
         self._confirmed_s = sent_s  # not the current time: the response may have waited for a blocked event loop
-        if not was_reported and self.owned == sent_owned:  # it has not changed during the request
+        if not was_reported and self.owned == sent_owned:  # the group now knows the current `owned`
             self._owned_reported = True
         if self.epoch == 0:
             self._reconciled_s = self._confirmed_s
@@ -259,6 +267,7 @@ class Membership:
             config.group_instance_id,
             rack_id=config.client_rack if is_joining else None,
             rebalance_timeout_ms=config.rebalance_timeout_ms if sends_all_fields else UNCHANGED_TIMEOUT,
+            # It is sent only when joining. 0 means that the session timeout of the group applies.
             session_timeout_ms=(config.session_timeout_ms or 0) if is_joining else 0,
             topics=self._topics if sends_all_fields else None,
             pattern=self._pattern if sends_all_fields else None,
@@ -268,11 +277,11 @@ class Membership:
             client_host=socket.gethostname(),
         )
 
-    def _check_session(self) -> bool:
+    def _warn_if_session_overdue(self) -> bool:
         """Return whether the session may have expired, and log a warning once for each such gap between heartbeats."""
         if self.epoch <= 0 or not self.is_session_overdue:
             return False
-        if self._warned_s == self._confirmed_s:
+        if self._warned_s == self._confirmed_s:  # it has warned already since the last successful heartbeat
             return True
         self._warned_s = self._confirmed_s
         silent_s = asyncio.get_running_loop().time() - self._confirmed_s
@@ -291,7 +300,7 @@ class Membership:
         if self.reconciled:
             self._reconciled_s = self._confirmed_s
         elif self._confirmed_s - self._reconciled_s > EXPLAIN_AFTER_S:
-            self._reconciled_s = math.inf
+            self._reconciled_s = math.inf  # prevents further warnings until the member is reconciled again
             log.warning(
                 "Group %r: waiting for partitions that other members own. If the process of a member was killed, its"
                 " session expires within %.0f s (session_timeout_ms).",
@@ -302,13 +311,13 @@ class Membership:
     async def _handle_error(self, error: KafkaError, instance_id_deadline_s: float) -> None:
         """React to the error of a heartbeat: prepare to join again, wait before a retry, or end the membership.
 
-        Until `instance_id_deadline_s`, it waits if another member has the same `group_instance_id`: that may be its own
-        killed predecessor.
+        If another member has the same `group_instance_id`, the heartbeat is retried until `instance_id_deadline_s`.
+        That member may be a killed earlier process of this consumer, whose session will expire soon.
         """
         previous_error = self.last_error
         self.last_error = error
         if error.code in REMOVED:
-            self._check_session()  # logs why the session expired, if it did
+            self._warn_if_session_overdue()  # logs why the session expired, if it did
             log.warning(
                 "Group %r: member %s was removed and lost its partitions, so it joins again. Reason: %s",
                 self.group,
@@ -340,15 +349,17 @@ class Membership:
 
     async def _wait_for_transaction_end(self) -> None:
         """Wait until the transaction that is being stored with this member's id and epoch has ended, if any."""
-        async with self.transaction_lock:
+        async with self.transaction_lock:  # the transaction holds the lock, so acquiring it is the wait
             pass
 
     # --- assignment ----------------------------------------------------------------------------------------------
 
     async def _reconcile(self) -> None:
-        """Change `owned` to `target`. Revoked partitions are reported to the group before others are assigned.
+        """Revoke and assign partitions until this member owns exactly its target assignment.
 
-        Partitions of `reassign` come first: they are lost, and assigned again.
+        Partitions that were passed to `reassign` come first: the consumer loses them, and gets them again. Then
+        partitions that are not in the target are revoked, and a heartbeat is triggered to report that. New ones are
+        assigned last.
         """
         while self._to_reassign or self.owned != self.target:
             if self._to_reassign:

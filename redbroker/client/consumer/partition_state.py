@@ -64,7 +64,11 @@ class SetAsideRecords(NamedTuple):
 
 
 class PartitionState:
-    """One assigned partition. `reset_to` or `reset_time_ms` decide its first position, else the committed offset."""
+    """The offsets and the fetched batches of one assigned partition.
+
+    While it has no position, the fetcher looks one up: from `reset_to` or `reset_time_ms` if one is set, and otherwise
+    from the committed offset.
+    """
 
     __slots__ = (
         "batches",
@@ -132,7 +136,10 @@ class PartitionState:
 
     @property
     def at_end(self) -> bool:
-        """Whether all records were polled that the log had at the last read, and that was after the last seek."""
+        """Whether all records were polled that the log had at the last read.
+
+        False if there was no read since the last seek (`read_version` differs), because `end_offset` may be outdated.
+        """
         return self.has_position and self.read_version == self.version and self.position >= self.end_offset
 
     @property
@@ -186,7 +193,7 @@ class PartitionState:
         self.set_aside = None
         self.buffered_bytes = 0
         self.fetch_offset = self.position
-        self.version += 1
+        self.version += 1  # makes the fetcher ignore the results of reads that are in flight
 
     def append(self, batches: Sequence[StoredBatch], nbytes: int) -> None:
         """Buffer fetched batches. The next fetch begins after them."""

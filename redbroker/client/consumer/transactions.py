@@ -101,8 +101,8 @@ class MemberTransactions:
 
         transactional_id = transactional_id_of(self._group, self._instance_id or member_id or self._random_id)
         session = self._producer.sessions.get(transactional_id, lasting=self._instance_id is not None)
-        self._session = session  # the producer has only a weak reference
-        undecided = False  # the session's transaction is this one, and may be committed
+        self._session = session  # keeps it alive: the producer has only a weak reference to it
+        undecided = False  # whether an earlier attempt of this call has sent a commit whose outcome is unknown
         while True:
             try:
                 if undecided and await session.was_committed():

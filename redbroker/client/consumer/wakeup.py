@@ -24,7 +24,7 @@ class Wakeup:
         """Wait until `awaited` returns, or cancel it at a `wake`. Raises what `awaited` raises."""
         if self._woken:
             self._woken = False
-            awaited.close()
+            awaited.close()  # avoids the warning that the coroutine was never awaited
             return
         self._waiting = asyncio.ensure_future(awaited)
         try:

@@ -99,7 +99,10 @@ class PolledRange(NamedTuple):
 
 
 class WorkSource:
-    """Polls the records of a consumer, and commits them. `work` is the one that is open, or was last."""
+    """Polls a consumer's records into one `Work` at a time, and commits each in a transaction.
+
+    `work` is the most recent one, which may still be open.
+    """
 
     def __init__(
         self,
@@ -121,9 +124,11 @@ class WorkSource:
     async def next(self, transactions: MemberTransactions, encode: Encode, max_records: int) -> Work:
         """Wait for records, and return a new `Work` with them. An earlier one that is still open is discarded."""
         self.leave()
-        while not (records := await self._poll(max_records)):
-            pass
-        self._buffer.set_all_aside()  # so that a poll during the transaction finds none, and raises
+        records = await self._poll(max_records)
+        while not records:
+            records = await self._poll(max_records)
+        # Polling during the transaction must raise, but `async for` checks for that only if the buffer is empty.
+        self._buffer.set_all_aside()
         self._polled = {
             state: PolledRange(
                 state.finished_offset, OffsetAndMetadata(state.position, leader_epoch=state.record_epoch)
@@ -140,7 +145,11 @@ class WorkSource:
         return self.work
 
     async def commit(self, work: Work, transactions: MemberTransactions) -> None:
-        """Commit this work if it is open. If the caller is cancelled, the commit goes on; call this again."""
+        """Commit `work` and wait for the result. Does nothing if it is not the current one, or has ended already.
+
+        The commit runs in a task of its own, which continues if the caller is cancelled. Another call then waits for
+        that same task.
+        """
         if work is not self.work:
             return
         if work.open:
@@ -155,9 +164,10 @@ class WorkSource:
                     self._committing = None
 
     async def _store(self, work: Work, transactions: MemberTransactions) -> None:
-        """Store the results and offsets of a work in one transaction. If that fails, go back to its first records.
+        """Store the results and offsets of `work` in one transaction. If that fails, read its records again.
 
-        The loss of a partition is only logged. Other errors are raised.
+        If it fails because the group has moved a partition to another member, this only logs a warning. Other errors
+        are raised.
         """
         try:
             async with self._commits.lock:
@@ -183,9 +193,9 @@ class WorkSource:
         log.warning("A transaction is aborted, and its %d records are read again: %s", len(work), reason)
 
     def leave(self) -> None:
-        """Discard the open work, if there is one, with a warning.
+        """Discard the current `Work` if it is not committed, log a warning, and seek back to read its records again.
 
-        The caller has left its loop, so the records are read again.
+        This is for an application that has left the loop over `consumer.transactions` without a commit.
         """
         if self.work is not None and self.work.open:
             self.work.open = False
@@ -239,9 +249,10 @@ class WorkLoop:
         return self._work
 
     def __del__(self) -> None:
-        """Discard the open work, in its event loop.
+        """Discard the current `Work` if it is not committed, so that its records are read again.
 
-        Python deletes the iterator as soon as its loop ends, also by an exception.
+        `async for` does not notify its iterator of a `break` or an exception, but Python then deletes the iterator.
+        That can happen in any thread, so outside of the consumer's event loop the call is scheduled there.
         """
         if self._work is None or not self._work.open or self._work is not self._source.work:
             return

@@ -76,6 +76,7 @@ class Batch:
         self.result.set_timestamp(index, timestamp_ms)
         self.values.append(value)
         keys = self._keys
+        # The list of keys is created only for the first record that is not just a value, which speeds up bulk loads.
         if keys is None and (key is not None or headers or value is None):
             keys = [None] * index  # the earlier records have none
             self._keys = keys
@@ -124,10 +125,10 @@ class Batch:
         self.encoded = encoded
 
     def stamp(self, append_ms: int) -> None:
-        """Give all deliveries this timestamp."""
-        self.result.run_starts = array("q", [0])
+        """Make all deliveries report `append_ms` as their timestamp: the time at which the log stored the batch."""
+        self.result.run_starts = array("q", [0])  # one timestamp, which applies from record 0 on
         self.result.timestamps_ms = array("q", [append_ms])
 
     def fail(self, error: KafkaError) -> None:
-        """Fail every record; each `DeliveryError` carries its own."""
+        """Fail the delivery of every record. Each `DeliveryError` carries the key, value and headers of its record."""
         self.result.fail(error, (self.values, self._keys, self._headers))

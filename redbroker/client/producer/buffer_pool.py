@@ -23,11 +23,11 @@ def _raise_not_reserved(*_: Any) -> Any:
 
 
 class Reservation:
-    """Space that one batch has taken in advance for value-only records: a value of bytes, and no key or headers.
+    """Buffer space that one batch has taken in advance for records that have only a value: no key and no headers.
 
-    `Producer.send_nowait` adds such records itself, with a few operations each. `free_bytes` of `nbytes` are still
-    free. Records taken before `timestamp_until_ns` get the timestamp of the record before them. There is one
-    reservation at a time, and it ends before any other record is added.
+    It enables the fast path of `Producer.send_nowait`, which calls `append(value)` and `next_delivery()` directly. Of
+    the reserved `nbytes`, `free_bytes` are still unused. Records that are sent before `timestamp_until_ns` share the
+    timestamp of the previous record. There is one reservation at a time, and it ends before any other record is added.
     """
 
     __slots__ = ("append", "batch", "free_bytes", "nbytes", "next_delivery", "timestamp_until_ns", "topic")
@@ -85,7 +85,10 @@ class BufferPool:
         self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
 
     def take(self, nbytes: int) -> bool:
-        """Take bytes for a record if they are free, and return whether they were. It ends the reservation first."""
+        """Take `nbytes` for a record and return True, or return False if not enough bytes are free.
+
+        If a batch has reserved space in advance, the unused part of that is given back first.
+        """
         if self.reservation.batch is not None:
             self.end_reservation()
         free = self.free - nbytes
@@ -100,9 +103,9 @@ class BufferPool:
         self._wake_first()
 
     async def wait(self, nbytes: int) -> None:
-        """Wait until `nbytes` are free and all earlier waiters are served. Does not take them.
+        """Wait until `nbytes` are free and all earlier waiters are served. This does not take the bytes.
 
-        Take them before the next `await`: the next waiter wakes at the end of this iteration of the event loop.
+        The caller must call `take` before its next `await`. After that, the next waiter is woken and may take them.
         """
         if nbytes <= self.free and not self._waiters:
             return

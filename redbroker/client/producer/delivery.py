@@ -81,7 +81,8 @@ class Delivery(tuple["BatchResult", int], FutureMixin):
         not done.
         """
         result, index = self
-        if result.failed or result.cancelled or not result.done:  # saves a call for each stored record
+        # `exception` handles all cases. This condition only saves calling it for each record that was stored.
+        if result.failed or result.cancelled or not result.done:
             error = self.exception()
             if error is not None:
                 raise error
@@ -112,11 +113,13 @@ class Delivery(tuple["BatchResult", int], FutureMixin):
     def remove_done_callback(self, fn: Callable[[Any], object], /) -> int:
         """Remove a callback. Returns how many times it was registered."""
         result, index = self
+        # A callback is stored as the tuple (function, delivery, context); other watchers are not tuples.
         return result.remove_watchers(index, lambda watcher: isinstance(watcher, tuple) and watcher[0] == fn)
 
     def get_loop(self) -> asyncio.AbstractEventLoop:
         """Return the producer's event loop."""
-        return self[0].loop
+        result, _ = self
+        return result.loop
 
     def __repr__(self) -> str:
         result, index = self
@@ -178,12 +181,15 @@ class BatchResult:
     def make_delivery_factory(self, start: int) -> Callable[[], Delivery]:
         """Return a function whose calls give the `Delivery` of record `start`, then of the next one, and so on.
 
-        It runs in C, because it is called for every record.
+        That function is called for every record. It is built from iterators, so that a call runs no Python code.
         """
         return map(Delivery, zip(repeat(self), count(start))).__next__
 
     def set_timestamp(self, index: int, timestamp_ms: int) -> None:
-        """Set the timestamp of the record at `index` and of those after it."""
+        """Set the timestamp of the record at `index` and of those after it.
+
+        Only changes are stored: `timestamps_ms[n]` applies from the record with the index `run_starts[n]` on.
+        """
         if not self.timestamps_ms or self.timestamps_ms[-1] != timestamp_ms:
             self.run_starts.append(index)
             self.timestamps_ms.append(timestamp_ms)
@@ -191,9 +197,9 @@ class BatchResult:
     # --- completing ----------------------------------------------------------------------------------------------
 
     def complete(self, base_offset: int) -> None:
-        """Mark the records as stored from `base_offset` on, and notify their watchers.
+        """Mark the records as stored from `base_offset` on, and notify the futures and callbacks that wait for them.
 
-        With acks=0, it is unknown: -1.
+        With acks=0, the offset is unknown, and `base_offset` is -1.
         """
         self._base_offset = base_offset
         self._finish()
@@ -210,14 +216,18 @@ class BatchResult:
 
     def cancel(self, index: int, message: Any) -> None:
         """Mark the delivery of one record as cancelled, and end every wait for it."""
-        if self.cancelled is NONE_CANCELLED:
+        if self.cancelled is NONE_CANCELLED:  # all results share that empty dict, so it must not be changed
             self.cancelled = {}
         self.cancelled[index] = message
         if self._watchers is not None:
             self._notify(index, self._watchers.pop(index, []))
 
     def _copy_result(self, other: BatchResult, index: int) -> None:
-        """Take the result of one record of another batch for the only record of this one."""
+        """Complete or fail this result, which has a single record, as the record at `index` of `other` has ended.
+
+        A record that was sent before its topic was known got this result as a placeholder. `other` is the result of the
+        batch that the record was added to later.
+        """
         self.partition = other.partition
         self.set_timestamp(0, other.get_timestamp_ms(index))
         if other._error is None:
@@ -225,7 +235,8 @@ class BatchResult:
         else:
             values, keys, headers = other._columns
             key = None if keys is None else keys[index]
-            self.fail(other._error, ((values[index],), (key,), {0: headers.get(index, ())}))
+            columns = ((values[index],), (key,), {0: headers.get(index, ())})  # of a batch with only this record
+            self.fail(other._error, columns)
 
     def _finish(self) -> None:
         """Mark the batch as done, and notify all watchers."""
@@ -236,7 +247,11 @@ class BatchResult:
             self._notify(index, watching)
 
     def _notify(self, index: int, watching: Any) -> None:
-        """Notify one watcher of a record, or a list of them: schedule a callback, copy the result, or end a future."""
+        """Notify the watchers of the record at `index` that it is done. `watching` is one watcher, or a list of them.
+
+        A watcher is a tuple with a callback, which is scheduled; another `BatchResult`, which copies the record's
+        outcome; or a future, which is completed.
+        """
         # This can run for each record, so it compares classes instead of calling `isinstance`.
         watchers = watching if watching.__class__ is list else (watching,)
         for watcher in watchers:
@@ -252,9 +267,10 @@ class BatchResult:
     # --- waiting -------------------------------------------------------------------------------------------------
 
     def watch(self, index: int, watcher: Any) -> None:
-        """Notify `watcher` when the record is done.
+        """Register `watcher` to be notified when the record at `index` is done. If the batch is done, notify it now.
 
-        It is a future, a callback as (function, delivery, context), or the result of another batch, which copies it.
+        A watcher is a future, a callback as the tuple (function, delivery, context), or another `BatchResult` that will
+        copy the record's outcome. To save memory, a single watcher is stored as it is, and only several in a list.
         """
         if self.done:
             self._notify(index, watcher)
@@ -274,11 +290,11 @@ class BatchResult:
         return waiter
 
     def remove_watchers(self, index: int, matches: Callable[[Any], bool]) -> int:
-        """Remove the watchers of a record that match. Returns their number."""
+        """Remove the futures and callbacks of the record at `index` that `matches` selects. Return how many."""
         if self._watchers is None or index not in self._watchers:
             return 0
         watching = self._watchers.pop(index)
-        if watching.__class__ is not list:
+        if watching.__class__ is not list:  # a single watcher is stored without a list
             watching = [watching]
         kept = [watcher for watcher in watching if not matches(watcher)]
         if kept:
@@ -308,7 +324,11 @@ class BatchResult:
         return DeliveryError(self._error.code, self._error.message, record)
 
     def get_timestamp_ms(self, index: int) -> int:
-        """Return the timestamp of the record at `index`: that of the run in which it is."""
+        """Return the timestamp of the record at `index`.
+
+        Consecutive records with the same timestamp form a run: `timestamps_ms[n]` applies from record `run_starts[n]`
+        on.
+        """
         timestamps_ms = self.timestamps_ms
         if len(timestamps_ms) == 1:
             return timestamps_ms[0]

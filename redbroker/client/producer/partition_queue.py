@@ -71,7 +71,10 @@ SEQUENCE_GAP = frozenset({ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, ErrorCode.INVA
 
 
 class Window:
-    """How many more bytes of one topic may be in flight to one master, before compression, and the queues that wait."""
+    """Limits the uncompressed bytes of one topic that are in flight to one Redis master.
+
+    `free` is how many more bytes may be sent. `waiting` has the partition queues that wait for that, oldest first.
+    """
 
     def __init__(self, buffer_bytes: int) -> None:
         self.free = max(WINDOW_BYTES_MIN, buffer_bytes // WINDOWS_PER_BUFFER)
@@ -129,19 +132,24 @@ class ProducerState:
             self.flushes -= 1
 
     def gather(self, topic: str) -> None:
-        """Let the open batches of a topic grow while each iteration of the event loop calls this, up to `GATHER_S`."""
+        """Hold back the open batches of a topic, because the caller expects to send more records at once.
+
+        The batches are held as long as this is called again in each iteration of the event loop, for at most
+        `GATHER_S`. So a burst of records goes out in few large batches.
+        """
         if topic not in self.gathering:
             asyncio.get_running_loop().call_soon(self._send_gathered, topic, time.monotonic() + GATHER_S)
         self.gathering[topic] = True
 
     def _send_gathered(self, topic: str, until_s: float) -> None:
-        """Send the batches that are due, unless `gather` was called again: then check in the next iteration.
+        """Stop holding back the open batches of a topic if no more records are expected, and send the due batches.
 
-        After `until_s`, they are sent in any case.
+        More are expected if `gather` was called for the topic since the last check. Then this checks again in the next
+        iteration of the event loop, but only until the monotonic time `until_s`.
         """
         was_called_again = self.gathering.pop(topic)
         if was_called_again and time.monotonic() < until_s:
-            self.gathering[topic] = False
+            self.gathering[topic] = False  # still held back; the next call of `gather` sets it to True
             asyncio.get_running_loop().call_soon(self._send_gathered, topic, until_s)
         else:
             for queue in dict.fromkeys(self.incomplete.values()):
@@ -179,7 +187,7 @@ class PartitionQueue:
         self._next_batch_number = 0
         self._epoch_accepted = not state.idempotent  # the log has stored a batch of this producer id and epoch
         self._restart_sequence = False  # the next attempt needs a new epoch
-        self._follows_failed = False  # a batch has failed, so the log may not expect the next sequence
+        self._may_have_sequence_gap = False  # a batch has failed, so the log may not expect the next sequence
         self._failure: KafkaError | None = None  # why batches are sent again
         self._last_error: KafkaError | None = None  # since the last batch was stored
         self._backoff = Backoff(self._config.retry_backoff_ms / 1000, self._config.retry_backoff_max_ms / 1000)
@@ -222,9 +230,10 @@ class PartitionQueue:
         return True
 
     def reserve(self) -> None:
-        """Reserve the free space of the open batch for records that have only a value.
+        """Reserve buffer space for the rest of the open batch, so that `send_nowait` can quickly add bare values.
 
-        Not for a batch of one record: often no second one follows, and then a reservation costs more than it saves.
+        Nothing is reserved while the batch has only one record: often no second one follows, and then a reservation
+        costs more than it saves. A compacted topic gets none, because it needs keys.
         """
         batch = self.open
         if batch is not None and len(batch) > 1 and batch.has_only_values and not self.topic.compacted:
@@ -256,7 +265,7 @@ class PartitionQueue:
             self.send_due(lingered=True)
 
     def _close(self, batch: Batch) -> None:
-        """Let the open batch accept no more records, and end its reservation."""
+        """Let the open batch accept no more records, and give back buffer space that it has reserved and not used."""
         self.open = None
         if self._pool.reservation.batch is batch:
             self._pool.end_reservation()
@@ -267,12 +276,14 @@ class PartitionQueue:
     def send_due(self, lingered: bool = False) -> None:
         """Send the waiting batches in order, as far as `max_in_flight` and the window allow.
 
-        The open batch is sent during a flush, or when nothing is in flight and it has waited for `linger_ms`;
-        `lingered` says that it has. Nothing is sent while the queue is throttled or recovers from a failure.
+        The window limits the bytes of this topic that are in flight to one master. The open batch, which still accepts
+        records, is sent during a flush, or when nothing is in flight and it has waited for `linger_ms`. With
+        `lingered`, that wait counts as over. Nothing is sent while the queue is throttled or recovers from a failure.
         """
         if self._failure is not None or self._throttled or not self._queue:
             return
-        if self._follows_failed and not self._in_flight and all(batch.sequence < 0 for batch in self._queue):
+        # A failed batch may have left a gap in the sequences. If no waiting batch has a sequence yet, restart them.
+        if self._may_have_sequence_gap and not self._in_flight and all(batch.sequence < 0 for batch in self._queue):
             self._begin_epoch()
         state = self._state
         config = self._config
@@ -282,12 +293,15 @@ class PartitionQueue:
             self._failure = self._make_timeout_error()  # holds back all batches until the id has arrived
             state.retries.start(self._renew_id())
             return
+        # The first batch of an epoch is sent alone, because the log would accept a later one that arrived before it.
         in_flight_max = config.max_in_flight if self._epoch_accepted else 1
         in_flight_before = self._in_flight
         for batch in tuple(self._queue):
             if batch.in_flight:
                 continue
-            if self._in_flight >= in_flight_max or batch.number >= self._queue[0].number + in_flight_max:
+            # The log recognises duplicates only among a producer's last five batches, so stay close to the oldest one.
+            is_too_far_ahead = batch.number >= self._queue[0].number + in_flight_max
+            if self._in_flight >= in_flight_max or is_too_far_ahead:
                 return
             if batch is self.open:
                 if not self._is_open_batch_due(batch, lingered):
@@ -295,7 +309,7 @@ class PartitionQueue:
                 self._close(batch)
             if not self._in_flight:  # the partition may have another master by now
                 self._window = self._find_window()
-            # The window only stops the first batch of this call: the others share its script call.
+            # A full window stops only the first batch of this call. Later ones go to Redis in the same request.
             if self._window.free <= 0 and self._in_flight == in_flight_before:
                 self._window.waiting[self] = None
                 return
@@ -309,12 +323,15 @@ class PartitionQueue:
             return False
         if lingered:
             return True
-        if self.topic.name in self._state.gathering:
+        if self.topic.name in self._state.gathering:  # the sender expects to add more records at once
             return False
         return not self._config.linger_ms or time.monotonic() >= self._compute_linger_end_s(batch)
 
     def _find_window(self) -> Window:
-        """Return the window of this topic at the partition's present master. It is created if there is none."""
+        """Return the `Window` that limits this topic's bytes in flight to the partition's present master.
+
+        It is created if there is none.
+        """
         state = self._state
         key = (self.topic.name, state.engine.log.get_master(self.topic, self.partition))
         window = state.windows.get(key)
@@ -341,7 +358,10 @@ class PartitionQueue:
         return KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"{self._state.engine.server} has not replied yet.")
 
     def _compute_linger_end_s(self, batch: Batch) -> float:
-        """Return when a batch has waited for `linger_ms`. Its deadline is `delivery_timeout_ms` after it was opened."""
+        """Return the monotonic time at which a batch has waited for `linger_ms`.
+
+        A batch does not store when it was opened. That time is its deadline minus `delivery_timeout_ms`.
+        """
         return batch.deadline - (self._config.delivery_timeout_ms - self._config.linger_ms) / 1000
 
     def _send(self, batch: Batch) -> None:
@@ -399,7 +419,7 @@ class PartitionQueue:
             result: Appended | KafkaError = KafkaError(ErrorCode.NETWORK_EXCEPTION, "The connection was closed.")
         else:
             result = reply.result()
-        if batch.result.done:  # it has timed out, or acks=0
+        if batch.result.done:  # it had ended before the reply: by a timeout, or at once with acks=0
             if isinstance(result, KafkaError) and self._config.acks == 0:
                 log.error("Records for %s:%d were lost: %s", self.topic.name, self.partition, result, exc_info=result)
         elif isinstance(result, Appended):
@@ -412,15 +432,18 @@ class PartitionQueue:
         else:
             self._handle_error(batch, result)
         self._throttle()
-        failed = self._failure is not None
+        needs_recovery = self._failure is not None
         window.release(batch.nbytes)
-        if not failed:
+        if not needs_recovery:
             self.send_due()
         elif not self._in_flight:
             self._recover()
 
     def _throttle(self) -> None:
-        """Pause while the partition's master fills up, as a Kafka client does that a broker throttles."""
+        """Stop sending for a while if the memory of the partition's Redis master is filling up.
+
+        A Kafka client does the same when a broker throttles it.
+        """
         throttle_ms = self._state.engine.log.get_throttle_ms(self.topic, self.partition)
         if throttle_ms and not self._throttled:
             self._throttled = True
@@ -433,7 +456,8 @@ class PartitionQueue:
     def _handle_error(self, batch: Batch, error: KafkaError) -> None:
         """Note the error of a batch, so that sending stops until the retry. If it can never be stored, fail it."""
         if error.code in SEQUENCE_GAP:
-            # A batch that was not the oldest may only follow one that is sent again.
+            # The log expected another sequence. If an older batch was incomplete, sending that one again may close the
+            # gap. Otherwise nothing can close it, so the sequences must restart in a new epoch.
             self._restart_sequence |= batch.sent_as_oldest
             self._backoff.failures = 0  # the log responds again
         elif not error.retriable:
@@ -467,9 +491,13 @@ class PartitionQueue:
         self.send_due()
 
     def _begin_epoch(self) -> None:
-        """Give the incomplete batches new sequences, from 0 in the next epoch."""
+        """Move to the next producer epoch, in which sequences restart at 0.
+
+        The incomplete batches lose their sequences and their encoding, so they get new ones when they are sent. After
+        the last possible epoch, a new producer id is needed.
+        """
         self._restart_sequence = False
-        self._follows_failed = False
+        self._may_have_sequence_gap = False
         self._epoch += 1
         if self._epoch > EPOCH_MAX:
             self._producer_id = None
@@ -490,7 +518,7 @@ class PartitionQueue:
                 message = f"{self.topic.name}:{self.partition} was deleted before its records were stored."
                 self.fail_all(KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, message))
                 return False
-            if topic.id != self.topic.id:
+            if topic.id != self.topic.id:  # deleted and created again: the new log does not know this producer
                 self._epoch_accepted = not self._state.idempotent
                 # A broker would wait for the earlier sequences, which were those of the old topic.
                 self._restart_sequence |= self._state.idempotent and self._state.engine.is_remote
@@ -529,7 +557,7 @@ class PartitionQueue:
         name = self.topic.name
         count = len(batch)
         self._state.failed[name] += count
-        self._follows_failed |= batch.sequence >= 0
+        self._may_have_sequence_gap |= batch.sequence >= 0  # if it had a sequence, the log may now see a gap
         log.error("%d records for %s:%d were not delivered: %s", count, name, self.partition, error, exc_info=error)
         self._drop(batch, error)
 

@@ -35,13 +35,15 @@ def choose_partition_for_key(key: bytes, partitions: int) -> int:
 
 
 def choose_sticky_queue(queues: Sequence[PartitionQueue], current: int) -> PartitionQueue:
-    """Return the queue for the next records without a key, and reset its `sticky_bytes`.
+    """Return the queue that gets the next records without a key, and reset its `sticky_bytes`.
 
-    It is the shorter one of two random queues, and not that of partition `current`, if there are others.
+    Two queues are drawn at random, and the one with fewer queued bytes is chosen. This avoids partitions whose server
+    is slow or down. The partition `current` is chosen again only if it is the only one.
     """
     count = len(queues)
     chosen = queues[0]
     if count > 1:
+        # Move forward by a random distance below `count`, with wrap-around. That reaches all but `current`.
         first = queues[(current + 1 + random.randrange(count - 1)) % count]
         second = queues[(current + 1 + random.randrange(count - 1)) % count]
         chosen = first if first.queued_bytes <= second.queued_bytes else second

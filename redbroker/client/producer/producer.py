@@ -225,8 +225,9 @@ class Producer:
     ) -> Delivery:
         """Encode a record, take buffer space for it, and add it to its partition's queue. Return its `Delivery`.
 
-        If its topic is unknown, the record waits for the look-up. `in_transaction` has the topics of the record's
-        transaction, and its size: such a record is encoded already.
+        If its topic is not known yet, the record is held until a look-up has found it. For a record of a transaction,
+        `in_transaction` is the pair (that transaction's topic queues, the record's size in bytes). Such a record is
+        encoded already.
         """
         topics = self._topics
         if in_transaction is not None:
@@ -242,11 +243,11 @@ class Producer:
             if trace_headers:
                 headers = merge_headers(headers, trace_headers)
                 nbytes += measure_headers(trace_headers)
-        else:
+        else:  # key and value are bytes already, and there are no headers
             headers = ()
             nbytes = RECORD_OVERHEAD_BYTES + len(value) + (0 if key is None else len(key))
         if self._closed or not self._pool.take(nbytes):
-            self._reject(topic, key, value, headers, nbytes)
+            self._raise_rejection(topic, key, value, headers, nbytes)
         if topics.outdated:
             topics.refresh()
         try:
@@ -278,7 +279,7 @@ class Producer:
 
     @property
     def sessions(self) -> TransactionalSessions:
-        """The transactional ids of this producer."""
+        """This producer's sessions, one for each transactional id. Raises RuntimeError if the producer is closed."""
         if self._closed:
             raise _make_not_open_error()
         return self._sessions
@@ -296,7 +297,7 @@ class Producer:
         return EncodedRecord(topic, value, key, encoded_headers, partition, timestamp_ms, nbytes)
 
     def _send_encoded(self, topics: KnownTopics, record: EncodedRecord) -> Delivery:
-        """Accept a record of a transaction."""
+        """Queue an encoded record in `topics`, the topic queues of its transaction, and return its `Delivery`."""
         topic, value, key, headers, partition, timestamp_ms, nbytes = record
         return self._send_nowait(
             topic, value, key, headers, partition, timestamp_ms, trace_headers=(), in_transaction=(topics, nbytes)
@@ -358,7 +359,11 @@ class Producer:
     # --- inside ------------------------------------------------------------------------------------------------
 
     def _mark_topics_outdated(self) -> None:
-        """Have the next send refresh the topics. The reservation ends, because its fast path would skip that."""
+        """Make the next send reload the partitions and configs of the topics.
+
+        The fast path of `send_nowait` does not check for changed topics. Ending the reservation of buffer space turns
+        that path off.
+        """
         for topics in (self._topics, *self._sessions.topics):
             topics.outdated = True
         self._pool.end_reservation()
@@ -390,12 +395,12 @@ class Producer:
             self._blocked_sends -= 1
 
     async def _wait_for_blocked_sends(self) -> None:
-        """Wait until the records of all earlier calls of `send` are accepted."""
+        """Wait until all earlier calls of `send` that wait for buffer space have queued their records or failed."""
         if self._blocked_sends:
-            async with self._send_lock:
+            async with self._send_lock:  # they queue for this lock, so this gets it after all of them
                 pass
 
-    def _reject(self, topic: str, key: Any, value: Any, headers: Any, nbytes: int) -> NoReturn:
+    def _raise_rejection(self, topic: str, key: Any, value: Any, headers: Any, nbytes: int) -> NoReturn:
         """Raise why a record is not accepted: the producer is closed, or the buffer is too small, or it is full."""
         size = self._pool.size
         if self._closed:

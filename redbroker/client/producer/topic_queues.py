@@ -61,8 +61,9 @@ class TopicQueues:
     ) -> Delivery:
         """Choose a record's partition, add it to that queue, and return its `Delivery`.
 
-        The partition is the requested one, else that of the partitioner or the key, else the sticky one. Raises
-        DeliveryError if the topic does not accept the record.
+        The partition is the requested one, else that of the custom partitioner, else that of the key's hash. Records
+        without a key all go to one "sticky" partition, which changes when its batch is full or after `STICK_BYTES`.
+        Raises DeliveryError if the topic does not accept the record.
         """
         if partition is None and self._partitioner is not None:
             partition = self._partitioner(self.topic.name, key, len(self._queues))
@@ -79,11 +80,11 @@ class TopicQueues:
             record = ProducerRecord(self.topic.name, value, key, headers, queue.partition, timestamp_ms)
             timestamp_ms = check_record(self.topic, record, nbytes, self._clock.now_ms())
         else:
-            timestamp_ms = time_ns() // 1_000_000  # no check can fail
+            timestamp_ms = time_ns() // 1_000_000  # `check_record` could not reject this record, so skip it
         return queue.add(timestamp_ms, key, value, headers, nbytes)
 
     def reserve(self) -> None:
-        """Reserve space for more records without a key, where the last one went."""
+        """Reserve buffer space in the open batch of the partition that now gets the records without a key."""
         self._sticky.reserve()
 
     def _require_queue(self, partition: Any, key: Any, value: Any, headers: EncodedHeaders) -> PartitionQueue:
@@ -121,14 +122,14 @@ class KnownTopics:
         for name, queues in list(self.by_name.items()):
             topic = self._topics.get(name)
             if topic is None:
-                del self.by_name[name]  # its queues find out when their batches are rejected
+                del self.by_name[name]  # batches that are still queued fail when the log rejects them
             elif topic is not queues.topic:
                 self.by_name[name] = TopicQueues(self._state, topic, queues)
 
     def get(self, name: str) -> TopicQueues | None:
         """Return the queues of a topic, which are created at its first use.
 
-        None if it must be looked up, or that is running.
+        Returns None if the engine does not know the topic yet, or if a look-up of it is still running.
         """
         queues = self.by_name.get(name)
         if queues is not None or name in self._pending:
@@ -176,7 +177,7 @@ class KnownTopics:
                     record.timestamp_ms,
                     pending.nbytes,
                 )
-            except Exception as error:  # the next records must still be added
+            except Exception as error:  # fail only this record, and continue with the others
                 self._fail(pending, _to_kafka_error(error, "partitioner"))
             else:
                 result.watch(index, pending.result)  # the caller's delivery then copies the result of the batch

@@ -51,7 +51,7 @@ class TransactionState(ProducerState):
         self.begin(NO_PRODUCER)
 
     def begin(self, producer: ProducerEpoch, group: str | None = None) -> None:
-        """Prepare the next transaction."""
+        """Reset this state for a new transaction with this producer id and epoch. `group` will commit offsets in it."""
         self.producer = producer
         self.group = group
         self.begun_count += 1
@@ -85,14 +85,14 @@ class TransactionState(ProducerState):
         return await self.engine.transactional_writes.append(self.name, number, entry, timeout_ms)
 
     async def join(self, *partitions: tuple[Topic, int]) -> int:
-        """Add partitions, and the group, to the transaction, and return its number.
+        """Add partitions to the transaction, and return the number by which the storage identifies the transaction.
 
-        Concurrent calls share one request.
+        The consumer group that was passed to `begin`, if any, is added, too. Concurrent calls share one request.
         """
         self._waiting_to_join.update(partitions)
         if self._joining is None:
             self._joining = self.joins.start(self._join())
-            # Mark an error as retrieved, also if all callers are cancelled: the batches report it.
+            # Read the task's exception, or asyncio would log it as never retrieved if all callers are cancelled.
             self._joining.add_done_callback(lambda task: task.cancelled() or task.exception())
         return await await_shielded(self._joining)
 
@@ -124,12 +124,12 @@ class TransactionalQueue(PartitionQueue):
 
         In a new transaction, first take its producer epoch and restart the sequences.
         """
-        if self._transaction != self._state.begun_count:
+        if self._transaction != self._state.begun_count:  # a new transaction has begun since the last call
             self._transaction = self._state.begun_count
             self._producer_id, self._epoch = self._state.producer
             self._sequence = 0
             self._epoch_accepted = False
-            self._failure = None  # an abort also cancels the next attempt
+            self._failure = None  # an abort has cancelled the retry that would have cleared it
             self._restart_sequence = False
         super().send_due(lingered)
 
@@ -137,7 +137,11 @@ class TransactionalQueue(PartitionQueue):
         return self._loop.create_task(self._state.append(entry))
 
     def _begin_epoch(self) -> None:
-        """Fail all batches, because the log lacks an earlier one. A transaction cannot continue in a new epoch."""
+        """Fail all batches instead of beginning a new epoch.
+
+        The base class calls this when the log lacks an earlier batch, to send the others again in a new epoch. But a
+        transaction is bound to its epoch, so it cannot recover in that way.
+        """
         self._restart_sequence = False
         assert self._failure is not None
         self.fail_all(self._failure)

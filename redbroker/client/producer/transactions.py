@@ -73,8 +73,9 @@ class GroupOffsets(NamedTuple):
 class TransactionalSession:
     """One transactional id of a producer. It has at most one open transaction.
 
-    The first `begin` fences earlier producers with this id, and aborts their open transaction. `undecided`: the last
-    commit may have succeeded or not, because Redis did not respond. `lasting`: a restarted process uses the same id.
+    The first `begin` fences earlier producers with this id, and aborts their open transaction. `undecided` is true if
+    the last commit got no response, so that it may have succeeded or not. `lasting` says that a restarted process will
+    use the same id; otherwise `close` deletes the id from the storage.
     """
 
     def __init__(self, name: str, producer_state: ProducerState, send: Send, *, lasting: bool) -> None:
@@ -95,9 +96,11 @@ class TransactionalSession:
         self._fenced: Fenced | None = None
 
     async def begin(self, group: str | None = None) -> None:
-        """Begin a transaction, after the one of another task. `group`: offsets of this group will follow.
+        """Begin a transaction. If another task has one open in this session, first wait for its end.
 
-        Raises `Fenced`, or REQUEST_TIMED_OUT after `max_block_ms`.
+        `group` is the consumer group whose offsets the transaction will commit, if any. Raises `Fenced` if another
+        producer has taken over the transactional id, and REQUEST_TIMED_OUT if the wait takes longer than
+        `max_block_ms`.
         """
         if self._owner is not None and self._owner is asyncio.current_task():
             raise RuntimeError("A transaction is open in this task already. Fix: end it first; they cannot be nested.")
@@ -182,9 +185,10 @@ class TransactionalSession:
             self._release()
 
     async def was_committed(self) -> bool:
-        """Return whether the last transaction, which is `undecided`, was committed.
+        """Find out whether the last transaction, whose commit got no response, was committed.
 
-        If it is still open, it is aborted.
+        This first gets a new epoch, which aborts the transaction if it is still open. So the result cannot change
+        later.
         """
         with contextlib.suppress(Fenced):
             await self._retry_until_timeout(self._initialize)
@@ -195,7 +199,7 @@ class TransactionalSession:
     async def close(self) -> None:
         """Abort the open transaction, or wait for its end if it is being committed.
 
-        Then delete an id that is not `lasting`.
+        Then delete the transactional id from the storage, unless a restarted process will use it again (`lasting`).
         """
         self._closed = True
         if not self._committing:
@@ -232,8 +236,8 @@ class TransactionalSession:
     async def _initialize(self) -> None:
         """Get a new producer id and epoch. That aborts the last transaction if it is open.
 
-        Raises `Fenced`, from then on, if another producer has the transactional id. The default of
-        `transaction_timeout_ms` is lowered to the cluster's maximum.
+        If another producer has taken over the transactional id, this call and all later ones raise `Fenced`. If
+        `transaction_timeout_ms` has its default value, it is lowered to the cluster's maximum where needed.
         """
         if self._fenced is not None:
             raise self._fenced
@@ -241,7 +245,7 @@ class TransactionalSession:
         timeout_ms = self._config.transaction_timeout_ms
         if timeout_ms == type(self._config).model_fields["transaction_timeout_ms"].default:
             timeout_ms = min(timeout_ms, state.engine.settings.transaction_timeout_ms_max)
-        previous = None if state.producer.id < 0 else state.producer
+        previous = None if state.producer.id < 0 else state.producer  # the id is -1 before the first call
         try:
             state.producer = await self._transactions.init_producer(
                 self.name, timeout_ms, previous, outlives_restore=True
@@ -282,9 +286,11 @@ class TransactionalSession:
                 raise error
 
     async def _commit(self) -> None:
-        """Commit the transaction. A repeated request has the same result (KIP-890), unless the epoch has changed since.
+        """Send the request that commits the transaction. It is safe to call this again after a lost response.
 
-        So after an error that says that it has ended, this checks whether an earlier attempt has committed it.
+        Usually a repeated request just succeeds again (KIP-890). But if the epoch has changed since, it fails because
+        the transaction is over. An earlier attempt may still have committed it, so the error is raised only if none
+        has.
         """
         state = self.state
         try:
@@ -300,16 +306,17 @@ class TransactionalSession:
         return await self._transactions.is_committed(self.name, self.state.number)
 
     async def _abort(self, *, ended_elsewhere: bool = False) -> None:
-        """Discard all records, and abort the transaction. A failure is only logged.
+        """Discard all records, and abort the transaction. If the request fails, that is only logged.
 
-        With `ended_elsewhere`, another process has ended it. Getting a new epoch then shows whether that was a timeout
-        or another producer.
+        `ended_elsewhere` means that the transaction is over already: it has timed out, or another producer has taken
+        over the transactional id. Then this only asks for a new epoch, which sets `_fenced` in the second case.
         """
         state = self.state
         self.topics.fail_unstored_records(_make_aborted_error("The transaction was aborted."))
         await state.wait_for_joins()
         if state.number is None and self._has_valid_epoch and not ended_elsewhere:
-            # It may have timed out before the reply to its first request. Then the next one needs a new epoch.
+            # No partition or group is known to have joined, so there is nothing to abort. But the transaction may have
+            # timed out before the reply to its first request. In that case, the next transaction needs a new epoch.
             self._has_valid_epoch = state.failure is None or state.failure.code not in TRANSACTION_OVER_ERRORS
             return
         self._has_valid_epoch = False
@@ -345,9 +352,11 @@ class TransactionalSessions:
         self._default_session: TransactionalSession | None = None
 
     def get(self, name: str | None = None, *, lasting: bool = True) -> TransactionalSession:
-        """Return the session of a transactional id, by default the producer's own. It is created at its first use.
+        """Return the session of the transactional id `name`, or of the producer's own. It is created at its first use.
 
-        For other ids, the caller must keep the session, and `lasting` says whether a restart uses the id again.
+        A session for a `name` is referenced only weakly here, so the caller must keep a reference. `lasting` applies
+        only with a `name`: it says that a restarted process will use this id again, so the id is not deleted at the
+        end.
         """
         transactional_id = name or self._default_name
         session = self._by_name.get(transactional_id)

@@ -99,7 +99,7 @@ def check_record(topic: Topic, record: ProducerRecord, nbytes: int, now_ms: int)
     nbytes += HEADER_BYTES
     if nbytes > topic.max_message_bytes:
         wire_record = Record(offset=0, timestamp=now_ms, key=record.key, value=record.value, headers=record.headers)
-        payload = join_records([wire_record], 0)[0]
+        payload, *_ = join_records([wire_record], base_offset=0)
         nbytes = HEADER_BYTES + len(payload)
     if nbytes > topic.max_message_bytes:
         raise make_error(
