@@ -76,7 +76,8 @@ class Api:
     * `coordinator`: the default error response has the codes that clients of a coordinator understand.
     * `has_records`: requests contain records, which are not decoded.
     * `fallback`: the version of the response if the request's version is not implemented. Without it, the
-      connection is closed. `plain_header`: flexible versions have the response header v0. Both: only ApiVersions.
+      connection is closed. `plain_header`: flexible versions have the response header v0. Only ApiVersions uses
+      these two.
     """
 
     __slots__ = (
@@ -158,7 +159,10 @@ class Api:
         return self.response.cls
 
     def __call__(self, handler: H) -> H:
-        """Register this API with its handler. The first line of the module's docstring describes it in the docs."""
+        """Register this API with its handler, and return the handler. This is the decorator `@API`.
+
+        The first line of the docstring of the handler's module becomes the description of the API in the docs.
+        """
         if self.key in APIS:
             raise ValueError(f"Two modules claim API key {self.key}: {APIS[self.key].name} and {self.name}.")
         self.handler = handler
@@ -169,15 +173,16 @@ class Api:
         return handler
 
     def on_error(self, function: E) -> E:
-        """Register `error_response(request, error, version)`, which returns the response if a request fails.
+        """Register the decorated function as the one that builds the response if a whole request fails.
 
-        It replaces `build_default_error_response`. It may return None if the client expects no response (acks=0).
+        It is called with `(request, error, version)`, and replaces `build_default_error_response`. It may return None
+        if the client expects no response (acks=0).
         """
         self.error_response = function
         return function
 
     def build_default_error_response(self, request: Any, error: KafkaError, version: int) -> Any:
-        """Return a response that has only the `error_code`, and the `error_message` if it has this field."""
+        """Return a response with only the `error_code`, and the `error_message` if the response has this field."""
         code = to_coordinator_error_code(error) if self.coordinator else error.code
         response = self.Response(error_code=code)
         if hasattr(response, "error_message"):
@@ -210,11 +215,14 @@ def carries_records(struct: schema.Struct) -> bool:
 
 
 ERROR_FIELD_NAMES = frozenset({"error_code", "partition_error_code"})
-"""The names of errors in responses. `topic_config_error_code` is none: the topic was created."""
+"""The fields that report a failure. `topic_config_error_code` is not among them: the topic was still created."""
 
 
 def find_error_fields(struct: schema.Struct) -> ErrorFields:
-    """Return the fields with error codes in the struct and in its lists of structs."""
+    """Return the fields with error codes in the struct and in its lists of structs.
+
+    Each item is `(name, ())` for an error code, or `(name, nested fields)` for a list of structs with error codes.
+    """
     fields: list[tuple[str, Any]] = []
     for field in struct.fields:
         if field.name in ERROR_FIELD_NAMES:

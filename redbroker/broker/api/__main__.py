@@ -97,7 +97,7 @@ def format_api_index() -> str:
 
 
 def format_row(api: Api) -> str:
-    """Return the row of one API. The first line of its module's docstring is the description."""
+    """Return the Markdown table row of one API. The description is the first line of its module's docstring."""
     versions = format_version_range((api.low, api.high))
     advertised = format_version_range(api.advertised)
     permissions = list(api.resource_permissions)

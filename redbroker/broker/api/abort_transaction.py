@@ -35,6 +35,9 @@ API = api(
 
 @API
 async def abort_transaction(request: Any, ctx: RequestContext) -> Any:
-    """Abort the transaction with the number in the request, and return whether that has happened."""
+    """Abort one transaction of a transactional id. `aborted` in the response is False if it is no longer open.
+
+    `request.transaction` is the number of the transaction, so that a later one of the same id is never aborted.
+    """
     aborted = await ctx.cluster.abort_transaction(request.transactional_id, request.transaction)
     return API.Response(aborted=aborted)

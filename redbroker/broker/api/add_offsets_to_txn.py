@@ -38,7 +38,11 @@ API = api(
 
 @API
 async def add_offsets_to_txn(request: Any, ctx: RequestContext) -> Any:
-    """Add the group to the producer's transaction. The connection remembers this transaction for EndTxn."""
+    """Add the group to the producer's transaction.
+
+    The connection remembers the number of this transaction, because EndTxn before v5 may only end a transaction that
+    its connection knows.
+    """
     ctx.require(Permission.READ_GROUP, request.group_id)
     check_group_id(request.group_id)
     transactional_id = request.transactional_id

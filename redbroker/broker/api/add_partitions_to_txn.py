@@ -114,9 +114,10 @@ async def add_to_transaction(
     *,
     verify_only: bool = False,
 ) -> list[Any]:
-    """Add partitions to one transaction, and return the result of each topic. If one is rejected, none is added.
+    """Add partitions to one transaction, and return the result of each topic.
 
-    With `verify_only`, only check that they are in the transaction.
+    If one partition is unknown or forbidden, none is added. With `verify_only`, add nothing, and only check that the
+    partitions are already in the transaction.
     """
     topic_results = build_topic_results(requested_topics, ErrorCode.NONE)
     # From v4 on, the client is a broker, whose permission on the cluster includes all topics.
@@ -132,6 +133,7 @@ async def add_to_transaction(
                 result.partition_error_code = topic
             else:
                 valid_partitions.append((topic, result.partition_index))
+    # If a partition was rejected, the valid ones are not attempted either.
     if len(valid_partitions) < len(partition_results):
         for result in partition_results:
             if not result.partition_error_code:

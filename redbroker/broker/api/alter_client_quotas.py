@@ -52,7 +52,10 @@ EntityPart = API.response.struct("entries.entity")
 
 @API
 async def alter_client_quotas(request: Any, ctx: RequestContext) -> Any:
-    """Store the changes of all valid entries together, and return one result for each entity."""
+    """Store the changes of all valid entries together, and return one result for each entity.
+
+    An entity is what a quota applies to, for example `{"user": "alice", "client-id": "shop"}`.
+    """
     changes: Changes = {}
     results: dict[frozenset[tuple[str, str | None]], Any] = {}
     for entry in request.entries:
@@ -81,7 +84,10 @@ def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
 
 
 def parse_changes(names_by_type: dict[str, str | None], operations: Any) -> Changes:
-    """Return the changed quotas of one entity; None removes one. Raise INVALID_REQUEST if one of them is not valid."""
+    """Return the new value of each quota of one entity, by `(entity, quota key)`. The value None removes the quota.
+
+    Raise INVALID_REQUEST if the entity or an operation is not valid.
+    """
     entity = build_entity(names_by_type)
     if len({operation.key for operation in operations}) < len(operations):
         raise KafkaError(ErrorCode.INVALID_REQUEST, "The request contains a quota of this entity more than once.")

@@ -69,8 +69,9 @@ def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
 def plan_replacement(resource: Any, current: CurrentConfigs) -> ConfigChanges:
     """Return the changes that set the configs in the request, and unset all others.
 
-    Clients may write back what they read. Therefore a broker's read-only configs are ignored if they do not change.
-    Those that are only dynamic in RedBroker (`CLUSTER_RULE_CONFIGS`) are never unset.
+    Clients may read all configs of a broker and write them back, including the read-only ones. Therefore a read-only
+    config is ignored if its value does not change. `CLUSTER_RULE_CONFIGS` can be changed in RedBroker, but are
+    read-only in Kafka. Clients do not expect to reset them, so they are never unset.
     """
     requested = {entry.name: require_value(entry.value, entry.name) for entry in resource.configs}
     to_set = {name: value for name, value in requested.items() if not is_unchanged_read_only(name, value, current)}

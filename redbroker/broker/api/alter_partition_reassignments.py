@@ -56,7 +56,10 @@ MESSAGES_MAX = 1_000
 
 @API
 async def alter_partition_reassignments(request: Any, ctx: RequestContext) -> Any:
-    """Return for each partition whether it already has the requested replicas. Nothing is ever moved."""
+    """Return for each partition whether it already has the requested replicas. Nothing is ever moved.
+
+    Only the first `MESSAGES_MAX` errors have a message, so that the response to a large request stays small.
+    """
     await refresh_topics(ctx)
     await ctx.broker.copies.refresh()
     response = Response(allow_replication_factor_change=request.allow_replication_factor_change)

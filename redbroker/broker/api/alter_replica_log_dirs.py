@@ -79,7 +79,11 @@ def iterate_moves(request: Any) -> Iterator[tuple[str, str, int]]:
 
 
 def check_move(topic_name: str, index: int, ctx: RequestContext, *, directory_exists: bool) -> ErrorCode:
-    """Return NONE if the directory exists and this worker leads the partition, and otherwise Kafka's error code."""
+    """Return the error code for a request to move a partition to a log directory.
+
+    The code is NONE if the directory exists and this worker leads the partition. A worker has only one directory, so
+    the partition is then already there.
+    """
     if len(topic_name) + len(f"-{index}") > NAME_LENGTH_MAX:
         return ErrorCode.INVALID_TOPIC_EXCEPTION
     if not directory_exists:

@@ -64,6 +64,7 @@ async def alter_user_scram_credentials(request: Any, ctx: RequestContext) -> Any
             continue
         try:
             if entry.name in changes_by_user:
+                # The request names this user twice, so the first change is dropped, too.
                 del changes_by_user[entry.name]
                 raise KafkaError(ErrorCode.DUPLICATE_RESOURCE, "A request can change each user only once.")
             mechanism = check_entry(entry, ctx)
@@ -99,7 +100,7 @@ def plan_deletion(users: Users, mechanism: Mechanism, entry: Any) -> Fields:
     field = make_user_field(mechanism, entry.name)
     if field not in users:
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"The user has no password for {mechanism.sasl_name}.")
-    return {field: None}
+    return {field: None}  # None deletes the stored field
 
 
 def plan_upsertion(mechanism: Mechanism, entry: Any) -> Fields:

@@ -87,10 +87,12 @@ def encode_response(version: int, levels: Levels, include_own_apis: bool) -> byt
 
 
 def build_feature_fields(version: int, levels: Levels) -> dict[str, Any]:
-    """Return the response's fields about features. `levels` are those that all workers support.
+    """Return the response's fields about features. `levels` has each feature's level that all workers support.
 
-    Clients use the response with the highest epoch. So the epoch is the sum of the levels, and grows with each.
+    A client that asks several workers uses the response with the highest `finalized_features_epoch`. The sum of the
+    levels serves as this epoch, because it grows whenever a level rises.
     """
+    # Before v4, clients do not accept a range of levels that begins at 0 (KIP-1022).
     lowest_level = 0 if version >= ZERO_LEVEL_SINCE else 1
     return {
         "supported_features": [
@@ -117,13 +119,18 @@ async def api_versions(request: Any, ctx: RequestContext) -> bytes:
 
 
 def check_destination(cluster_id: str | None, node_id: int, ctx: RequestContext) -> None:
-    """Raise KafkaError if the client expects another cluster or node. A worker that drains has no node id."""
+    """Raise KafkaError if the client expects to be connected to another cluster or node (KIP-1242).
+
+    A client without an expectation sends None and `UNKNOWN_NODE`. A worker that drains has `UNKNOWN_NODE` as its own
+    id, and accepts any expected node id.
+    """
     if cluster_id is None and node_id == UNKNOWN_NODE:
         return
     if cluster_id is None or node_id == UNKNOWN_NODE:
         raise KafkaError(ErrorCode.INVALID_REQUEST, "The cluster id and the node id must both be set, or neither.")
     actual_node_id = ctx.broker.node_id
-    if cluster_id != ctx.engine.cluster_id or actual_node_id not in (node_id, UNKNOWN_NODE):
+    is_other_node = actual_node_id not in (node_id, UNKNOWN_NODE)
+    if cluster_id != ctx.engine.cluster_id or is_other_node:
         raise KafkaError(
             ErrorCode.REBOOTSTRAP_REQUIRED,
             f"The client expects node {node_id} of cluster {cluster_id[:100]!r} at this address, but this is node"

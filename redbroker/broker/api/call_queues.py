@@ -67,7 +67,7 @@ LIMITED_AT_ONCE = 8
 """So many of the `LIMITED_CALLS` of one request run at the same time."""
 RESPONSE_BYTES = 4 << 20
 """When the results have more bytes, no further call begins that has waited for a semaphore."""
-TURNS_S = 0.1
+BEGIN_WINDOW_S = 0.1
 """Calls that wait for a semaphore can begin for so long after the first of them."""
 
 
@@ -77,20 +77,22 @@ async def call_queues(request: Any, ctx: RequestContext) -> Any:
     if len(request.calls) > CALLS_MAX or sum(len(call.arguments) for call in request.calls) > JSON_BYTES_MAX:
         limits = f"{CALLS_MAX} calls, with {JSON_BYTES_MAX:,} bytes of arguments"
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"A request can have at most {limits}.")
-    # Only a few of the calls that can read much run at a time. All calls of one group share one semaphore.
+    # Calls that can read much data are limited by a semaphore, which is found by the name of the call. All
+    # `LOADING_CALLS` share one semaphore, and all `LIMITED_CALLS` share another.
     semaphores = dict.fromkeys(LOADING_CALLS, asyncio.Semaphore(1))
     semaphores |= dict.fromkeys(LIMITED_CALLS, asyncio.Semaphore(LIMITED_AT_ONCE))
     quotas = ctx.broker.quotas
     response_bytes = 0
-    deadline_s = math.inf
+    deadline_s = math.inf  # is set when the first call with a semaphore begins
     has_consuming_call = any(call.call in CONSUMING_CALLS for call in request.calls)
     is_over_quota = has_consuming_call and quotas.throttle_if_exceeded(CONSUMER_BYTES, ctx)
 
     async def run_within_limits(call: Any) -> Any:
         """Run one call and return its `Result`.
 
-        A call that can read much first waits for its semaphore. It is then rejected if the request has used up its
-        bytes or its time, or if it consumes and the client is above its quota.
+        A call that can read much data first waits for its semaphore. It is then rejected with THROTTLING_QUOTA_EXCEEDED
+        if the response is already too large, if the deadline has passed, or if the call counts for the quota to consume
+        and the client is above that quota. The client then sends the call again.
         """
         nonlocal response_bytes, deadline_s
         async with semaphores.get(call.call) or nullcontext():
@@ -98,9 +100,11 @@ async def call_queues(request: Any, ctx: RequestContext) -> Any:
                 is_request_used_up = response_bytes > RESPONSE_BYTES or monotonic() > deadline_s
                 if is_request_used_up or (is_over_quota and call.call in CONSUMING_CALLS):
                     return Result(ErrorCode.THROTTLING_QUOTA_EXCEEDED)
-                deadline_s = min(deadline_s, monotonic() + TURNS_S)
+                deadline_s = min(deadline_s, monotonic() + BEGIN_WINDOW_S)
             running_call = run_call(call, ctx)
-            timed_call = Timed(running_call)  # dispatch measures only the task of the request
+            # Each call runs in its own task, which dispatch does not measure. So its time is measured here, for the
+            # quota of request time.
+            timed_call = Timed(running_call)
             try:
                 json = await (timed_call if quotas.active else running_call)
             except KafkaError as error:

@@ -50,9 +50,10 @@ QUOTAS = {"cancel": CONSUMER_BYTES, "empty": CONSUMER_BYTES, "run": PRODUCER_BYT
 
 @API
 async def change_queue(request: Any, ctx: RequestContext) -> Any:
-    """Check the permissions, make the change, and return its outcome.
+    """Check the permissions, make a change to a job queue (such as pause or cancel), and return its outcome.
 
-    A change that loads jobs waits while too many of the same user run, and the loaded bytes count for a quota.
+    A change that loads jobs from Redis first waits until the same user has few enough such changes running. The bytes
+    that it loads count for the user's quota.
     """
     if request.change not in PERMISSIONS:
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the command. fix: update it")
@@ -62,7 +63,8 @@ async def change_queue(request: Any, ctx: RequestContext) -> Any:
     quota = QUOTAS.get(request.change)
     limits = limit_and_charge(category=request.change, quota=quota, ctx=ctx) if quota else nullcontext()
     async with limits:
-        require_queue_permissions(ctx, PERMISSIONS[request.change], request.queue)  # also after the wait
+        # Check again, because permissions may have changed during the wait.
+        require_queue_permissions(ctx, PERMISSIONS[request.change], request.queue)
         count_load(len(request.job))
         outcome = await ctx.cluster.change_queue(request.queue, request.change, request.job)
         return API.Response(outcome=outcome)

@@ -105,7 +105,7 @@ def find_join_problem(request: Any) -> str | None:
     """Return an error message if the request of a new member is incomplete."""
     if request.rebalance_timeout_ms < 0:
         return "A member that joins must set the rebalance timeout."
-    if request.topic_partitions is None or request.topic_partitions:
+    if request.topic_partitions is None or len(request.topic_partitions) > 0:
         return "A member that joins must set its partitions to an empty list."
     if request.subscribed_topic_names is None and request.subscribed_topic_regex is None:
         return "A member that joins must set the names of its topics, or a pattern."
@@ -113,7 +113,10 @@ def find_join_problem(request: Any) -> str | None:
 
 
 def build_heartbeat_event(request: Any, ctx: RequestContext) -> ConsumerHeartbeat:
-    """Return the event for the group's state machine."""
+    """Return the event for the group's state machine. A field that is None has not changed since the last heartbeat.
+
+    A member that joins without an id (v0) gets a new one. The principal is empty if ACLs are off.
+    """
     topic_names = request.subscribed_topic_names
     owned_partitions = request.topic_partitions
     return ConsumerHeartbeat(
@@ -141,10 +144,11 @@ def parse_owned_partitions(topic_partitions: Any) -> Partitions:
 
 
 def choose_response_member_id(member_id: str, epoch: int, version: int) -> str | None:
-    """Return the member's id, or None if the client created it and librdkafka would read it wrongly.
+    """Return the member id for the response, or None where librdkafka would read the id wrongly.
 
-    librdkafka (at least until 2.16) reads the id up to the next zero byte, which should be the first byte of the epoch.
-    In groups that were classic before, this byte may not be zero.
+    librdkafka (at least until 2.16) reads the id up to the next zero byte. The epoch follows the id in the response, so
+    this only works if the first byte of the epoch is zero. In groups that were classic before, it may not be. From v1
+    on, the client has created its id itself, so the response can omit it.
     """
     epoch_begins_with_zero_byte = 0 <= epoch < 1 << 24
     if version < CLIENT_CREATES_ID_SINCE or epoch_begins_with_zero_byte:
@@ -153,7 +157,11 @@ def choose_response_member_id(member_id: str, epoch: int, version: int) -> str |
 
 
 def choose_interval_ms(settings: Settings, reconciled: bool) -> int:
-    """Return the time until the member's next heartbeat. It is shorter while the member lacks its target partitions."""
+    """Return the time until the member's next heartbeat.
+
+    `reconciled` means that the member has all partitions that are assigned to it. Until then, the interval is shorter,
+    so that it gets them soon after other members have released them.
+    """
     if reconciled:
         return settings.group_consumer_heartbeat_interval_ms
     return min(settings.group_consumer_settle_interval_ms, settings.group_consumer_heartbeat_interval_ms)

@@ -56,6 +56,7 @@ async def create_acls(request: Any, ctx: RequestContext) -> Any:
             results.append(Result())
         else:
             results.append(build_error_result(acl))
+    # An ACL is stored as the name of a field, whose value is empty.
     await ctx.cluster.security.change(acls={acl.pack(): "" for acl in sorted(valid_acls)})
     return Response(results=results)
 
@@ -82,7 +83,7 @@ def parse_acl(creation: Any) -> AclBinding | KafkaError:
             operation=Operation(creation.operation),
             permission=PermissionType(creation.permission_type),
         )
-        mistake = acl.find_problem()
+        problem = acl.find_problem()
     except ValueError as error:  # for example: 99 is not a valid ResourceType
-        mistake = f"{error}."
-    return KafkaError(ErrorCode.INVALID_REQUEST, mistake) if mistake else acl
+        problem = f"{error}."
+    return KafkaError(ErrorCode.INVALID_REQUEST, problem) if problem else acl

@@ -76,9 +76,10 @@ def build_error_result(requested_topic: Any, error: KafkaError) -> Any:
 
 
 async def add_partitions(requested_topic: Any, validate_only: bool, ctx: RequestContext) -> None:
-    """Add partitions until the topic has the requested count, or raise KafkaError. They count for the client's quota.
+    """Add partitions until the topic has the requested count, or raise KafkaError.
 
-    With `validate_only`, the topic does not change.
+    The new partitions count for the client's quota of partition changes. With `validate_only`, the topic does not
+    change.
     """
     ctx.require(Permission.ALTER_TOPIC, requested_topic.name)
     topic = get_existing_topic(ctx, requested_topic.name)

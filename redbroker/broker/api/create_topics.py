@@ -108,6 +108,7 @@ async def create_topic(
     Its partitions count for the client's quota. With `rejects_over_quota`, an exceeded quota is an error, and not only
     a delay.
     """
+    # Either permission is enough: Create on the cluster, or Create on this topic.
     if not ctx.allows(Permission.CREATE_CLUSTER, quiet=True):
         ctx.require(Permission.CREATE_TOPIC, requested_topic.name)
     if ctx.engine.topics.get(requested_topic.name):

@@ -61,7 +61,10 @@ MATCHES_MAX = 100_000
 
 @API
 async def delete_acls(request: Any, ctx: RequestContext) -> Any:
-    """Remove the ACLs that the filters select, and return them by filter. If they are too many, raise instead."""
+    """Remove the ACLs that the filters select, and return the removed ACLs of each filter.
+
+    If more than `MATCHES_MAX` match, remove none and raise POLICY_VIOLATION.
+    """
     rules = await load_acl_rules(ctx)
     acls = rules.acls
     results = []
@@ -81,6 +84,7 @@ async def delete_acls(request: Any, ctx: RequestContext) -> Any:
         entries = [build_acl_entry(acl) for acl in sorted(matching_acls)]
         results.append(Result(error_message=None, matching_acls=entries))
         await anyio.lowlevel.checkpoint()  # many filters and many ACLs would block the loop
+    # An ACL is stored as the name of a field. The value None deletes this field.
     await ctx.cluster.security.change(acls={acl.pack(): None for acl in sorted(acls_to_remove)})
     return Response(filter_results=results)
 

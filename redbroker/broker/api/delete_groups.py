@@ -45,7 +45,7 @@ async def delete_groups(request: Any, ctx: RequestContext) -> Any:
     errors |= await find_rejected_groups(ctx, Permission.DELETE_GROUP, names)
     accepted_names = [name for name in names if name not in errors]
     deletion_errors = await ctx.cluster.delete_groups(accepted_names)
-    errors |= zip(accepted_names, deletion_errors, strict=True)
+    errors.update(zip(accepted_names, deletion_errors, strict=True))
     return Response(results=[build_result(name, errors[name]) for name in names])
 
 

@@ -63,7 +63,7 @@ async def delete_records(request: Any, ctx: RequestContext) -> Any:
         ]
     duplicates = find_duplicates(partition_keys)
     response = Response()
-    deletions: list[tuple[Topic, int, int]] = []
+    deletions: list[tuple[Topic, int, int]] = []  # topic, partition, offset
     results: list[Any] = []  # in the order of `deletions`
     for requested_topic in request.topics:
         topic_or_error = find_cached_topic(ctx, Permission.DELETE_TOPIC, requested_topic.name)
@@ -78,9 +78,9 @@ async def delete_records(request: Any, ctx: RequestContext) -> Any:
                 set_error(result, ErrorCode.INVALID_REQUEST)
             elif isinstance(topic, ErrorCode):
                 set_error(result, topic)
-            elif topic.compacted and not topic.deleting:
+            elif topic.compacted and not topic.deleting:  # its cleanup.policy lacks "delete"
                 set_error(result, ErrorCode.POLICY_VIOLATION)
-            elif partition.offset < HIGH_WATERMARK:
+            elif partition.offset < HIGH_WATERMARK:  # the only valid negative offset is -1, which means all records
                 set_error(result, ErrorCode.OFFSET_OUT_OF_RANGE)
             else:
                 deletions.append((topic, partition.partition_index, partition.offset))

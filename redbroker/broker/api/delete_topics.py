@@ -69,7 +69,7 @@ def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
 
 
 def list_requested_topics(request: Any, version: int) -> list[Any]:
-    """Return the topics of a request as v6 contains them."""
+    """Return the topics of a request as structs with a name and an id. Before v6, the request has only names."""
     if version >= IDS_SINCE:
         return list(request.topics)
     return [RequestedTopic(name=name) for name in request.topic_names]
@@ -112,7 +112,11 @@ async def delete_topic(requested_topic: Any, duplicates: set[Hashable], ctx: Req
 
 
 def require_delete_permission(name: str, ctx: RequestContext, *, exists: bool, by_id: bool) -> None:
-    """Raise TOPIC_AUTHORIZATION_FAILED unless the client may delete the topic, or may learn that it does not exist."""
+    """Raise TOPIC_AUTHORIZATION_FAILED unless the client may delete the topic.
+
+    If the topic does not exist, the permission to describe it is enough, because the client then only learns that it is
+    missing. `by_id` means that the request has the id of the topic. The error then does not reveal its name.
+    """
     if not exists and ctx.allows(Permission.DESCRIBE_TOPIC, name, quiet=True):
         return
     if ctx.allows(Permission.DELETE_CLUSTER, quiet=True):

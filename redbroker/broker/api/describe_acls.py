@@ -69,7 +69,10 @@ async def describe_acls(request: Any, ctx: RequestContext) -> Any:
 
 
 async def load_acl_rules(ctx: RequestContext) -> AclRules:
-    """Return all ACLs, with the changes of other workers. Raise SECURITY_DISABLED if there is no authorizer."""
+    """Reload the ACLs from Redis, and return them. Raise SECURITY_DISABLED if the setting `acls` is off.
+
+    The result is the authorizer's own object, so it has the changes that the reload finds.
+    """
     rules = ctx.broker.authorizer.rules
     if rules is None:
         raise KafkaError(ErrorCode.SECURITY_DISABLED, "No Authorizer is configured. To use ACLs, set acls = true.")
@@ -79,7 +82,7 @@ async def load_acl_rules(ctx: RequestContext) -> AclRules:
 
 
 def parse_filter(fields: Any) -> AclFilter | None:
-    """Return the filter that these fields of a request describe, or None if one is a number without a meaning."""
+    """Return the ACL filter in these fields of a request, or None if a field has a number that its enum lacks."""
     try:
         return AclFilter(
             resource_type=ResourceType(fields.resource_type_filter),

@@ -80,7 +80,7 @@ def parse_filter(components: Any) -> Filter:
     """Return the match type and the name of each component, by entity type. Raise KafkaError where Kafka does."""
     quota_filter: Filter = {}
     for component in components:
-        entity_type = component.entity_type[:100]
+        entity_type = component.entity_type[:100]  # cut, because error messages quote it
         if not entity_type:
             raise build_request_error("Invalid empty entity type.")
         if entity_type in quota_filter:
@@ -102,7 +102,8 @@ def parse_filter(components: Any) -> Filter:
 def matches_filter(names_by_type: dict[str, str | None], quota_filter: Filter, strict: bool) -> bool:
     """Return True if an entity matches all components of the filter. With `strict`, it must have no other types.
 
-    The name None is the default, both in the entity and in the filter.
+    `names_by_type` is the entity, for example `{"user": "alice"}`. In the entity and in the filter, the name None
+    stands for the default entity of a type, such as the default user.
     """
     if strict and names_by_type.keys() != quota_filter.keys():
         return False

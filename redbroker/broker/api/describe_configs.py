@@ -71,14 +71,17 @@ SECRET_TYPES = (ConfigType.PASSWORD, ConfigType.UNKNOWN)
 
 @API
 async def describe_configs(request: Any, ctx: RequestContext) -> Any:
-    """Return the configs of each distinct resource. If one occurs twice, it has the requested keys of both."""
+    """Return the configs of each distinct resource. A resource that occurs twice gets the keys of both entries."""
     await refresh_topics(ctx)
     keys_by_resource: dict[tuple[int, str], set[str] | None] = {}  # None means all configs
     for resource in request.resources:
         resource_id = resource.resource_type, resource.resource_name
         keys = set(resource.configuration_keys) if resource.configuration_keys else None
         earlier_keys = keys_by_resource.get(resource_id, set())
-        keys_by_resource[resource_id] = None if keys is None or earlier_keys is None else earlier_keys | keys
+        if keys is None or earlier_keys is None:
+            keys_by_resource[resource_id] = None
+        else:
+            keys_by_resource[resource_id] = earlier_keys | keys
     response = Response()
     for (resource_type, name), keys in keys_by_resource.items():
         response.results.append(build_resource_result(resource_type, name, keys, request, ctx))

@@ -121,5 +121,5 @@ def build_error_entry(name: str, error: KafkaError) -> Any:
 
 
 def estimate_bytes(entry: Any) -> int:
-    """Return the approximate size of a group in the response."""
+    """Return the approximate size of a group in the response. Ids and names count as 100 bytes per group or member."""
     return 100 + sum(100 + len(member.member_metadata) + len(member.member_assignment) for member in entry.members)

@@ -69,7 +69,7 @@ async def describe_log_dirs(request: Any, ctx: RequestContext) -> Any:
     """Return the only log directory, with the size of each requested partition that this worker leads."""
     await refresh_topics(ctx)
     results_by_topic: dict[str, list[Any]] = defaultdict(list)
-    result = Result(log_dir=format_log_dir(ctx.settings))
+    directory_result = Result(log_dir=format_log_dir(ctx.settings))
     for chunk in split_into_chunks(list_led_partitions(request, ctx), PARTITIONS_PER_CALL):
         chunk_bounds = await ctx.engine.log.bounds(chunk)
         for (topic, partition), bounds in zip(chunk, chunk_bounds, strict=True):
@@ -78,11 +78,13 @@ async def describe_log_dirs(request: Any, ctx: RequestContext) -> Any:
                     PartitionResult(partition_index=partition, partition_size=bounds.nbytes)
                 )
             elif bounds.code not in TOPIC_DELETED:
-                result.error_code = ErrorCode.KAFKA_STORAGE_ERROR
-    result.topics = [TopicResult(name=name, partitions=partitions) for name, partitions in results_by_topic.items()]
+                directory_result.error_code = ErrorCode.KAFKA_STORAGE_ERROR
+    directory_result.topics = [
+        TopicResult(name=name, partitions=partitions) for name, partitions in results_by_topic.items()
+    ]
     if ctx.version >= MEMORY_SINCE:
-        result.total_bytes, result.usable_bytes = await load_memory_bytes(ctx)
-    return Response(results=[result])
+        directory_result.total_bytes, directory_result.usable_bytes = await load_memory_bytes(ctx)
+    return Response(results=[directory_result])
 
 
 def list_led_partitions(request: Any, ctx: RequestContext) -> list[tuple[Topic, int]]:
@@ -96,7 +98,7 @@ def list_led_partitions(request: Any, ctx: RequestContext) -> list[tuple[Topic, 
             topic = topics.get(requested_topic.topic)
             if topic:
                 requested.append((topic, requested_topic.partitions))
-    existing_partitions = {}
+    existing_partitions = {}  # a dict, to drop duplicates and keep the order
     for topic, indexes in requested:
         for index in indexes:
             if 0 <= index < topic.partitions:

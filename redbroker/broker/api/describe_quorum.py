@@ -87,7 +87,11 @@ UNKNOWN_OFFSET = -1
 
 @API
 async def describe_quorum(request: Any, ctx: RequestContext) -> Any:
-    """Ask the voters for their state, and return it as that of Kafka's metadata partition."""
+    """Return the state of RedBroker's voters in the form in which Kafka reports its controllers.
+
+    Voters are the processes that decide on failovers of Redis. Clients expect them as the replicas of the partition
+    `__cluster_metadata-0`.
+    """
     requested_partitions = []
     for topic in request.topics:
         requested_partitions += [(topic.topic_name, partition.partition_index) for partition in topic.partitions]
@@ -96,10 +100,11 @@ async def describe_quorum(request: Any, ctx: RequestContext) -> Any:
             request, ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "Only __cluster_metadata-0 has voters."
         )
     report = await ctx.engine.storage.ask_voters(ctx.settings.storage_timeout_ms / 1000)
-    if report is None:
+    if report is None:  # the cluster has no voters
         return await describe_master_as_voter(request, ctx)
     leader = report.leader
-    if leader is None or leader not in report.voters:  # it has just failed, or a command leads
+    # The leader is missing if it has just failed, or if a `redbroker cluster` command leads for a moment.
+    if leader is None or leader not in report.voters:
         return build_partition_errors(request, ErrorCode.NOT_LEADER_OR_FOLLOWER, "No voter leads now.")
     nodes = []
     for voter_id, address in report.state.voters.items():
@@ -131,7 +136,8 @@ async def describe_master_as_voter(request: Any, ctx: RequestContext) -> Any:
 def build_partition_result(report: QuorumReport, leader: int) -> Any:
     """Return the result of the metadata partition: the leader, and how current the state of each voter is.
 
-    Offsets are versions of the voters' state. The high watermark is the newest version that a majority has.
+    The voters replicate a state whose version grows with each change. The response reports these versions as offsets.
+    The high watermark is the newest version that a majority of the voters has.
     """
     now_ms = int(time() * 1000)
     newest_entry = max(voter_status.entry for voter_status in report.voters.values())
@@ -139,7 +145,7 @@ def build_partition_result(report: QuorumReport, leader: int) -> Any:
     versions = []
     for voter_id in report.state.voters:
         voter = Voter(VOTER_ID_BASE + voter_id, log_end_offset=UNKNOWN_OFFSET)
-        if status := report.voters.get(voter_id):
+        if status := report.voters.get(voter_id):  # only voters that have replied have a status
             voter.log_end_offset = status.entry.version
             voter.last_fetch_timestamp = now_ms if voter_id == leader else now_ms - status.silent_ms
             if status.entry == newest_entry:

@@ -91,7 +91,7 @@ async def describe_group(group: Any, ctx: RequestContext) -> Any:
     group_lag = value_or_raise(group_lag_or_error)
     lags = group_lag.partitions if isinstance(group_lag.group, ShareGroup) else {}
     indexes_by_topic: dict[str, list[int]] = {}
-    if group.topics is None:  # all that the group has read, and the client may describe
+    if group.topics is None:  # null means all topics that the group has read and the client may describe
         for partition in lags:
             name = partition.topic
             if name in indexes_by_topic or ctx.allows(Permission.DESCRIBE_TOPIC, name, quiet=True):
@@ -113,11 +113,13 @@ def build_partition_result(index: int, topic: Topic | ErrorCode, lag: Lag | Kafk
     An unknown topic is no error. If the group has not read the partition, the offset is -1.
     """
     if isinstance(topic, ErrorCode) and topic not in UNKNOWN_TOPIC_ERRORS:
-        lag = KafkaError(topic)
+        lag = KafkaError(topic)  # the error of the topic is reported instead of the lag
     if isinstance(lag, KafkaError):
         return PartitionResult(
             index, NO_OFFSET, error_code=to_coordinator_error_code(lag), error_message=format_error_message(lag)
         )
     if lag is None or lag.committed.offset < 0:
         return PartitionResult(index, NO_OFFSET)
-    return PartitionResult(index, lag.committed.offset, lag.committed.leader_epoch, lag.offsets)
+    return PartitionResult(
+        index, start_offset=lag.committed.offset, leader_epoch=lag.committed.leader_epoch, lag=lag.offsets
+    )

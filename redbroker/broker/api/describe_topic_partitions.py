@@ -96,14 +96,14 @@ async def describe_topic_partitions(request: Any, ctx: RequestContext) -> Any:
                 response.topics.append(build_unknown_topic_result(name, ctx))
             continue
         first_index = cursor.partition_index if cursor and cursor.topic_name == name else 0
-        if remaining_partitions == 0:
+        if remaining_partitions == 0:  # the page is full before this topic
             response.next_cursor = Cursor(topic_name=name, partition_index=first_index)
             break
         indexes = range(first_index, min(topic.partitions, first_index + remaining_partitions))
         response.topics.append(await describe_topic(topic, indexes, ctx))
         remaining_partitions -= len(indexes)
         next_index = first_index + len(indexes)
-        if next_index < topic.partitions:
+        if next_index < topic.partitions:  # the page ends inside this topic
             response.next_cursor = Cursor(topic_name=name, partition_index=next_index)
             break
     return response

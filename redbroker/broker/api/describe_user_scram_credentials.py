@@ -53,7 +53,10 @@ async def describe_user_scram_credentials(request: Any, ctx: RequestContext) -> 
 
 
 def build_result(name: str, occurrences: int, credentials: dict[Mechanism, ScramCredential] | None) -> Any:
-    """Return the mechanisms and iterations of one user, or an error if it is unknown or occurs twice in the request."""
+    """Return the mechanisms and iterations of one user's passwords, or an error.
+
+    `occurrences` is how often the request names the user. `credentials` is None if there is no such user.
+    """
     if occurrences > 1:
         message = f"The request names the user {name} more than once."
         return Result(user=name, error_code=ErrorCode.DUPLICATE_RESOURCE, error_message=message)

@@ -67,7 +67,7 @@ def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
 def build_topic_results(request: Any, get_code: Callable[[str, int], ErrorCode]) -> list[Any]:
     """Return the result of each topic. `get_code` returns the error code for a topic name and a partition.
 
-    Without messages, the response to a large request stays small.
+    The results have no error messages, so that the response to a large request stays small.
     """
     topic_results = []
     for requested_topic in request.topic_partitions or ():

@@ -50,8 +50,10 @@ AWAITED_MAX = 10
 async def end_txn(request: Any, ctx: RequestContext) -> Any:
     """Commit or abort the open transaction, and return the producer id and epoch for the next one.
 
-    Before v5, only the transaction whose number this connection knows can be ended. After CONCURRENT_TRANSACTIONS, the
-    connection learns the current number, so that the client's retry can succeed.
+    From v5 on, each transaction has a new producer epoch. Before, the epoch stays the same, so a request that arrives
+    late could end a later transaction. Therefore such a request only ends the transaction whose number its connection
+    has remembered from an earlier request. If that is not the open one, the error is CONCURRENT_TRANSACTIONS. The
+    connection then remembers the current number, so that the retry of the client can succeed.
     """
     transactional_id = request.transactional_id
     producer = ProducerEpoch(request.producer_id, request.producer_epoch)

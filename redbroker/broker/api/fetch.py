@@ -147,7 +147,7 @@ EXPECTED_ERRORS = frozenset(
 UNREACHABLE = frozenset({ErrorCode.REQUEST_TIMED_OUT, ErrorCode.NOT_LEADER_OR_FOLLOWER})
 """The Redis master of the partition is unreachable or failing over."""
 STILL_WAITING_ERRORS = frozenset({ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.TOPIC_AUTHORIZATION_FAILED})
-"""With these errors, the request still waits for records of others, because many clients repeat it at once."""
+"""With these errors, a request still waits for its other partitions. Many clients would repeat it without a delay."""
 EXPLAINED_ERRORS = frozenset({ErrorCode.OFFSET_OUT_OF_RANGE, ErrorCode.FENCED_LEADER_EPOCH})
 """With these errors, the response contains what the client would ask for next."""
 
@@ -162,6 +162,7 @@ async def fetch(request: Any, ctx: RequestContext) -> Any:
 
     The bytes count for the client's quota. Above it, the response has no partitions.
     """
+    # The fast path for repeated requests may have advanced the session already. That must happen only once.
     session = ctx.fetch_context or ctx.broker.fetch_sessions.open(request, ctx.version, ctx.session.principal)
     if session.error:
         ctx.error_code = session.error
@@ -189,12 +190,14 @@ async def fetch(request: Any, ctx: RequestContext) -> Any:
             readings.append((partition, topic, build_read(partition, topic, committed)))
     readings = await drop_diverged(readings, results, request, ctx)
 
+    # A result that exists before the read ends the request at once, unless it has one of `STILL_WAITING_ERRORS`.
     early_codes = {result.error_code for result in results.values()}
-    skip_wait = bool(early_codes - STILL_WAITING_ERRORS) or not session.partitions
+    has_urgent_result = bool(early_codes - STILL_WAITING_ERRORS)
+    skip_wait = has_urgent_result or not session.partitions
     reads = [read for _, _, read in readings]
     outcomes = await read_until_enough(reads, request, ctx, skip_wait=skip_wait)
     if quotas.active:
-        if quotas.throttle_if_exceeded(CONSUMER_BYTES, ctx):  # other requests have used it during the wait
+        if quotas.throttle_if_exceeded(CONSUMER_BYTES, ctx):  # other requests have used up the quota during the wait
             return Response(session_id=session.session_id)
         read_bytes = sum(outcome.nbytes for outcome in outcomes if isinstance(outcome, ReadResult))
         quotas.use(CONSUMER_BYTES, read_bytes, ctx)
@@ -228,7 +231,10 @@ def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
 
 
 def build_read(partition: FetchedPartition, topic: Topic, committed: bool) -> Read:
-    """Return the `Read` for a partition of the request. With `committed`, it ends at the last stable offset."""
+    """Return the `Read` for a partition of the request. With `committed`, it ends at the last stable offset.
+
+    `recent=True` allows the log to return recent records from the memory of this worker.
+    """
     offset = partition.fetch_offset
     max_bytes = max(1, partition.max_bytes)
     leader_epoch = partition.current_leader_epoch
@@ -241,7 +247,8 @@ async def read_until_enough(
     """Read and wait until there are `min_bytes`, and return the last outcome of each read. `skip_wait` reads only once.
 
     The wait also ends after `max_wait_ms`, if the response is full, if a read fails, if the client loses a permission,
-    and if the worker drains. If a Redis master is unreachable, it continues, because many clients retry at once.
+    and if the worker drains. An unreachable Redis master does not end the wait, because many clients would repeat the
+    request without a delay.
     """
     log = ctx.engine.log
     settings = ctx.settings
@@ -276,23 +283,27 @@ async def read_until_enough(
         if ctx.permissions_changed and reject_denied_reads(reads, outcomes, ctx):
             return outcomes
 
-        # Only partitions with new records are read again. At the end of the wait, and if there were records before, all
-        # partitions are, because `max_bytes` limits them together.
+        # If nothing has been read so far, only the partitions with new records are read again. Otherwise, and when the
+        # wait has timed out, all partitions are read again, because `max_bytes` limits them together.
         indexes_to_read: Sequence[int]
         if changed_positions and not read_bytes:
-            watched_indexes = list(results_by_index)
+            watched_indexes = list(results_by_index)  # maps a position in `watched_reads` to its index in `reads`
             indexes_to_read = [watched_indexes[position] for position in changed_positions]
         else:
             indexes_to_read = range(len(reads))
         next_reads = [reads[index] for index in indexes_to_read]
-        # Records in memory that were not enough are not enough again: ask Redis, otherwise this loop would never pause.
+        # `after_wait` allows a result from memory, without a call to Redis. If the last read had too few records,
+        # memory would return the same ones at once, and this loop would spin. So Redis is asked in that case.
         new_outcomes = await read_once(next_reads, max_bytes, ctx, after_wait=not read_bytes)
         for index, outcome in zip(indexes_to_read, new_outcomes, strict=True):
             outcomes[index] = outcome
 
 
 def reject_denied_reads(reads: Sequence[Read], outcomes: list[Outcome], ctx: RequestContext) -> bool:
-    """Replace the outcome of each read whose topic the client may not read by an error. Return True if there is one."""
+    """Set TOPIC_AUTHORIZATION_FAILED as the outcome of each read whose topic the client may no longer read.
+
+    This changes `outcomes` in place. Return True if any read was rejected.
+    """
     any_denied = False
     for index, read in enumerate(reads):
         if not ctx.allows(READ_TOPIC, read.topic.name):
@@ -311,8 +322,9 @@ async def read_once(
 ) -> list[Outcome]:
     """Read the partitions without waiting for new records, and return the outcome of each read.
 
-    Requests that read at the same time share the memory that unread responses leave, so this can return less than
-    `max_bytes`. Each request gets at least one batch.
+    The worker has a memory budget for responses that clients have not received yet. All Fetch requests that read at the
+    same time get an equal share of what is free, so this can return less than `max_bytes`. Each request gets at least
+    one batch. `allow_cached` and `after_wait` let `Log.read` skip the call to Redis where it can.
     """
     broker = ctx.broker
     broker.reading_fetch_count += 1
@@ -339,7 +351,11 @@ def count_read(broker: Broker, topic: Topic, result: ReadResult) -> None:
 
 
 def build_partition_result(partition: FetchedPartition, outcome: Outcome, request: Any) -> Any:
-    """Return the result of one partition for the response: its batches and offsets, or its error."""
+    """Return the result of one partition for the response: its batches and offsets, or its error.
+
+    Its records come in two forms: `slices` are ready to send, and `batches` still need their base offset and leader
+    epoch written into them.
+    """
     if isinstance(outcome, KafkaError):
         return build_error_result(partition, outcome, request)
     records: list[Any] = [log_slice.batches for log_slice in outcome.slices]
@@ -377,11 +393,14 @@ def build_error_result(partition: FetchedPartition, error: KafkaError, request: 
 async def drop_diverged(
     readings: list[Reading], results: dict[FetchedPartition, Any], request: Any, ctx: RequestContext
 ) -> list[Reading]:
-    """Return the readings without those whose log has lost records that the client has already read.
+    """Return the readings without the partitions whose log has lost records that the client has already read.
 
-    This is checked for partitions with a `last_fetched_epoch`. Those that have diverged, or whose check fails, get
-    their entry in `results`. The others are read in the leader epoch of this check. Otherwise records could be lost
-    while the client waits.
+    Such a log has diverged from the client, for example after a failover. This is checked for each partition for which
+    the client has sent a `last_fetched_epoch`. A partition that has diverged, or whose check fails, gets its final
+    result in `results`.
+
+    The other partitions must be read in the leader epoch in which they were checked. Otherwise a failover during the
+    wait could lose records unnoticed.
     """
     partitions_to_check = [(partition, topic) for partition, topic, _ in readings if partition.last_fetched_epoch >= 0]
     if not partitions_to_check:
@@ -398,6 +417,7 @@ async def drop_diverged(
         elif epoch_end.epoch < 0:  # the log does not know the client's epoch
             results[partition] = build_error_result(partition, KafkaError(ErrorCode.OFFSET_OUT_OF_RANGE), request)
         elif epoch_end.epoch < partition.last_fetched_epoch or epoch_end.end_offset < partition.fetch_offset:
+            # The log has diverged. The result has no error and no records, only the point of divergence.
             results[partition] = build_error_result(partition, KafkaError(ErrorCode.NONE), request)
             results[partition].diverging_epoch = Diverging(epoch=epoch_end.epoch, end_offset=epoch_end.end_offset)
         elif partition.current_leader_epoch < 0:  # the client has sent no epoch to check
@@ -443,7 +463,11 @@ async def add_error_details(
 
 
 def build_response(session: FetchContext, results: Results, nodes: Sequence[Any] = ()) -> Any:
-    """Return the response with the results grouped by topic. A fetch session omits partitions that have no news."""
+    """Return the response with the results grouped by topic.
+
+    In a fetch session, partitions that have not changed since the last response are omitted. `nodes` are the addresses
+    of the leaders that the results name.
+    """
     topic_results: dict[str | int, Any] = {}
     for partition, result in session.filter(results):
         key = partition.topic or partition.topic_id.int  # the hash of a UUID is slow

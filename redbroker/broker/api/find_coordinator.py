@@ -90,7 +90,10 @@ def look_up_coordinator(key: str, key_type: int, ctx: RequestContext) -> dict[st
 
 
 def check_key(key: str, key_type: int, ctx: RequestContext) -> None:
-    """Raise KafkaError if the client may not use this key, or if the version does not support its type."""
+    """Raise KafkaError if the client may not use this key, or if the version does not support its type.
+
+    `then=` makes the error message name the stronger permission that the next request of the client will need.
+    """
     highest_type = SHARE if ctx.version >= SHARE_SINCE else TRANSACTION
     if not GROUP <= key_type <= highest_type:
         raise KafkaError(

@@ -44,6 +44,7 @@ async def heartbeat(request: Any, ctx: RequestContext) -> Any:
     groups = ctx.engine.groups
     member_fields = (request.member_id, request.generation_id, request.group_instance_id)
     is_handled = await groups.heartbeat(request.group_id, *member_fields)
-    if not is_handled:  # a consumer group has changed: ask its state machine
+    if not is_handled:
+        # The quick check in Redis was not enough, for example for a classic member of a KIP-848 group that has changed.
         await groups.handle(request.group_id, HeartbeatEvent(*member_fields))
     return Response()

@@ -48,7 +48,7 @@ NOT_SET = -1
 
 @API
 async def init_producer_id(request: Any, ctx: RequestContext) -> Any:
-    """Return a producer id and epoch. With a transactional id, this fences earlier producers that have it."""
+    """Return a producer id and epoch. With a transactional id, this fences earlier producers with the same id."""
     transactional_id = request.transactional_id
     if transactional_id is not None:
         ctx.require(Permission.WRITE_TRANSACTIONAL_ID, transactional_id)

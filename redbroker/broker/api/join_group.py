@@ -87,6 +87,7 @@ async def join_group(request: Any, ctx: RequestContext) -> Any:
         joining = ctx.engine.groups.handle(request.group_id, event)
         joined: JoinGroupResponse = await wait_for_group(joining, ctx, request.group_id, member_id)
     except (asyncio.CancelledError, KafkaError) as error:
+        # A disconnect cancels the request. A worker that drains raises NOT_COORDINATOR.
         was_interrupted = not isinstance(error, KafkaError) or error.code == ErrorCode.NOT_COORDINATOR
         if client_lacks_id and was_interrupted:
             await remove_member(ctx, request.group_id, member_id)
@@ -114,7 +115,10 @@ def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
 
 
 def build_join_event(request: Any, ctx: RequestContext) -> JoinGroup:
-    """Return the event for the group's state machine. It copies byte fields, because the frame is dropped earlier."""
+    """Return the event for the group's state machine.
+
+    The metadata of the protocols is copied, because it is a view of the request's buffer, and the event outlives that.
+    """
     id_prefix = (request.group_instance_id or ctx.client_id or "member")[:NAME_CHARACTERS_MAX]
     return JoinGroup(
         member_id=request.member_id,

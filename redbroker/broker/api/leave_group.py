@@ -55,7 +55,8 @@ async def leave_group(request: Any, ctx: RequestContext) -> Any:
     """Remove the members from the group, and return the error of each. Removals by an admin go to the audit log."""
     group_id = request.group_id
     if ctx.version < MEMBERS_SINCE:
-        outcome: LeaveGroupResponse = await ctx.engine.groups.handle(group_id, LeaveGroup((Leave(request.member_id),)))
+        only_leave = Leave(request.member_id)  # these versions name a single member
+        outcome: LeaveGroupResponse = await ctx.engine.groups.handle(group_id, LeaveGroup((only_leave,)))
         return Response(error_code=outcome.errors[0])
 
     leaves = tuple(Leave(member.member_id, member.group_instance_id) for member in request.members)
@@ -78,6 +79,9 @@ async def leave_group(request: Any, ctx: RequestContext) -> Any:
 
 
 def is_removed_by_admin(member: Any) -> bool:
-    """Return True if an entry of the request has no member id, or the reason that Java's admin client sends."""
+    """Return True if an admin client removes this member, and False if the member leaves by itself.
+
+    An entry is from an admin if it has no member id, or if it has the reason that Java's admin client sends.
+    """
     reason = member.reason or ""
     return not member.member_id or reason.startswith(BY_ADMIN)

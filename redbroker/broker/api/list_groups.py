@@ -56,7 +56,10 @@ TYPES = tuple(GROUP_TYPES)
 
 @API
 async def list_groups(request: Any, ctx: RequestContext) -> Any:
-    """Return the groups that match the filters and that the client may describe, or none if another worker lists."""
+    """Return the groups that match the filters and that the client may describe.
+
+    Clients ask all workers and join the responses. So only one worker lists the groups, and the others return none.
+    """
     states = select_names(STATES, request.states_filter)
     types = select_names(TYPES, request.types_filter)
     no_state_matches = request.states_filter and not states

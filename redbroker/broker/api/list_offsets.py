@@ -146,7 +146,9 @@ def is_supported(timestamp: int, version: int) -> bool:
 async def fill_results(lookups: Sequence[Lookup], ctx: RequestContext, *, committed: bool) -> None:
     """Ask Redis, and write the offset or the error of each lookup into its result. Also update the cached epochs.
 
-    At most three pipelines to Redis run at the same time. With `committed`, the log ends at the last stable offset.
+    At most three pipelines to Redis run at the same time: for the bounds of all partitions, for the searches by
+    timestamp, and for the searches for the largest timestamp. Tiered topics may then need their offsets in the bucket.
+    With `committed`, the log ends at the last stable offset.
     """
     log = ctx.engine.log
     time_lookups = [lookup for lookup in lookups if lookup.partition.timestamp >= 0]
@@ -158,7 +160,7 @@ async def fill_results(lookups: Sequence[Lookup], ctx: RequestContext, *, commit
         ),
         log.find_max_time([(topic, partition.partition_index) for topic, partition, _ in maximum_lookups]),
     )
-    # What was found for the lookups that need more than the bounds. The key is the `id` of the lookup's result.
+    # The (offset, timestamp, leader epoch) that each search has found. The key is the `id()` of the lookup's result.
     records_by_result: dict[int, tuple[int, int, int] | KafkaError | None] = {}
     for lookup, record in zip([*time_lookups, *maximum_lookups], [*time_records, *maximum_records], strict=True):
         records_by_result[id(lookup.result)] = record
@@ -186,13 +188,17 @@ async def fill_results(lookups: Sequence[Lookup], ctx: RequestContext, *, commit
 
 
 def select_tier_offset(offsets: TierOffsets | KafkaError, timestamp: int) -> FoundOffset | KafkaError:
-    """Return the offset and the leader epoch that one of the `TIER_TIMESTAMPS` asks for. An error is passed on."""
+    """Return the offset and the leader epoch that a special timestamp for tiered storage asks for.
+
+    If `offsets` is an error, return that error.
+    """
     if isinstance(offsets, KafkaError):
         return offsets
     if timestamp == EARLIEST_LOCAL:
         return FoundOffset(offsets.local_start, leader_epoch=offsets.local_epoch)
     if timestamp == LATEST_TIERED:
         return FoundOffset(offsets.copied_last, leader_epoch=offsets.copied_epoch)
+    # EARLIEST_PENDING_UPLOAD: the first offset that is not in the bucket yet.
     return FoundOffset(offsets.waiting, leader_epoch=offsets.waiting_epoch)
 
 

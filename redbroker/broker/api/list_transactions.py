@@ -90,9 +90,10 @@ async def list_transactions(request: Any, ctx: RequestContext) -> Any:
 async def list_visible_ids(pattern: str | None, ctx: RequestContext) -> list[str]:
     """Return the sorted transactional ids that match the pattern, if any, and that the client may describe.
 
-    The list is empty if another worker lists them.
+    Clients ask all workers and join the responses. So only one worker lists the ids, and the others return none.
     """
-    matches_pattern = compile_pattern(pattern) if pattern else bool  # without a pattern, each id matches: none is empty
+    # Without a pattern, `bool` matches every id, because no id is empty.
+    matches_pattern = compile_pattern(pattern) if pattern else bool
     if not is_listing_worker(ctx):
         return []
     all_ids = await ctx.engine.transactions.list_ids()

@@ -84,7 +84,11 @@ READERS_MAX = 4
 
 @API
 async def lock_jobs(request: Any, ctx: RequestContext) -> Any:
-    """Lock jobs and return them. With `max_records` 0, only wait for jobs, or without `max_wait_ms`, count them."""
+    """Lock jobs of a queue for a member, and return them. The response also counts the unread jobs.
+
+    With `max_records` 0, nothing is locked. The request then waits up to `max_wait_ms` until there are jobs. If
+    `max_wait_ms` is 0 too, it only counts the jobs.
+    """
     partitions = await find_partitions(request, ctx)
     quotas = ctx.broker.quotas
     results = {(topic.id, index): Result(records=b"", ranges=[]) for topic, index in partitions}
@@ -119,7 +123,8 @@ async def lock_jobs(request: Any, ctx: RequestContext) -> Any:
         unread=reader.unread, oldest_ms=reader.oldest_ms or UNKNOWN, partitions=list(results.values())
     )
     keep_reader(reader, partitions, ctx)
-    results.clear()  # the reader would keep them, through `add_dead_ranges`
+    # The kept reader refers to `results` through `add_dead_ranges`, and would keep their records in memory.
+    results.clear()
     return response
 
 
@@ -155,11 +160,18 @@ async def find_partitions(request: Any, ctx: RequestContext) -> list[tuple[Topic
 
 
 def build_reader(request: Any, ctx: RequestContext, on_dead: OnDead) -> ShareReader:
-    """Return a new reader for the member, with the limits of the request. Raise INVALID_REQUEST if they are invalid."""
+    """Return a new reader for the member, with the limits of the request.
+
+    The reader calls `on_dead` with the jobs that have had their last attempt. Raise INVALID_REQUEST if the limits are
+    invalid.
+    """
     engine = ctx.engine
     queue = request.queue
     check_member(queue, request.member_id)
-    if not (0 < request.lock_ms <= JOB_WAIT_MS_MAX and 0 < request.alone_from <= request.attempts_max <= ATTEMPTS_MAX):
+    is_lock_valid = 0 < request.lock_ms <= JOB_WAIT_MS_MAX
+    # `alone_from` is the first attempt that can be the last one of a job.
+    are_attempts_valid = 0 < request.alone_from <= request.attempts_max <= ATTEMPTS_MAX
+    if not is_lock_valid or not are_attempts_valid:
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"A job needs a lock, and 1 to {ATTEMPTS_MAX} attempts.")
     in_flight_max = max(1, min(request.in_flight_max, IN_FLIGHT_MAX))
     limits = ShareLimits(
@@ -193,7 +205,8 @@ def fill_result(
 ) -> None:
     """Write the locked jobs of a partition, or its error, into its result. Count them for the metrics and the quota.
 
-    The batch that the member already has is omitted, and `uses_known` is set instead.
+    A member often locks the jobs of one batch in several requests. It then names the batch that it already has, by
+    `known_offset` and `known_epoch`. That batch is not sent again, and `uses_known` is set instead.
     """
     if isinstance(delivery, KafkaError):
         result.error_code = delivery.code

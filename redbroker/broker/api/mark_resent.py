@@ -47,7 +47,8 @@ HOLDER_LENGTH_MAX = 64
 async def mark_resent(request: Any, ctx: RequestContext) -> Any:
     """Take, renew or release the lease for resending, and mark the dead letters of the request as resent.
 
-    If another holder has the lease, mark nothing, and return how long it still lasts.
+    The lease ensures that only one process at a time resends the dead letters of a topic. `request.holder` identifies
+    the process. If another one has the lease, mark nothing, and return in `wait_ms` how long its lease still lasts.
     """
     for permission in API.resource_permissions:
         ctx.require(permission, request.topic)
@@ -58,7 +59,7 @@ async def mark_resent(request: Any, ctx: RequestContext) -> Any:
         limits = f"{DEAD_LETTERS_MAX} letters, and a holder of {HOLDER_LENGTH_MAX} characters"
         raise KafkaError(ErrorCode.INVALID_REQUEST, f"A request can have at most {limits}.")
     storage = ctx.engine.storage
-    first_partition = ctx.engine.log.partitions.get(topic, 0)
+    first_partition = ctx.engine.log.partitions.get(topic, 0)  # the lease of the whole topic is stored with it
     lease_ms = 0 if request.release else LEASE_MS  # a lease of 0 ms releases it
     wait_ms = await take_resend_lease(storage, first_partition, request.holder, lease_ms)
     if request.letters and not wait_ms:
@@ -68,9 +69,9 @@ async def mark_resent(request: Any, ctx: RequestContext) -> Any:
 
 
 async def store_marks(topic: Topic, dead_letters: list[Any], ctx: RequestContext) -> None:
-    """Add the offsets of these dead letters to those that their partitions store as resent.
+    """Mark dead letters as resent, by adding their offsets to the stored set of resent offsets of their partition.
 
-    Offsets outside of the log are ignored, and the marks of deleted records are removed.
+    Offsets outside of the log are ignored. Stored offsets of records that were deleted meanwhile are removed.
     """
     log = ctx.engine.log
     storage = ctx.engine.storage

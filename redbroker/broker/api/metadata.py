@@ -96,7 +96,8 @@ async def metadata(request: Any, ctx: RequestContext) -> Any:
     workers = ctx.engine.workers
     listener = ctx.session.listener
     if not workers.live(listener):
-        if not request.topics:  # without a topic for the error, clients would see an empty cluster
+        # Before v13, only a topic can carry an error. Without one, clients would believe that the cluster is empty.
+        if not request.topics:
             ctx.closes = True
             return None
         raise KafkaError(ErrorCode.LEADER_NOT_AVAILABLE, "No worker is alive.")
@@ -183,7 +184,8 @@ async def create_or_reject(
 ) -> Topic:
     """Create and return a topic whose name is unknown, or raise KafkaError with the reason why it is not created.
 
-    `lookup_error` is why the topic was not found. Creating it needs `may_create`, a permission and the quota.
+    `lookup_error` is why the topic was not found. The topic is only created if `may_create` is set, the client has the
+    permission, and it is within its quota.
     """
     if requested_topic.name is None and requested_topic.topic_id == NULL_UUID:
         raise KafkaError(ErrorCode.INVALID_REQUEST, "The request contains neither the id nor the name of the topic.")
@@ -208,13 +210,16 @@ def translate_creation_error(code: ErrorCode) -> ErrorCode:
 
 
 def build_error_result(requested_topic: Any, code: ErrorCode, version: int) -> Any:
-    """Return the error of one topic. Versions without topic ids cannot encode a null name."""
+    """Return the result of a topic with an error. Before v12, a null name cannot be encoded, and becomes ""."""
     name = requested_topic.name if requested_topic.name is not None or version >= IDS_SINCE else ""
     return TopicResult(error_code=code, name=name, topic_id=requested_topic.topic_id)
 
 
 async def encode_topic(topic: Topic, epochs: Sequence[int], operations: int, ctx: RequestContext) -> bytes:
-    """Return the encoded entry of a topic. It is cached, and only encoded again if something in it has changed."""
+    """Return the encoded entry of a topic. `operations` is the bit field of its authorized operations.
+
+    The entry is cached together with its `inputs`, and only encoded again if one of them has changed.
+    """
     broker = ctx.broker
     listener = ctx.session.listener
     cache_key = topic.id, ctx.version, listener, operations

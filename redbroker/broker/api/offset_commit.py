@@ -97,16 +97,17 @@ async def offset_commit(request: Any, ctx: RequestContext) -> Any:
 
 
 async def is_admin_commit(group_id: str, commits: list[Commit], ctx: RequestContext) -> bool:
-    """Return True if a commit without a member comes from an admin client.
+    """Return True if a commit without a member id seems to come from an admin client, and so belongs in the audit log.
 
-    In a group that has had no members, it comes from a consumer that assigns its partitions itself, and commits all the
-    time. But the first commit can be that of an admin who prepares the group, and a consumer never moves back.
+    Consumers that assign their partitions themselves also commit without a member id, and do so all the time. A commit
+    counts as that of an admin in three cases: it creates the group (an admin may prepare it), the group has had
+    members, or it moves an offset back, which a consumer does not do.
     """
     offsets = {TopicPartition(commit.topic, commit.partition): commit.offset for commit in commits}
     group, previous_commits = await gather_results(
         [ctx.engine.groups.get(group_id), ctx.engine.offsets.fetch(group_id, list(offsets))]
     )
-    if value_or_raise(group) is None:  # the first commit
+    if value_or_raise(group) is None:  # this commit creates the group
         return True
     if group.protocol_type:  # the group has had members
         return True

@@ -114,7 +114,7 @@ def build_error_result(group: Any, error: KafkaError) -> Any:
 
 
 def list_requested_groups(request: Any, version: int) -> list[Any]:
-    """Return the groups of a request as v8 contains them."""
+    """Return the groups of a request as a list. Before v8, a request has one group, which is converted to this form."""
     if version >= GROUPS_SINCE:
         return list(request.groups)
     topics = request.topics
@@ -124,9 +124,10 @@ def list_requested_groups(request: Any, version: int) -> list[Any]:
 
 
 def build_single_group_response(group_result: Any, request: Any, version: int) -> Any:
-    """Return the response of the versions before v8, which contains one group. Its topics have the same fields.
+    """Return the response of the versions before v8, which contains only one group.
 
-    v1 has no field for the error of the group, so each partition contains it.
+    The topics of `group_result` are used as they are, because they have the same fields in all versions. v1 has no
+    field for the error of the group, so each partition contains that error.
     """
     if group_result.error_code and version < RESPONSE_ERROR_SINCE:
         topic_results = []
@@ -165,7 +166,8 @@ async def load_group_offsets(group: Any, ctx: RequestContext, *, stable: bool) -
 async def resolve_topic_names(requested_topics: Sequence[Any], ctx: RequestContext) -> list[str | ErrorCode]:
     """Return the name of each topic, or the error code that rejects it.
 
-    The topic of a name need not exist: a group keeps its offsets after the topic was deleted.
+    From v10 on, the request has topic ids, which must exist. Before, it has names, and only the permission is checked:
+    a group keeps its offsets after their topic was deleted.
     """
     if ctx.version >= IDS_SINCE:
         topics = await find_topics(ctx, Permission.DESCRIBE_TOPIC, [topic.topic_id for topic in requested_topics])

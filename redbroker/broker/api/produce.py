@@ -125,9 +125,12 @@ class InvalidRecords(KafkaError):
 async def produce(request: Any, ctx: RequestContext) -> Any:
     """Check every batch, append the valid ones in one call, and return the results in the order of the request.
 
-    Several Produce requests of one connection run at the same time, and their batches must be appended in order.
-    Therefore this function does not wait before it appends. If it must, it first reserves a turn in the connection's
-    `AppendOrder`, so that later requests wait for it. The checks stay in this function for the same reason, and for
+    Several Produce requests of one connection run at the same time, and their batches must be appended in the order of
+    the requests. Usually this function reaches `submit` without any `await`, so no later request can overtake it. If it
+    must await something first, it reserves a `turn`: a position in the connection's queue of appends. Later requests
+    then queue behind it, and each awaits its turn before it submits.
+
+    The checks are not moved to a coroutine of their own, so that every `await` before `submit` is visible here, and for
     speed.
     """
     now_ms = int(time() * 1000)
@@ -139,6 +142,7 @@ async def produce(request: Any, ctx: RequestContext) -> Any:
     first_error_code = 0
     request_bytes = 0
     order = ctx.connection.append_order
+    # If an earlier request has reserved a turn, this one must queue behind it.
     turn = order.reserve() if order.reserved else None
     try:
         for topic_data in request.topic_data:
@@ -180,7 +184,7 @@ async def produce(request: Any, ctx: RequestContext) -> Any:
 
     if appends:
         outcomes = []
-        for future in futures:  # all appends already run
+        for future in futures:  # all appends run concurrently since `submit`
             outcome = await future
             outcomes.append(outcome)
         if request.transactional_id is not None:
@@ -193,7 +197,8 @@ async def produce(request: Any, ctx: RequestContext) -> Any:
         throttle_ms = max(throttle_times_ms, default=0)
     ctx.error_code = first_error_code
     if not first_error_code:
-        # After an error, the worker continues to read: it must also reject the later batches that are already sent.
+        # This makes the worker stop reading from the connection for so long. After an error it must go on reading,
+        # because it must also reject the later batches that the client has already sent.
         ctx.throttle_ms = throttle_ms
     if request.acks == 0:
         raise_first_error(topic_results)
@@ -239,9 +244,8 @@ def write_outcomes(
             continue
         if not outcome.duplicate:
             name = append.topic.name
-            stats = (
-                metrics.topics[name] if name in metrics.topics else metrics.get_topic_stats(name)
-            )  # usually saves a call
+            # For speed, `get_topic_stats` is only called for a topic that has no entry yet.
+            stats = metrics.topics[name] if name in metrics.topics else metrics.get_topic_stats(name)
             stats.count_appended(append.header.count, len(append.batch))
         result.base_offset = outcome.base_offset
         result.log_start_offset = outcome.log_start_offset
@@ -265,12 +269,14 @@ def check_batch(topic: Topic | ErrorCode, partition_data: Any, request: Any, ver
     if batch is None:
         raise KafkaError(ErrorCode.INVALID_RECORD, "A produce request must contain exactly one batch per partition.")
     header = check_produced(batch, topic.max_message_bytes, topic.name)
-    # Most batches have no attributes. For speed, the properties below are only read if there are some.
+    # `header.transactional` and `header.codec` are computed from the bits of `header.attributes`. Most batches have no
+    # bit set, so for speed these properties are skipped then.
     may_have_attributes = header.attributes or request.transactional_id is not None
     if may_have_attributes and header.transactional and request.transactional_id is None:
         raise KafkaError(
             ErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "A transactional batch requires a transactional id."
         )
+    # Only producers with a transactional id get producer ids in this range.
     if header.producer_id >= TRANSACTIONAL_FROM and not header.transactional:
         raise KafkaError(ErrorCode.INVALID_TXN_STATE, "A producer with a transactional id must begin a transaction.")
     if may_have_attributes and header.codec == ZSTD and version < ZSTD_SINCE:
@@ -281,17 +287,19 @@ def check_batch(topic: Topic | ErrorCode, partition_data: Any, request: Any, ver
 def needs_thread(append: Append, now_ms: int, request_bytes: int = 0) -> bool:
     """Return True if `convert_batch` would block the event loop for too long with this batch.
 
-    That is so if it must compress or decompress, which may take a second even for a small batch. It is also so if it
-    must read the records, and the request is large: `request_bytes` are those of its batches up to this one.
+    A thread is needed if the batch must be compressed or decompressed, which may take a second even for a small batch.
+    It is also needed if the records must be read one by one and the request is large. `request_bytes` is the size of
+    the batches of the request so far, including this one.
     """
     topic = append.topic
     header = append.header
-    if topic.codec is not None and topic.codec != header.codec:
+    if topic.codec is not None and topic.codec != header.codec:  # the batch must be recompressed
         return True
     is_compressed = header.attributes and header.codec  # for speed, the property is only read if there are attributes
     if not is_compressed and request_bytes <= READ_BYTES_MAX:
         return False
-    # These are the cases in which the records must be read.
+    # The records must be read to check their keys (a compacted topic), to check their age (the topic limits it), or to
+    # verify a header whose count or timestamp is not plausible.
     return topic.compacted or topic.timestamp_before_max_ms < now_ms or not is_plausible(header, now_ms)
 
 
@@ -316,6 +324,7 @@ def convert_batch(append: Append, now_ms: int) -> Append:
             )
         if topic.timestamp_before_max_ms < now_ms:  # otherwise, no timestamp can be too old
             check_record_ages(topic, batch, now_ms)
+        # Correct the header if its largest timestamp is wrong, or if the client has set the flag LogAppendTime.
         if largest_ms != header.max_timestamp or (header.attributes and header.log_append_time):
             batch = with_max_timestamp(batch, largest_ms)
     if topic.codec is not None and topic.codec != header.codec:

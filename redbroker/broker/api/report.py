@@ -80,8 +80,8 @@ JOB_REPORTS = frozenset({"queue", "queue.jobs", "queues", "topic.work"})
 async def report(request: Any, ctx: RequestContext) -> Any:
     """Return the requested report as JSON. Raise UNSUPPORTED_VERSION if this worker does not know it.
 
-    Reports that load jobs are expensive. Only a few of one user run at a time, and the others wait. The bytes that they
-    load count for the client's quota to consume.
+    Reports that load jobs are expensive. For each user, only a few of them run at a time, and the others wait. The
+    bytes that they load count for the client's quota to consume.
     """
     if request.report == "principal":
         return API.Response(json=orjson.dumps(ctx.session.principal))
@@ -97,6 +97,7 @@ async def report(request: Any, ctx: RequestContext) -> Any:
 async def build_report_json(request: Any, ctx: RequestContext) -> bytes:
     """Check the client's permissions, run the report, and return it as JSON. Raise KafkaError if it is rejected."""
     subject = request.report.partition(".")[0]
+    # A report such as "topic.configs" can have its own entry. Otherwise that of its subject ("topic") applies.
     permission = PERMISSIONS.get(request.report) or PERMISSIONS[subject]
     if permission:
         ctx.require(permission, request.name)

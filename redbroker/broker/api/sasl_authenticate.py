@@ -32,7 +32,7 @@ API = api(
 
 @API
 async def sasl_authenticate(request: Any, ctx: RequestContext) -> Any:
-    """Pass the client's message to the login, and return its reply. If the login fails, the connection is closed."""
+    """Run one step of the SASL exchange, and return the server's message. A failed login closes the connection."""
     login = ctx.login
     if login is None:
         raise KafkaError(

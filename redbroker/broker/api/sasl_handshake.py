@@ -31,7 +31,10 @@ API = api(
 
 @API
 async def sasl_handshake(request: Any, ctx: RequestContext) -> Any:
-    """Begin a login with the client's mechanism, and return all that are offered. A failure closes the connection."""
+    """Begin a login with the client's SASL mechanism, and return the mechanisms that the listener offers.
+
+    If the login cannot begin, the connection is closed after the response.
+    """
     if ctx.login is None:
         raise KafkaError(ErrorCode.ILLEGAL_SASL_STATE)
     code = ctx.login.begin(request.mechanism)

@@ -70,7 +70,10 @@ PartitionResult = API.response.struct("responses.partitions")
 
 @API
 async def share_acknowledge(request: Any, ctx: RequestContext) -> Any:
-    """Apply the acknowledgements in the member's session, and return the error of each partition. Epoch -1 ends it."""
+    """Apply a member's acknowledgements, and return the error of each partition.
+
+    If the request has the session epoch -1 (`END_EPOCH`), its share session is ended afterwards.
+    """
     check_member(request.group_id, request.member_id)
     if request.share_session_epoch == BEGIN_EPOCH:
         raise KafkaError(ErrorCode.INVALID_SHARE_SESSION_EPOCH, "Only ShareFetch can begin a session.")

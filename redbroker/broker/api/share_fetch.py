@@ -175,6 +175,7 @@ async def open_session(request: Any, ctx: RequestContext) -> ShareSession:
     forgotten = []
     for topic in request.forgotten_topics_data:
         forgotten += [(topic.topic_id, index) for index in topic.partitions]
+    # Limit the size of the session: all partitions of the cluster, and some that this worker does not know.
     existing_count = sum(topic.partitions for topic in ctx.engine.topics.all().values())
     session.change_partitions(added, forgotten, existing_count + UNKNOWN_PARTITIONS_MAX)
     if request.share_session_epoch == BEGIN_EPOCH:
@@ -185,8 +186,8 @@ async def open_session(request: Any, ctx: RequestContext) -> ShareSession:
 async def acquire_records(request: Any, session: ShareSession, ctx: RequestContext) -> Outcomes:
     """Acquire records in the partitions of the session, and wait for some if there are none.
 
-    Return the delivery or the error of each partition that has one. Above the client's quota, return nothing. Records
-    that the member holds in topics that it may not read any more are released.
+    Return the delivery or the error of each partition that has one. If the client is above its quota, return an empty
+    mapping. If the member has acquired records of a topic that it may no longer read, they are released.
     """
     quotas = ctx.broker.quotas
     if quotas.active and quotas.throttle_if_exceeded(CONSUMER_BYTES, ctx):
@@ -195,7 +196,8 @@ async def acquire_records(request: Any, session: ShareSession, ctx: RequestConte
     denied = {partition for partition, error in errors.items() if error.code == ErrorCode.TOPIC_AUTHORIZATION_FAILED}
     if denied_but_held := denied & session.holding:
         await ctx.broker.share_sessions.release(session, denied_but_held)
-    # Other errors end the wait. With a denied partition, the request still waits: many clients repeat it at once.
+    # An error makes the request return without a wait. A missing permission does not, because many clients would repeat
+    # the request without a delay.
     has_other_errors = len(errors) > len(denied)
     session.reader.use(readable.values())
     max_bytes = min(request.max_bytes, ctx.settings.fetch_bytes_max)
@@ -206,11 +208,11 @@ async def acquire_records(request: Any, session: ShareSession, ctx: RequestConte
     while True:
         outcomes = await acquire_once(request, session, readable, max_bytes, ctx)
         remaining_s = deadline_s - monotonic()
-        has_news = any(not is_unreachable(outcome) for outcome in outcomes.values())
-        if has_news or has_other_errors or remaining_s <= 0:
+        has_records_or_final_error = any(not is_unreachable(outcome) for outcome in outcomes.values())
+        if has_records_or_final_error or has_other_errors or remaining_s <= 0:
             break
         try:
-            if outcomes:  # all of them are unreachable
+            if outcomes:  # there are only errors of unreachable Redis masters: retry after a delay
                 await ctx.delay(asyncio.sleep(min(remaining_s, RETRY_S)))
             else:
                 await ctx.delay(session.reader.wait(list(readable.values()), remaining_s))
@@ -255,7 +257,8 @@ async def acquire_once(
 ) -> Outcomes:
     """Try once to acquire records. Return the delivery or the error of each partition, except for empty deliveries.
 
-    If the group does not exist, raise GROUP_ID_NOT_FOUND, but only after the request's wait time.
+    If the group does not exist, raise GROUP_ID_NOT_FOUND. The error is delayed by the request's wait time, so that the
+    client does not repeat the request at once.
     """
     results = await session.reader.read(
         list(readable.values()),
@@ -263,7 +266,10 @@ async def acquire_once(
         max_bytes=max_bytes,
         whole=request.share_acquire_mode != RECORD_LIMIT,
     )
-    outcomes = {partition: result for partition, result in zip(readable, results, strict=True) if result != Delivery()}
+    empty_delivery = Delivery()
+    outcomes = {
+        partition: result for partition, result in zip(readable, results, strict=True) if result != empty_delivery
+    }
     for outcome in outcomes.values():
         if isinstance(outcome, KafkaError) and outcome.code == ErrorCode.GROUP_ID_NOT_FOUND:
             await delay_error(request, ctx)
@@ -284,7 +290,10 @@ async def delay_error(request: Any, ctx: RequestContext) -> None:
 
 
 def is_unreachable(result: Delivery | KafkaError) -> bool:
-    """Return True for a temporary error of a partition, after which it can have records soon."""
+    """Return True if the result is a temporary error, as when the partition's Redis master is unreachable.
+
+    Kafka also counts the errors of an unknown topic as retriable, but waiting does not help against them.
+    """
     return isinstance(result, KafkaError) and result.retriable and result.code not in TOPIC_GONE_ERRORS
 
 

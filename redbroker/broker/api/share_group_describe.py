@@ -95,7 +95,11 @@ def describe_group(name: str, group: ShareGroup, ctx: RequestContext) -> Any:
 
 
 def estimate_bytes(entry: Any) -> int:
-    """Return the approximate size of a group in the response."""
+    """Return the approximate size of a group in the response.
+
+    The numbers are rough sizes in bytes: 100 per group, 200 per member, 10 per subscribed topic besides its name, 30
+    per assigned topic, and 4 per partition.
+    """
     total_bytes = 100
     for member in entry.members:
         total_bytes += 200 + sum(10 + len(name) for name in member.subscribed_topic_names)

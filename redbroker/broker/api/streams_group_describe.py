@@ -140,7 +140,8 @@ def describe_group(name: str, group: StreamsGroup, ctx: RequestContext) -> Any:
 def describe_topology(group: StreamsGroup) -> Any:
     """Return the topology of a group for the response, sorted by subtopology id.
 
-    As soon as all topics exist, this is the configured one, which has the numbers of partitions of internal topics.
+    As soon as all topics exist, the subtopologies come from `group.configured`, where the partition counts of the
+    internal topics are filled in. Until then, they are those that a member has sent.
     """
     TopologyEntry = get_struct_class("groups.topology")
     SubtopologyEntry = get_struct_class("groups.topology.subtopologies")
@@ -163,7 +164,7 @@ def describe_topology(group: StreamsGroup) -> Any:
 
 
 def describe_internal_topics(field: str, topics: Iterable[InternalTopic]) -> list[Any]:
-    """Return internal topics as the value of this field of a subtopology, sorted by name."""
+    """Return the entries of internal topics, sorted by name. `field` names the field of a subtopology they are for."""
     TopicEntry = get_struct_class(f"groups.topology.subtopologies.{field}")
     ConfigEntry = get_struct_class(f"groups.topology.subtopologies.{field}.topic_configs")
     entries = []
@@ -198,7 +199,7 @@ def describe_member(member: Member, target: Tasks) -> Any:
 
 
 def describe_task_offsets(field: str, offsets: Mapping[Task, int]) -> list[Any]:
-    """Return the offsets of tasks as the value of this field of a member, sorted by task."""
+    """Return the entries of task offsets, sorted by task. `field` names the field of a member that they are for."""
     OffsetEntry = get_struct_class(f"groups.members.{field}")
     return [
         OffsetEntry(subtopology_id, partition, offset)
@@ -207,7 +208,7 @@ def describe_task_offsets(field: str, offsets: Mapping[Task, int]) -> list[Any]:
 
 
 def describe_assignment(field: str, tasks: Tasks) -> Any:
-    """Return active, standby and warm-up tasks as the value of this field of a member."""
+    """Return a struct of active, standby and warm-up tasks. `field` names the field of a member that it is for."""
     path = f"groups.members.{field}"
     Assignment = get_struct_class(path)
     active, standby, warmup = build_task_fields(API.response, tasks, path_prefix=f"{path}.")

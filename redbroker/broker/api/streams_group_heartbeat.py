@@ -153,7 +153,7 @@ ACCEPTABLE_RECOVERY_LAG = 10_000
 async def streams_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
     """Apply the heartbeat to the group, and create missing internal topics. Return the member's epoch and tasks."""
     topology = parse_topology(request.topology)
-    if topology is not None:
+    if topology is not None:  # only a member that joins sends its topology
         await check_join(request.group_id, topology, ctx)
     groups = ctx.engine.groups
     event = build_heartbeat_event(request, topology, ctx)
@@ -168,7 +168,7 @@ async def streams_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
         statuses.pop(Status.MISSING_CLIENT_TAGS, None)
     response.status = [StatusEntry(code, detail) for code, detail in statuses.items()]
     has_created_topics = result.missing and not failure
-    wait_ms = 0 if has_created_topics else result.wait_ms  # with the new topics, it can get tasks without a wait
+    wait_ms = 0 if has_created_topics else result.wait_ms  # with the new topics, tasks can be assigned at once
     response.heartbeat_interval_ms = choose_interval_ms(groups.settings_of(request.group_id), wait_ms)
     response.task_offset_interval_ms = TASK_OFFSET_INTERVAL_MS
     response.acceptable_recovery_lag = ACCEPTABLE_RECOVERY_LAG
@@ -183,22 +183,24 @@ async def streams_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
 async def check_join(group_id: str, topology: Topology, ctx: RequestContext) -> None:
     """Raise an error if the topology is invalid, or if the client may not describe its topics.
 
-    The topics of the group's topology are checked, too: a member with an earlier topology gets tasks of that one.
+    If the group exists, the client must also be allowed to describe the topics of the topology that the group has now.
+    A member that joins with an older topology gets tasks of the topology of the group.
     """
     require_group_type(ctx, "streams")
     check_names(topology)
     for name in sorted(topology.all_topic_names):
         ctx.require(Permission.DESCRIBE_TOPIC, name)
     check_topology(topology)
-    [group] = await ctx.engine.groups.describe([group_id])  # an error is left to the heartbeat
+    [group] = await ctx.engine.groups.describe([group_id])  # an error is ignored here; the heartbeat will report it
     if isinstance(group, StreamsGroup):
         require_topics(group.topology.all_topic_names, ctx)
 
 
 async def create_internal_topics(missing: Sequence[InternalTopic], ctx: RequestContext) -> str | None:
-    """Create topics as if the client had sent CreateTopics. Stop at the first failure and return why, or return None.
+    """Create the missing topics as if the client had sent CreateTopics.
 
-    After `CREATED_MAX` partitions, the remaining topics are left to the next heartbeat.
+    Return None on success. At the first failure, stop and return a message that says why. After `CREATED_MAX`
+    partitions, the remaining topics are left to the next heartbeat.
     """
     partition_count = 0
     for topic in missing:
@@ -214,15 +216,17 @@ async def create_internal_topics(missing: Sequence[InternalTopic], ctx: RequestC
         try:
             await create_topics.create_topic(requested_topic, ctx, validate_only=False, rejects_over_quota=True)
         except KafkaError as error:
-            if error.code is not ErrorCode.TOPIC_ALREADY_EXISTS:  # the heartbeat of another member has created it
+            # An existing topic is no failure: the heartbeat of another member has just created it.
+            if error.code is not ErrorCode.TOPIC_ALREADY_EXISTS:
                 return f"{topic.name} could not be created: {error.message[:500]}"
     return None
 
 
 def choose_interval_ms(settings: Settings, wait_ms: int | None) -> int:
-    """Return the time until the next heartbeat of a member that can get tasks after `wait_ms`.
+    """Return the time until a member's next heartbeat.
 
-    It is at least the short interval of a rebalance, and at most the usual one. None means that it waits for no tasks.
+    `wait_ms` is the time after which the member can get new tasks, or None if it is not waiting for any. The result is
+    at least the short interval that is used during a rebalance, and at most the usual interval.
     """
     usual_ms = settings.group_streams_heartbeat_interval_ms
     if wait_ms is None:
@@ -231,7 +235,10 @@ def choose_interval_ms(settings: Settings, wait_ms: int | None) -> int:
 
 
 def build_endpoint_entries(result: StreamsResponse) -> list[Any] | None:
-    """Return which member answers queries for which partitions, or None if the client already knows it."""
+    """Return each member's endpoint for interactive queries, with its active and standby partitions.
+
+    Return None if the client already has the current list.
+    """
     if result.endpoints is None:
         return None
     entries = []

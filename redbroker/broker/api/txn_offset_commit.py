@@ -105,7 +105,10 @@ def build_error_response(request: Any, error: KafkaError, version: int) -> Any:
 
 
 def translate_error(error: KafkaError, version: int) -> ErrorCode:
-    """Return the code that clients of this version expect."""
+    """Return the error code that clients of this version of TxnOffsetCommit expect for an error.
+
+    Before v6 (`IDS_SINCE`), clients know only ILLEGAL_GENERATION for an outdated member or a missing group.
+    """
     code = translate_transaction_error(error, API.name, version)
     if code in STALE_MEMBER_ERRORS and version < IDS_SINCE:
         return ErrorCode.ILLEGAL_GENERATION

@@ -61,7 +61,7 @@ async def update_features(request: Any, ctx: RequestContext) -> Any:
 
 
 def find_update_problem(update: Any, ctx: RequestContext) -> str | None:
-    """Return why an update is rejected, or None if the feature has this level."""
+    """Return why the update of a feature is rejected, or None if the feature already has the requested level."""
     name = update.feature
     level = update.max_version_level
     live_workers = ctx.engine.workers.live()

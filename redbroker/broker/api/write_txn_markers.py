@@ -89,7 +89,7 @@ async def write_txn_markers(request: Any, ctx: RequestContext) -> Any:
 async def write_marker(write: MarkerWrite, ctx: RequestContext) -> None:
     """End the producer's transaction in one partition, or write the error into the result.
 
-    A failure after which the marker may be stored all the same goes to the audit log.
+    Some errors, such as a timeout, leave it open whether the marker was stored. Those are written to the audit log.
     """
     marker, topic, result = write
     if isinstance(topic, ErrorCode):
@@ -104,7 +104,7 @@ async def write_marker(write: MarkerWrite, ctx: RequestContext) -> None:
         result.error_code = error.code
         partition = f"{topic.name}:{result.partition_index}"
         await ctx.audit_change(
-            name_change(marker), producer_id=str(marker.producer_id), partitions=partition, failure=error
+            get_audit_action(marker), producer_id=str(marker.producer_id), partitions=partition, failure=error
         )
 
 
@@ -115,11 +115,11 @@ async def log_written_partitions(marker: Any, marker_result: Any, ctx: RequestCo
         partitions += [f"{topic.name}:{result.partition_index}" for result in topic.partitions if not result.error_code]
     if partitions:
         await ctx.audit_change(
-            name_change(marker), producer_id=str(marker.producer_id), partitions=" ".join(partitions)
+            get_audit_action(marker), producer_id=str(marker.producer_id), partitions=" ".join(partitions)
         )
 
 
-def name_change(marker: Any) -> str:
+def get_audit_action(marker: Any) -> str:
     """Return what a marker does, for the audit log."""
     return "commit transaction" if marker.transaction_result else "abort transaction"
 

@@ -26,8 +26,8 @@ INTERNAL_TOPICS = frozenset({"__consumer_offsets", "__transaction_state", "__sha
 def reject_internal_topic(name: str, code: ErrorCode, ctx: RequestContext) -> None:
     """Raise KafkaError with `code`, and log a warning, if `name` is one of Kafka's internal topics.
 
-    Handlers call this before they create a topic. A monitor would read an empty internal topic, and never raise an
-    alert.
+    Handlers call this before they create a topic. RedBroker never writes to these topics. If one were created, a
+    monitoring tool that reads it would find it empty, and would never raise an alert.
     """
     if name in INTERNAL_TOPICS:
         message = f"RedBroker has no topic {name}: Redis stores this state. Fix: use a tool that asks the admin APIs."
@@ -38,15 +38,20 @@ def reject_internal_topic(name: str, code: ErrorCode, ctx: RequestContext) -> No
 def is_listing_worker(ctx: RequestContext) -> bool:
     """Return True if this worker lists all groups and transactional ids for this client, and False if it lists none.
 
-    Kafka clients ask every worker, and join the responses. The oldest worker lists everything, because a client that
-    knows any worker also knows this one. If coordinators listed their own, a client would miss those of a worker that
-    has just joined. RedBroker's commands ask only one worker, so they always get the list.
+    For ListGroups and ListTransactions, Kafka clients ask every worker and join the responses. The oldest worker lists
+    everything, because a client that knows any worker also knows the oldest one. If each worker listed only the groups
+    that it coordinates, a client would miss the groups of a worker that has just joined.
+
+    RedBroker's own commands (`CLIENT_ID`) ask only one worker, so they always get the full list.
     """
     return ctx.client_id == CLIENT_ID or ctx.engine.workers.is_oldest(ctx.session.listener)
 
 
 def find_duplicates(keys: Iterable[Hashable]) -> set[Hashable]:
-    """Return the keys that occur more than once. Kafka rejects every occurrence."""
+    """Return the keys that occur more than once.
+
+    Callers reject every entry with such a key, also the first one, as Kafka does.
+    """
     return {key for key, count in Counter(keys).items() if count > 1}
 
 
@@ -56,9 +61,10 @@ def format_error_message(error: KafkaError) -> str:
 
 
 async def refresh_topics(ctx: RequestContext) -> None:
-    """Read all changes that were made before this request. Tools change a topic at one worker and ask another.
+    """Update the cached topics and configs from Redis, so that this request sees all earlier changes.
 
-    If nothing has changed, this is one small call. If Redis is unreachable, the cached topics are used.
+    Tools often change a topic at one worker, and then ask another worker about it. If nothing has changed, this is one
+    small call. If Redis is unreachable, the cache stays as it is.
     """
     with contextlib.suppress(KafkaError):
         await ctx.engine.topics.reload()

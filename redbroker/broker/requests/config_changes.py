@@ -32,7 +32,7 @@ from redbroker.wire.schema import Struct
 
 
 class ConfigChanges(NamedTuple):
-    """The changes that a request makes to the own configs of a resource."""
+    """The configs that a request sets on a resource, and those that it resets to their defaults."""
 
     set: dict[str, str]
     unset: list[str]
@@ -92,7 +92,7 @@ def build_audit_fields(resource: Any, changes: ConfigChanges, current: CurrentCo
         assignments.append(f"{name}={logged_value}")
     type_name = ConfigResourceType(resource.resource_type).name
     fields = {}
-    if type_name != "BROKER":
+    if type_name != "BROKER":  # add a field `topic` or `group` with the name
         fields[type_name.lower()] = resource.resource_name
     fields["resource"] = f"{type_name.title()}:{resource.resource_name}"
     fields["set"] = " ".join(assignments)
@@ -116,7 +116,8 @@ def prepare_resource(
 ) -> tuple[CurrentConfigs, Callable[..., Awaitable[object]]]:
     """Return the current configs of a resource, and the function that stores changes of them.
 
-    Raise KafkaError if there is no such resource.
+    That function is called as `await store(to_set, to_unset, validate_only=False)`. Raise KafkaError if there is no
+    such resource.
     """
     topics = ctx.engine.topics
     if resource_type == ConfigResourceType.TOPIC:
@@ -137,6 +138,7 @@ def prepare_resource(
         current = CurrentConfigs(GROUP_CONFIGS, group_configs, lambda config_name: values[config_name])
         return current, partial(topics.configs.change_group, name)
 
+    # Only BROKER is left. `find_worker` raises for all other types.
     worker = find_worker(resource_type, name, ctx)
     static_values = build_worker_configs(ctx, worker)
 

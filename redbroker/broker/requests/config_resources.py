@@ -92,6 +92,7 @@ def build_worker_configs(ctx: RequestContext, worker: Worker | None = None) -> d
 
 def format_listeners(worker: Worker) -> str:
     """Format the addresses of a worker as Kafka's config `listeners`, for example `PLAINTEXT://host:9092`."""
+    # A worker without named listeners has only the default one, which is called "kafka".
     addresses = worker.listeners or (("kafka", worker.host, worker.port),)
     urls = []
     for name, host, port in addresses:
@@ -124,10 +125,13 @@ def describe_resource(resource_type: int, name: str, ctx: RequestContext) -> lis
             raise build_request_error("Group name must not be empty")
         group_configs = stored_configs.get_group_configs(name)
         return sorted(describe_group(group_configs, stored_configs.broker, build_worker_configs(ctx)))
+    # Only BROKER is left. `find_worker` raises for all other types.
     worker = find_worker(resource_type, name, ctx)
     static_values = build_worker_configs(ctx, worker)
     configs = sorted(describe_broker(get_cluster_defaults(ctx, static_values), static_values))
-    if worker is None:  # as in Kafka, the cluster has only dynamic configs
+    if worker is None:
+        # The empty name means the defaults of the cluster. As in Kafka, these are only the dynamic configs, and each
+        # has only its first synonym, which is the dynamic value itself.
         dynamic_configs = [config for config in configs if config.source is ConfigSource.DYNAMIC_DEFAULT_BROKER]
         return [config._replace(synonyms=config.synonyms[:1]) for config in dynamic_configs]
     return [mark_as_node_config(config) if config.name in stored_configs.broker else config for config in configs]
@@ -143,7 +147,11 @@ def mark_as_node_config(config: ConfigDescription) -> ConfigDescription:
 
 
 def find_worker(resource_type: int, name: str, ctx: RequestContext) -> Worker | None:
-    """Return the live worker with this node id, or None for the defaults of the cluster. Raise KafkaError otherwise."""
+    """Return the live worker whose node id is `name`, the name of a BROKER resource.
+
+    Return None for the empty name, which means the defaults of the cluster. Raise INVALID_REQUEST if the resource has
+    another type, or if there is no such worker.
+    """
     if resource_type in (ConfigResourceType.BROKER_LOGGER, ConfigResourceType.CLIENT_METRICS):
         raise build_request_error(
             f"{ConfigResourceType(resource_type).name} resources have no configs here. TOPIC, BROKER and GROUP have."
@@ -163,7 +171,10 @@ def find_worker(resource_type: int, name: str, ctx: RequestContext) -> Worker | 
 def require_config_permission(
     ctx: RequestContext, permissions: Sequence[Permission], resource_type: int, name: str
 ) -> None:
-    """Raise KafkaError if the client does not have the one of `permissions` that applies to this resource."""
+    """Raise KafkaError if the client lacks the permission for the configs of this resource.
+
+    `permissions` has three items: the permission for a topic, for a group, and for the cluster.
+    """
     topic_permission, group_permission, cluster_permission = permissions
     if resource_type == ConfigResourceType.TOPIC:
         ctx.require(topic_permission, name)

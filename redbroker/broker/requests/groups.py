@@ -46,9 +46,8 @@ def find_id_problem(request: Any) -> str | None:
         return error.message
     if request.instance_id == "" or request.rack_id == "":
         return "An instance id or a rack id must be null or not empty."
-    if any(
-        identifier is not None and (len(identifier) > NAME_CHARACTERS_MAX or "\0" in identifier) for identifier in ids
-    ):
+    sent_ids = [identifier for identifier in ids if identifier is not None]
+    if any(len(identifier) > NAME_CHARACTERS_MAX or "\0" in identifier for identifier in sent_ids):
         return f"Member, instance and rack ids must have at most {NAME_CHARACTERS_MAX} characters, and no NUL."
     if request.member_epoch == LEAVE_STATIC and request.instance_id is None:
         return "Only static members can leave temporarily."
@@ -58,7 +57,10 @@ def find_id_problem(request: Any) -> str | None:
 
 
 def require_group_type(ctx: RequestContext, group_type: str) -> None:
-    """Raise UNSUPPORTED_VERSION if a live worker is too old for share or streams groups. It could not serve them."""
+    """Raise UNSUPPORTED_VERSION unless all live workers support this type of group ("share" or "streams").
+
+    Any worker may get the requests of a group, so a single worker of an older version prevents it.
+    """
     feature_levels = dict(ctx.engine.workers.levels())
     if not feature_levels[f"{group_type}.version"]:
         message = f"A worker of an older version does not support {group_type} groups. Upgrade all workers first."
@@ -66,10 +68,11 @@ def require_group_type(ctx: RequestContext, group_type: str) -> None:
 
 
 async def wait_for_group(wait: Awaitable[T], ctx: RequestContext, group_id: str, member_id: str) -> T:
-    """Return the result of a member's delayed request. If the worker drains, raise NOT_COORDINATOR.
+    """Await `wait`, the result of a member's JoinGroup or SyncGroup, and return it.
 
-    After this error, all clients look for the new coordinator and continue as the same member. A member that has lost
-    its permission during the wait leaves the group, so that the others get its partitions at once.
+    If the worker drains meanwhile, raise NOT_COORDINATOR. All clients then look for the new coordinator, and continue
+    as the same member. If the member has lost its permission during the wait, remove it from the group, so that the
+    other members get its partitions at once.
     """
     try:
         return await ctx.delay(wait)
@@ -83,6 +86,9 @@ async def wait_for_group(wait: Awaitable[T], ctx: RequestContext, group_id: str,
 
 
 async def remove_member(ctx: RequestContext, group_id: str, member_id: str) -> None:
-    """Remove a member whose client cannot leave the group itself. If this fails, its session times out."""
+    """Remove a member whose client cannot leave the group itself.
+
+    This also runs in a task that is being cancelled. Errors are ignored, because the member's session then times out.
+    """
     with anyio.move_on_after(REMOVE_TIMEOUT_S, shield=True), contextlib.suppress(KafkaError):
         await ctx.engine.groups.step(group_id, LeaveGroup((Leave(member_id),)))

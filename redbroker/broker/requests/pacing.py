@@ -47,7 +47,8 @@ async def map_concurrently(
                     raise
                 results[index] = on_error(item, error)
             if index % ITEMS_PER_TURN == 0:
-                await anyio.lowlevel.checkpoint()  # a million rejected items wait for nothing and would block the loop
+                # Let other requests run. `work` may reject a million items without ever awaiting anything.
+                await anyio.lowlevel.checkpoint()
 
     async with anyio.create_task_group() as tasks:
         for _ in range(min(PARALLEL_MAX, len(items))):
@@ -56,7 +57,10 @@ async def map_concurrently(
 
 
 async def iterate_in_turns(items: Iterable[Item]) -> AsyncIterator[Item]:
-    """Yield the items, and let other requests run in between. A request may contain 200,000 names."""
+    """Yield the items, and let other tasks run whenever the loop over them has run for `TURN_S`.
+
+    A request may contain 200,000 names. An ordinary loop over them would block the event loop.
+    """
     turn_start_s = perf_counter()
     for item in items:
         yield item

@@ -36,7 +36,8 @@ RUNNING = TypeAdapter(tuple[BoundedString, dict[BoundedString, Ms]])
 def check_value_count(call_name: str, json: bytes) -> None:
     """Raise ValueError if the JSON arguments of a call contain too many values.
 
-    They are counted without parsing, before pydantic sees them: each of its errors would have a copy of them all.
+    The values are counted without parsing the JSON, before pydantic validates it. Pydantic could report one error per
+    value, each with a copy of all arguments, which would take too much memory.
     """
     values_max = VALUES_MAX_BY_CALL.get(call_name, VALUES_MAX)
     without_escapes = json.replace(b"\\\\", b"").replace(b'\\"', b"")
@@ -53,8 +54,8 @@ def check_value_count(call_name: str, json: bytes) -> None:
 async def check_schedule(topic: Topic, name: str, times: str, ctx: RequestContext) -> None:
     """Raise an error unless the topic can store a schedule with this name and these times.
 
-    That is ValueError if `times` is not one printable line, and POLICY_VIOLATION if the schedule is new and the topic
-    already has `SCHEDULES_MAX` of them.
+    `times` is the string that says when the schedule is due. Raise ValueError if it is not one printable line. Raise
+    POLICY_VIOLATION if the schedule is new and the topic already has `SCHEDULES_MAX` schedules.
     """
     if not times.expandtabs().isprintable():
         raise ValueError("The times of a schedule are one line.")
@@ -74,7 +75,7 @@ def rebuild_job_batch(topic: Topic, batch: bytes, due_ms: int) -> bytes:
     header = check_produced(batch, topic.max_message_bytes, topic.name)
     if header.count != 1 or header.attributes or header.producer_id >= 0:
         raise KafkaError(ErrorCode.INVALID_RECORD, "A job is one record, without compression and producer id.")
-    if count_headers(batch[HEADER_BYTES:]) > HEADERS_MAX:  # before they are decoded, which takes long
+    if count_headers(batch[HEADER_BYTES:]) > HEADERS_MAX:  # counted first, because decoding many is slow
         raise KafkaError(ErrorCode.INVALID_RECORD, f"A job has at most {HEADERS_MAX:,} headers.")
     [record] = iter_records(batch)
     if topic.compacted and record.key is None:
@@ -89,8 +90,8 @@ def check_report(part: str, report_json: bytes) -> None:
     """
     if len(report_json) > REPORT_BYTES_MAX[part]:
         raise ValueError(f"A report on {part} can have at most {REPORT_BYTES_MAX[part]:,} bytes.")
-    # Strict validation needs tuples, which JSON does not have. False replaces a value of the wrong type, so that
-    # pydantic rejects it without a copy of the value in its error.
+    # Strict validation needs tuples, so JSON arrays are converted. A value of the wrong type is replaced by the
+    # placeholder False. Pydantic rejects that too, but does not copy a large value into its error.
     if part == "functions":
         report = orjson.loads(report_json)
         rows: object = False

@@ -46,8 +46,8 @@ RESULT_BYTES_MAX = (1 << 20) + 1
 async def run_call(call: Any, ctx: RequestContext) -> bytes:
     """Run one call of a CallQueues request, and return its result as JSON.
 
-    It waits while too many calls of the same user run, and its permissions are checked after the wait.
-    Raise KafkaError if the call is unknown, is rejected or fails.
+    Each user can only run a limited number of calls of one category at a time, so the call may have to wait. Its
+    permissions are checked after the wait. Raise KafkaError if the call is unknown, is rejected or fails.
     """
     call_name = call.call
     queue = call.queue
@@ -58,18 +58,18 @@ async def run_call(call: Any, ctx: RequestContext) -> bytes:
     def authorize() -> list[Topic]:
         """Return the topics of the queue, or raise KafkaError if the client lacks a permission."""
         if call_name == "read" and not queue:
-            return []  # `QueueResults` finds the queue, and checks the permissions
+            return []  # `QueueResults.read` finds the queue of the job, and checks the permissions then
         return require_queue_permissions(ctx, permissions, queue)
 
-    if call_name in FREE_CALLS:
+    if call_name in FREE_CALLS:  # these count for no quota of bytes
         async with get_user_semaphore("free", ctx, CALLS_MAX):
             return await execute_call(call, authorize(), ctx)
 
-    if call_name in LOADING_CALLS:
+    if call_name in LOADING_CALLS:  # these load whole jobs, so fewer may run at a time
         category = call_name
         concurrent_max = LOADING_AT_ONCE
     else:
-        # Members have a category of their own, because senders must not hold up the jobs that run.
+        # Calls of processes that run jobs have their own category, so that calls that send jobs cannot delay them.
         category = "member" if permissions is MEMBER_PERMISSIONS else "call"
         concurrent_max = CALLS_MAX
     quota = CONSUMER_BYTES if call_name in CONSUMING_CALLS else PRODUCER_BYTES
@@ -85,6 +85,7 @@ async def execute_call(call: Any, topics: Sequence[Topic], ctx: RequestContext) 
     """
     call_name = call.call
     queue = call.queue
+    # `QueueResults` has the methods of `Results`, but only gives access to the jobs of this queue.
     results = cast("Results", QueueResults(ctx, queue))
     try:
         arguments = await parse_arguments(call, topics, ctx)
@@ -130,18 +131,22 @@ async def parse_arguments(call: Any, topics: Sequence[Topic], ctx: RequestContex
         arguments["id"] = to_state_id(arguments["id"])
     if "topic" in parameter_types:
         arguments["topic"] = None
-        is_topic_required = parameter_types["topic"] is Topic
-        if call.topic_id.int or is_topic_required:
-            arguments["topic"] = await find_call_topic(call, topics, arguments.get("number", 0), ctx)
+        has_topic_id = call.topic_id.int != 0  # the null UUID means that the call names no topic
+        is_topic_required = parameter_types["topic"] is Topic  # and not `Topic | None`
+        if has_topic_id or is_topic_required:
+            partition = arguments.get("number", 0)
+            arguments["topic"] = await find_call_topic(call, topics, partition, ctx)
 
     if call_name == "schedule":
         await check_schedule(arguments["topic"], arguments["name"], arguments["text"], ctx)
     if call_name in ("add", "schedule"):
+        # Without a `due_ms`, the job is due after `delay_ms` from now.
         due_ms = arguments.get("due_ms") or int(time() * 1000) + arguments.get("delay_ms", 0)
         data = rebuild_job_batch(arguments["topic"], data, due_ms)
     else:
         check_data(call_name, data)
 
+    # `level` is the name of the topic of the job's priority.
     if call_name == "end" and arguments["level"] not in list_priority_topics(call.queue):
         raise ValueError("The level is no topic of the queue.")
     if call_name == "create" and await ctx.engine.topics.find(call.queue) is None:
@@ -149,7 +154,7 @@ async def parse_arguments(call: Any, topics: Sequence[Topic], ctx: RequestContex
     if call_name == "acknowledge":
         check_ending_order(arguments["endings"])
     if call_name == "report":
-        if not (topics and await may_store(call.queue, ctx)):
+        if not topics or not await may_store(call.queue, ctx):
             arguments["texts"] = {}  # the call succeeds, but stores no report
         for report_json in arguments["texts"].values():
             if report_json:
@@ -174,12 +179,16 @@ async def find_call_topic(call: Any, topics: Sequence[Topic], partition: int, ct
 
 
 def check_data(call_name: str, data: bytes) -> None:
-    """Raise MESSAGE_TOO_LARGE if the data of a call is too large, and ValueError if `register` has binary data."""
+    """Raise MESSAGE_TOO_LARGE if the `data` of a call is too large.
+
+    The data of `register` must be JSON. Raise ValueError if it contains so many binary bytes that it cannot be.
+    """
     bytes_max = RESULT_BYTES_MAX if call_name == "end" else PROGRESS_BYTES_MAX
     if len(data) > bytes_max:
         raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, f"The data of {call_name} can have at most {bytes_max:,} bytes.")
     if call_name == "register":
-        # As a JSON string, JSON at most doubles, and gets two quotes. Control characters and invalid bytes grow more.
+        # This is a test without parsing. Quoting valid JSON as a JSON string at most doubles its size, and adds two
+        # quotes. Control characters and invalid UTF-8 grow more than that.
         quoted = orjson.dumps(data.decode(errors="replace"))
         if len(quoted) > 2 * len(data) + 2:
             raise ValueError("The call of a job is JSON.")

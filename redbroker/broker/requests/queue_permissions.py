@@ -45,6 +45,8 @@ def require_queue_permissions(ctx: RequestContext, permissions: Sequence[Permiss
     for permission in permissions:
         ctx.require(permission, queue)
         if permission is Permission.READ_GROUP:
+            # A name such as `NAME.high` may only be a priority topic of the queue `NAME`. Its jobs belong to that
+            # queue, so the client needs the permission on the group `NAME`, too.
             is_priority_of_parent = parent_queue != queue and is_queue(parent_queue) and not is_queue(queue)
             if is_priority_of_parent:
                 ctx.require(permission, parent_queue)
@@ -59,7 +61,7 @@ def require_queue_permissions(ctx: RequestContext, permissions: Sequence[Permiss
 def find_queue_topic(queue_topics: Sequence[Topic], topic_id: UUID, partition: int) -> Topic | KafkaError:
     """Return the topic of a queue that has this id and partition, or else an UNKNOWN_TOPIC_ID error.
 
-    So the topic of another queue is unknown.
+    Only `queue_topics` are searched, so a client cannot reach the topic of another queue through its id.
     """
     for topic in queue_topics:
         if topic.id == topic_id and 0 <= partition < topic.partitions:
@@ -72,9 +74,10 @@ def build_no_topic_error() -> KafkaError:
 
 
 async def may_store(queue: str, ctx: RequestContext) -> bool:
-    """Return True if the client may store states and reports under this name: it is a queue, or the client may write.
+    """Return True if the client may store job states and reports under the name `queue`.
 
-    The permission to read an ordinary topic is not enough. The topics are reloaded before this returns False.
+    It may if the name is that of a job queue, or if it may write to the topic of this name. The permission to read an
+    ordinary topic is not enough. The topics are reloaded before this returns False.
     """
     is_queue = ctx.engine.topics.configs.is_queue
     if is_queue(queue) or ctx.allows(Permission.WRITE_TOPIC, queue, quiet=True):

@@ -55,7 +55,10 @@ def _charge_loads(quota: str, ctx: RequestContext, deadline_s: float) -> Iterato
 
 
 def get_user_semaphore(category: str, ctx: RequestContext, concurrent_max: int) -> asyncio.Semaphore:
-    """Return the semaphore that limits a user's concurrent requests of one category, across all of its clients."""
+    """Return the semaphore that limits a user's concurrent requests of one category, across all of its clients.
+
+    It is created on first use, with the limit `concurrent_max`.
+    """
     return ctx.broker.turns.setdefault((ctx.session.user_or_machine, category), asyncio.Semaphore(concurrent_max))
 
 
@@ -68,12 +71,14 @@ async def limit_and_charge(
     *,
     waits_for_quota: bool = True,
 ) -> AsyncIterator[None]:
-    """Wait until fewer than `concurrent_max` requests of this category and user run, then run the block.
+    """Run the block within the user's limit of concurrent requests, and charge the bytes that it loads to `quota`.
 
-    What the block loads counts for the quota. It is stopped with a KafkaError after `TURN_S`, or far above the quota.
+    First wait until fewer than `concurrent_max` requests of this category and user run. The block is stopped with a
+    KafkaError `TURN_S` after this call, or when the client is far above its quota.
 
-    With `waits_for_quota`, a client above its quota to consume first waits for its throttle time, as consumers do.
-    Otherwise it could use all of their quota. If that would take too long, raise THROTTLING_QUOTA_EXCEEDED.
+    With `waits_for_quota`, a client that is above its quota to consume first sleeps for its throttle time, as consumers
+    do. Otherwise these requests could use up the quota that the user's consumers need. If that sleep would end after
+    the deadline, raise THROTTLING_QUOTA_EXCEEDED.
     """
     deadline_s = monotonic() + TURN_S
     async with get_user_semaphore(category, ctx, concurrent_max):
@@ -82,7 +87,7 @@ async def limit_and_charge(
             if monotonic() + throttle_s > deadline_s:
                 message = f"The quota {quota} is exceeded. Retry later, or increase the quota."
                 raise KafkaError(ErrorCode.THROTTLING_QUOTA_EXCEEDED, message)
-            ctx.throttle_ms = 0
+            ctx.throttle_ms = 0  # the delay is served here, so the response must not cause it again
             await asyncio.sleep(throttle_s)
         with _charge_loads(quota, ctx, deadline_s):
             yield

@@ -30,11 +30,14 @@ MEMORY_SHARE_MAX = 1.02
 
 
 class QueueResults:
-    """Stands in for `Results`, and keeps the calls of a client within one queue.
+    """Wraps `Results`, the store of job states, so that a client can only reach the jobs of one queue.
 
-    Job ids are shared by all queues. If a job of another queue has an id, this queue stores its job under a second id.
-    So all calls behave as if that other job did not exist. For a `read` without a queue, an entry of the user names the
-    queue that uses the second id.
+    All queues share one space of job ids. If a job of another queue already uses an id, this queue stores its job under
+    a "second id", which `second_id` derives from the job id and the name of the queue. So all calls behave as if the
+    other job did not exist.
+
+    A client can `read` a job without naming its queue. To find a job with a second id then, an extra entry for each
+    user and job id stores the name of the queue.
     """
 
     def __init__(self, ctx: RequestContext, queue: str) -> None:
@@ -47,6 +50,8 @@ class QueueResults:
 
         The argument `queue` is ignored. If the client has named no queue, this finds the queue of the job, and raises
         KafkaError unless the client may read it.
+
+        If a job of another queue uses `job_id`, the job of this queue is stored under `second_id(job_id, queue)`.
         """
         queue = self._queue
         if not queue:
@@ -62,8 +67,9 @@ class QueueResults:
     async def _find_queue(self, job_id: str) -> str:
         """Return the queue of the job that this user means by an id, or "" if there is none.
 
-        That is the queue that has the id, if the client may read it or send to it. Otherwise it is the queue in which
-        the user has stored a job under the second id.
+        Several queues can have a job with the same id. The job that is stored under the id itself counts, if the client
+        may read its queue or send to it. Otherwise, look up the queue that `_remember_queue` has stored for this user
+        and id.
         """
         queue = await self._results.find_queue(job_id)
         permissions = (*READER_PERMISSIONS, *SENDER_PERMISSIONS)
@@ -72,26 +78,35 @@ class QueueResults:
         return await self._results.find_queue(self._build_user_entry_id(job_id)) or ""
 
     def _build_user_entry_id(self, job_id: str) -> str:
-        """Return the id of the entry that names the queue in which this user has a job under the second id."""
+        """Return the id of the entry that stores which queue's job this user means by `job_id`.
+
+        Such an entry only exists if a job of another queue already used `job_id` when the user stored its job.
+        """
         return digest(f"user {job_id} {self._ctx.session.principal}")
 
     def __getattr__(self, method_name: str) -> Any:
-        """Return a guarded version of a method of `Results`. All methods that are not defined here change a job."""
+        """Return a function that calls the method of `Results` with this name through `_change_job`.
+
+        Python only calls this for methods that this class does not define. All of those change a job.
+        """
         return partial(self._change_job, method_name)
 
     async def _change_job(self, method_name: str, job_id: str, *args: Any, **fields: Any) -> Any:
-        """Call a method of `Results` with the id under which this queue stores the job, unless it must be skipped.
+        """Call a method of `Results` that changes a job, with the id under which this queue stores the job.
 
-        If Redis is full or the queue has no topic, jobs must still end, but get no new key and no progress. Then
-        `register` raises KafkaError. Far above the memory limit, `cancel` raises too, and other changes are skipped.
-        A skipped call returns what lets the job go on.
+        If Redis is full or the queue has no topic, running jobs must still be able to end. So existing states are still
+        changed, but no progress and no new state is stored, and `register` raises KafkaError. If Redis is far above its
+        memory limit, `cancel` raises too, and other changes are skipped.
+
+        A skipped call returns a value that lets the client continue with the job.
         """
         ctx = self._ctx
         stored_id, job = await self._find_job(job_id)
         redis_key = ResultKeys(ctx.settings.key_prefix, stored_id).result
-        rejection = ctx.engine.pressure.get_rejection(redis_key)
+        rejection = ctx.engine.pressure.get_rejection(redis_key)  # an error if Redis is full, otherwise None
         if job and job.value is not None and method_name in ("begin", "store", "cancel"):
-            count_load(await self._results.measure_value(stored_id))  # their scripts load the value
+            # The scripts of these methods load the job's result.
+            count_load(await self._results.measure_value(stored_id))
         if not await self._has_topic():
             rejection = build_no_topic_error()
 
@@ -100,20 +115,22 @@ class QueueResults:
                 raise rejection
             fields.pop("progress", None)
             is_cancelled = job is not None and job.cancel
-            # The mark of a cancellation has no expiry until such a call ends it, so this call always runs.
+            # The state of a cancelled job does not expire until `begin`, or a call with `cancelled`, ends the job. Such
+            # a call is never skipped, because the state would stay forever.
             ends_cancellation = is_cancelled and (method_name == "begin" or fields.get("cancelled"))
             if ctx.engine.pressure.get_used_share(redis_key) > MEMORY_SHARE_MAX and not ends_cancellation:
                 if method_name == "cancel":
                     raise rejection
                 return get_skipped_result(method_name, is_cancelled=is_cancelled)
 
-        if job is None:
+        if job is None:  # the call would create a new state
             if rejection or method_name == "cancel" or not await may_store(self._queue, ctx):
                 return get_skipped_result(method_name, is_cancelled=False)
-            if stored_id != job_id:
+            if stored_id != job_id:  # a job of another queue uses `job_id`
                 await self._remember_queue(job_id)
         elif method_name == "register" and job.sent and not self._is_member():
-            # A client that may only send can repeat the registration, but not change it.
+            # A client that may only send jobs can repeat a registration, but not change it. So its arguments are
+            # replaced by the stored ones.
             delay_ms = max(0, Origin.from_state(job).due_ms - job.now_ms)
             args = (self._queue, job.sent, delay_ms)
 
@@ -121,10 +138,15 @@ class QueueResults:
         try:
             return await method(stored_id, *args, **fields)
         except KafkaError as error:
+            # The client only knows the job by `job_id`.
             raise KafkaError(error.code, error.message.replace(stored_id, job_id)) from None
 
     async def _find_job(self, job_id: str) -> tuple[str, StoredJob | None]:
-        """Return the id under which this queue stores a job, and the job without its value, or None if it is new."""
+        """Return the id under which this queue stores a job, and its state without the value (None if it is new).
+
+        The id is `job_id`, unless a job of another queue uses it, or used it when this job was first stored. Then it is
+        `second_id(job_id, queue)`.
+        """
         alternative_id = second_id(job_id, self._queue)
         first_job, second_job = await asyncio.gather(
             self._results.read(job_id, brief=True, queue=self._queue),
@@ -132,7 +154,7 @@ class QueueResults:
         )
         if first_job and first_job.queue != self._queue:
             return alternative_id, second_job
-        if not first_job and second_job:  # the second key stays when the first one expires
+        if not first_job and second_job:  # the other queue's job has expired since
             return alternative_id, second_job
         return job_id, first_job
 
@@ -142,7 +164,10 @@ class QueueResults:
         return bool(await engine.topics.find(self._queue) or QueueChanges(engine, self._queue).topics)
 
     async def _remember_queue(self, job_id: str) -> None:
-        """Store that this user means a job of this queue by the id, unless the user has such an entry already."""
+        """Store that this user means the job of this queue by `job_id`, although another queue also has such a job.
+
+        `_find_queue` needs this for a `read` that names no queue. An existing entry of the user is kept.
+        """
         if await self._results.find_queue(self._build_user_entry_id(job_id)) is None:
             await self._results.note(self._build_user_entry_id(job_id), queue=self._queue)
 
@@ -152,11 +177,14 @@ class QueueResults:
 
 
 def get_skipped_result(method_name: str, *, is_cancelled: bool) -> bool | None:
-    """Return what the client gets from a method of `Results` that the worker has not called."""
+    """Return what the client gets from a method of `Results` that the worker has not called.
+
+    `is_cancelled` says whether the stored job is marked as cancelled.
+    """
     if method_name == "begin":
         return True  # the attempt may run
     if method_name == "note":
-        return is_cancelled
+        return is_cancelled  # `note` returns whether the job should stop
     if method_name == "store":
         return None
     return False  # nothing was cancelled or registered

@@ -21,7 +21,7 @@ def check_assignments(assignments: Sequence[Sequence[int]], workers: Workers) ->
 
 
 def check_replicas(replica_ids: Sequence[int], valid_node_ids: set[int]) -> None:
-    """Raise INVALID_REPLICA_ASSIGNMENT if the replicas of a partition are none, or have a repeated or unknown node."""
+    """Raise INVALID_REPLICA_ASSIGNMENT if a partition's list of replicas is empty, or has a repeated or unknown id."""
     if not replica_ids:
         raise build_assignment_error("The manual partition assignment includes an empty replica list.")
     if len(set(replica_ids)) < len(replica_ids):

@@ -81,7 +81,7 @@ def parse_acknowledgements(batches: Sequence[Any], allows_renew: bool) -> Iterat
 
     The batches must ascend without overlap. Each has either one type for all its offsets, or one type per offset.
     """
-    highest_type = RENEW if allows_renew else RENEW - 1
+    highest_type = RENEW if allows_renew else RENEW - 1  # RENEW is the last of the numbered types
     previous_last_offset = -1
     type_count = 0
     for batch in batches:
@@ -102,6 +102,7 @@ def parse_acknowledgements(batches: Sequence[Any], allows_renew: bool) -> Iterat
         if len(types) == 1:
             yield Acknowledgement(TYPES[types[0]], first_offset, last_offset)
             continue
+        # There is one type per offset. Merge consecutive offsets of the same type into one range.
         run_start = first_offset
         for type_number, run in groupby(types):
             run_length = len(list(run))

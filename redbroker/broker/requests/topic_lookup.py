@@ -63,19 +63,24 @@ async def find_topics(
 
 
 def check_partition(topic: Topic | ErrorCode, partition_index: int) -> Topic | ErrorCode:
-    """Return the topic if it has this partition, or else the error code that rejects the partition."""
+    """Return the topic if it has this partition, or else the error code that rejects the partition.
+
+    If `topic` is already an error code, as `find_topics` may return, it is passed on.
+    """
     if isinstance(topic, ErrorCode) or 0 <= partition_index < topic.partitions:
         return topic
     return ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
 
 
 def translate_outdated_topic(error: KafkaError, topics: Topics, by_id: bool = False) -> KafkaError:
-    """Return the error of the log as clients must receive it.
+    """Return the error for the client, given an error of the log. Only UNKNOWN_TOPIC_ID is handled specially.
 
-    UNKNOWN_TOPIC_ID means that the topic was deleted and created again, and this worker has the old one in its cache.
-    So this marks the cached topics as changed. If the request contains names (not `by_id`), this error would make
-    clients drop the batch. They get NOT_LEADER_OR_FOLLOWER instead, which makes all clients refresh their metadata and
-    try again.
+    From the log, that error means that the topic was deleted and created again, and this worker still has the old one
+    in its cache. So the cache is marked as outdated.
+
+    A client that has sent topic ids (`by_id`) gets the error unchanged. A client that has sent names would drop its
+    batch after it. It gets NOT_LEADER_OR_FOLLOWER instead, which makes all clients refresh their metadata and try
+    again.
     """
     if error.code != ErrorCode.UNKNOWN_TOPIC_ID:
         return error

@@ -22,8 +22,8 @@ TEMPORARY_ERRORS = frozenset({ErrorCode.CONCURRENT_TRANSACTIONS, ErrorCode.COORD
 async def enter_transaction(appends: Sequence[Append], transactional_id: str, ctx: RequestContext) -> list[Append]:
     """Return the appends, with `transaction` set in each one whose batch is transactional.
 
-    Their partitions must be in the producer's open transaction. From Produce v12 on, this adds them. A KafkaError
-    applies to the whole request.
+    The partitions of these appends must be in the producer's open transaction. From Produce v12 on, this function adds
+    them to it. A KafkaError that it raises applies to the whole request.
     """
     appends_by_producer: dict[ProducerEpoch, list[Append]] = {}
     for append in appends:
@@ -58,7 +58,11 @@ async def retry_outdated_appends(
     timeout_ms: int,
     ctx: RequestContext,
 ) -> list[Appended | KafkaError]:
-    """Return the results, after a second attempt where a partition has rejected the transaction as outdated."""
+    """Append again each batch that its partition has rejected for an outdated transaction, and return all results.
+
+    Each append carries the number of the transaction that this worker believes to be open. If a partition rejects this
+    number, the retry first renews it. The other results stay as they are.
+    """
 
     async def retry_if_outdated(append: Append, result: Appended | KafkaError) -> Appended | KafkaError:
         """Return the result of a second attempt if the transaction was outdated, and otherwise the first result."""
@@ -74,12 +78,16 @@ async def retry_outdated_appends(
 
     if not any(isinstance(result, KafkaError) for result in results):
         return results
-    # All attempts begin together, because later requests may follow at once.
+    # Begin all retries at once, so that batches of the producer's later requests cannot get ahead of them.
     return await asyncio.gather(*map(retry_if_outdated, appends, results))
 
 
 def translate_produce_error(error: KafkaError, version: int) -> KafkaError:
-    """Return the error as producers expect it. Old ones retry only after errors that every producer knows."""
+    """Return the error of a transaction as producers of this Produce version expect it.
+
+    Temporary errors become NOT_ENOUGH_REPLICAS, because every producer knows this error and retries after it. Only
+    CONCURRENT_TRANSACTIONS stays from v12 on.
+    """
     if error.code is ErrorCode.PRODUCER_FENCED:
         return KafkaError(ErrorCode.INVALID_PRODUCER_EPOCH, error.message)
     if error.code is ErrorCode.INVALID_TXN_STATE and version == ABORTABLE_SINCE:
