@@ -39,7 +39,8 @@ class PendingEvent:
             return
         if isinstance(result, Exception):
             self.response.set_exception(result)
-            self.response.exception()  # marks it as retrieved: the request may be cancelled by now
+            # If the request is cancelled before it reads the exception, asyncio would log it as never retrieved.
+            self.response.exception()
         else:
             self.response.set_result(result)
 
@@ -57,6 +58,11 @@ class MemberIndex:
     __slots__ = ("owners", "sessions", "static_members")
 
     def __init__(self, group: Group | None, before: MemberIndex | None = None) -> None:
+        """Build the index of a group, or an empty one if there is no group.
+
+        While the group does not know who owns its partitions, as in a classic rebalance, the owners are taken from
+        `before`, the previous index. Without that, they are None.
+        """
         self.sessions: Mapping[str, Session] = {} if group is None else group.build_sessions()
         self.static_members = {
             session.instance_id: member_id
@@ -75,8 +81,10 @@ class MemberIndex:
 class CachedGroup:
     """A group as this process last saw it in Redis. `version` is None if it is unknown, b"0" if there is no group.
 
-    `paused_ms`: for this long, requests may have been unable to arrive, because this process or Redis was paused. The
-    next batch moves the group's deadlines by it.
+    `events` wait to be applied. `packed` caches the JSON of each member.
+
+    `paused_ms` is for how long requests may have been unable to arrive, because this process or Redis was paused. The
+    next batch of events postpones the deadlines of the group, so that members get that time again.
     """
 
     __slots__ = (
@@ -163,7 +171,11 @@ class EventBatch:
         return self.group is not self.before or bool(self._renewed_members)
 
     def _apply_all(self, settings: Settings, context: GroupContext) -> None:
-        """Apply the events in order. If one wakes delayed requests, apply the earlier ones again."""
+        """Apply the events in order, and keep their responses.
+
+        A response is `Delayed` if its request waits for other members, as JoinGroup does. A later event can end that
+        wait, which is called waking. So after a waking event, the earlier events that still wait are applied again.
+        """
         positions = list(range(len(self._events)))
         while positions:
             last_waking_position = -1  # none so far
@@ -197,8 +209,11 @@ class EventBatch:
     def complete(self, cached: CachedGroup) -> None:
         """Send the response of each event. Call it only after the group is stored.
 
-        A delayed response gets the stored version, so that its request waits for a later change. The pause that this
-        batch has applied to the deadlines is reset, unless a longer one was recorded meanwhile.
+        A `Delayed` response, whose request waits for other members, gets the version that was stored. The request then
+        sleeps until the group has a later version.
+
+        This batch has already postponed the deadlines by `cached.paused_ms`, so that is reset to 0, unless a longer
+        pause was recorded meanwhile.
         """
         version = int(cached.version or 0)
         if cached.paused_ms <= self._paused_ms:
@@ -212,11 +227,17 @@ class EventBatch:
 
     @property
     def expiries(self) -> list[PendingEvent]:
-        """The `Expire` events of the batch."""
+        """The events of the batch that remove members whose session has expired."""
         return [pending for pending in self._events if isinstance(pending.event, Expire)]
 
     def build_changes(self) -> dict[str, Any]:
-        """Return the argument `changes` of swap_group.lua: how the keys beside the group's value must change."""
+        """Return the argument `changes` of swap_group.lua: how the keys beside the group's value must change.
+
+        These keys hold the sessions, static members and partition owners, so that heartbeats and commits need not load
+        the group. Only the differences that the batch has made are written. The members in "watch" get a new session
+        deadline, and those in "unwatch" lose theirs. "owners_anew" replaces all owners, because the stored ones are
+        unknown.
+        """
         group = self.group
         before = self._index_before
         after = self.index
@@ -284,9 +305,11 @@ def find_removed_keys(before: Mapping[str, object], after: Mapping[str, object])
 
 
 def is_session_renewed(before: Session | None, after: Session) -> bool:
-    """Return whether a change of the group renews a member's session. A rebalance does not: the member may be dead.
+    """Return whether the session timeout of a member starts again when its session changes from `before` to `after`.
 
-    A shorter timeout applies from the member's next heartbeat on, because only then it learns the new interval.
+    It does for a new member, a longer timeout, a new epoch, or a change in how the session expires. A rebalance alone
+    renews nothing, because the member may be dead. Neither does a shorter timeout: the member learns its new heartbeat
+    interval only from its next heartbeat.
     """
     if before is None or after.timeout_ms > before.timeout_ms:
         return True
@@ -294,7 +317,11 @@ def is_session_renewed(before: Session | None, after: Session) -> bool:
 
 
 def encode_session(session: Session) -> str:
-    """Encode a session for the Lua scripts: `<timeout ms> <epoch> <flags>`, then the instance id if there is one."""
+    """Encode a session for the Lua scripts: `<timeout ms> <epoch> <flags>`, then the instance id if there is one.
+
+    The flag `n` says that the next heartbeat needs a full response, and `c` that the member uses the classic protocol.
+    `-` stands for no flags.
+    """
     flags = ""
     if not session.reconciled:
         flags += "n"

@@ -33,7 +33,7 @@ class ListedGroup(NamedTuple):
 
     @classmethod
     def from_summary(cls, name: str, stored_summary: bytes) -> ListedGroup:
-        """Decode a stored summary. Type and state are "unknown" if only a later version can read it."""
+        """Decode a stored summary. Type and state are "unknown" if only a later version of RedBroker can read it."""
         try:
             fields = orjson.loads(stored_summary)
             return cls(name, fields["type"], fields["protocol_type"], fields["phase"])
@@ -58,7 +58,7 @@ class GroupList:
         return parse_hash(await self._storage.call(self._key, "HGETALL", self._key))
 
     async def refresh(self) -> None:
-        """Read the list again. Groups that this process lists meanwhile stay in `summaries`."""
+        """Replace `summaries` by the list in Redis, but keep the groups that this process adds during the read."""
         names_before = set(self.summaries)
         stored = await self._copy.read()
         added_meanwhile = {name: entry for name, entry in self.summaries.items() if name not in names_before}
@@ -74,7 +74,8 @@ class GroupList:
     async def add_missing(self, name: str, *, ignore_cache: bool = False) -> None:
         """Add a group that has offsets but no members to the list, unless it is listed already.
 
-        Pass `ignore_cache` if the group is known to be new: then it is written even if `summaries` contains it.
+        Redis is not asked if the local copy, `summaries`, has the group. Pass `ignore_cache` if the group is known to
+        be new: then that entry may be left over from a deleted group with the same name.
         """
         if ignore_cache:
             self.summaries.pop(name, None)
@@ -97,7 +98,11 @@ class GroupList:
         await self._copy.remove(name)
 
     def _write(self, name: str, new_summary: bytes, *, only: str, groups_max: int) -> asyncio.Future[Any]:
-        """Store a summary in Redis. With `only` "listed" or "unlisted", do so only if the group is in that state."""
+        """Store the summary of a group in the list in Redis. The future returns whether it was stored.
+
+        With `only="listed"`, only an existing entry is replaced. With `only="unlisted"`, only a new one is added. An
+        empty string allows both. A new entry fails with POLICY_VIOLATION if the list has `groups_max` entries.
+        """
         keys = (self._key, self._journal_key)
         return self._storage.run(script("store_group_summary"), keys, (name, new_summary, only, groups_max))
 

@@ -38,11 +38,14 @@ class GroupType(NamedTuple):
     """What the engine must know about one group type.
 
     `step` applies an event: (group, event, now_ms, settings, context) -> Step.
-    `from_json` reads the stored value, and `member_to_json` returns that of a member.
-    `owners` returns `topic:partition` -> `member id epoch client host`.
-    `subscribed` returns whether a member reads a topic.
-    `events` names the classes that create a group of this type. `converts` are the types of groups that they change to
-    this type; groups of others reject them.
+
+    `from_json` decodes a stored group, and `member_to_json` encodes one member.
+
+    `owners` maps each `topic:partition` to `member id epoch client host`. `subscribed` returns whether a member reads a
+    topic.
+
+    `events` has the class names of the events that require a group of this type, and create one if there is none. If
+    the group has one of the types in `converts`, such an event may convert it. A group of any other type rejects it.
     """
 
     step: Callable[[Any, Any, int, Settings, GroupContext], Step]
@@ -75,7 +78,11 @@ def step(group: Group | None, event: Any, now_ms: int, settings: Settings, conte
 
 
 def grows_beyond_limit(before: Group | None, after: Group | None, bytes_max: int) -> bool:
-    """Return whether the members have grown, to more than `bytes_max`. A classic group checks this itself."""
+    """Return whether a change has made the members of a group larger in total, and larger than `bytes_max`.
+
+    It is always False for a classic group, whose state machine checks the limit itself. Members are immutable, so one
+    that is not the same object as before has changed.
+    """
     if after is None or after is before or after.type == "classic":
         return False
     old_members = before.members if before and before.type == after.type else {}
@@ -100,8 +107,8 @@ def wrong_type_error(required_type: str) -> KafkaError:
 def pack(group: Group | None, packed: PackedMembers) -> bytes:
     """Encode a group as its stored value. Return b"" if there is no group.
 
-    `packed` caches the members as they were encoded last, and is updated here. Most events change one member, and
-    groups can have thousands.
+    `packed` caches each member with its JSON, and is updated here. Only changed members are encoded again, because most
+    events change one member, and groups can have thousands.
     """
     if group is None:
         return b""
@@ -110,7 +117,7 @@ def pack(group: Group | None, packed: PackedMembers) -> bytes:
     for member_id in packed.keys() - group.members.keys():
         del packed[member_id]
     for member_id, member in group.members.items():
-        cached = packed.get(member_id)
+        cached = packed.get(member_id)  # the member as it was last encoded, and that JSON
         if cached is None or cached[0] is not member:
             member_json = orjson.dumps(group_type.member_to_json(member))
             packed[member_id] = member, orjson.Fragment(member_json)
@@ -119,7 +126,10 @@ def pack(group: Group | None, packed: PackedMembers) -> bytes:
 
 
 def unpack(stored: bytes | None) -> Group | None:
-    """Decode a group that `pack` has encoded. Return a `LaterGroup` if only a later version can read it."""
+    """Decode a group that `pack` has encoded, or return None if nothing is stored.
+
+    If only a later version of RedBroker can read the value, return a `LaterGroup`, a placeholder with the reason.
+    """
     if not stored:
         return None
     try:
@@ -169,7 +179,10 @@ def find_classic_owners(group: ClassicGroup) -> Mapping[str, str]:
 
 
 def is_classic_subscribed(group: ClassicGroup, topic: str) -> bool:
-    """Return whether a member subscribes to a topic. An unreadable subscription counts: it may contain any topic."""
+    """Return whether any member of a classic group subscribes to a topic.
+
+    A subscription that cannot be decoded (None) is assumed to contain the topic.
+    """
     if group.protocol_type != CONSUMER_PROTOCOL:
         return False
     subscriptions = [decode_subscribed_topics(member.get_metadata(group.protocol)) for member in group.members.values()]
@@ -178,7 +191,7 @@ def is_classic_subscribed(group: ClassicGroup, topic: str) -> bool:
 
 @lru_cache(4_096)
 def decode_assigned_partitions(assignment: bytes) -> tuple[TopicPartition, ...]:
-    """Decode the partitions of a member's assignment. Return none if it is unreadable."""
+    """Decode the partitions of a member's assignment. Return an empty tuple if it is unreadable."""
     with contextlib.suppress(MalformedMessage):
         return read_assignment(assignment)
     return ()
@@ -196,7 +209,7 @@ def decode_subscribed_topics(metadata: bytes) -> frozenset[str] | None:
 
 
 def step_share_group(group: Any, event: Any, now_ms: int, settings: Settings, context: GroupContext) -> Step:
-    """Apply an event to a share group. Reject requests of the classic protocol: it accepts no such members."""
+    """Apply an event to a share group. Reject requests of the classic protocol, which share groups lack."""
     rejection = reject_classic_request(group, event, now_ms, settings)
     return rejection or share_group.step(group, event, now_ms, settings, context)
 
@@ -225,7 +238,8 @@ def step_streams_group(group: Any, event: Any, now_ms: int, settings: Settings, 
     from redbroker.machines.streams import heartbeat  # few processes need it, and each command would load it
 
     if isinstance(group, ClassicGroup):
-        if group.members or event.member_epoch != 0:
+        is_joining = event.member_epoch == 0
+        if group.members or not is_joining:
             return Step(group, wrong_type_error("streams"))
         result = heartbeat.step(None, event, now_ms, settings, context)
     elif isinstance(event, JoinGroup) and not group.members:
@@ -233,6 +247,7 @@ def step_streams_group(group: Any, event: Any, now_ms: int, settings: Settings, 
     else:
         rejected = reject_classic_request(group, event, now_ms, settings)
         return rejected or heartbeat.step(group, event, now_ms, settings, context)
+    # To change the type, the event was applied as if there were no group. If it has created none, keep the old one.
     return result if result.group else replace(result, group=group)
 
 

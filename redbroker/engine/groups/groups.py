@@ -84,7 +84,11 @@ Events = list[PendingEvent]
 
 
 def choose_batch_size(cached: CachedGroup) -> int:
-    """Return how many of the waiting events the next batch takes. It blocks the event loop, so it must be short."""
+    """Return how many of the waiting events of a group the next batch takes.
+
+    Applying a batch blocks the event loop, so its work is limited: to `BATCH_MAX` events, and to about `ASSIGNED_MAX`
+    assignments. Each member that joins or leaves causes a new assignment for every member.
+    """
     member_count = len(cached.group.members) if isinstance(cached.group, AssignedGroup) else 0
     assignment_count = 0
     for event_count, pending in enumerate(itertools.islice(cached.events, BATCH_MAX), start=1):
@@ -143,15 +147,21 @@ class Groups:
     async def handle(self, name: str, event: Any) -> Any:
         """Apply an event to a group and return the response, or raise its KafkaError. Delayed requests wait here.
 
-        It may be cancelled at any time: the event stays applied, and the client's next request finds its result.
+        A request such as JoinGroup gets the response `Delayed` until the other members are ready. It is then applied
+        again when the group changes, at its deadline, or after `RECHECK_S`.
+
+        The call may be cancelled at any time: the event stays applied, and the client's next request finds its result.
         """
-        await self.catch_up([name])
+        await self.catch_up([name])  # removes members whose session has just expired
         response = await self.step(name, event)
         while isinstance(response, Delayed):
             cached = self._get_cached(name)
             left_s = max(0.0, (response.until_ms - cached.now_ms()) / 1000)
+            # The jitter keeps requests with the same deadline from waking up all at once.
             left_s += random.uniform(0, min(SPREAD_S, left_s / 10))
-            await self._notifications.wait({cached.keys.wake: response.version}, 1, min(left_s, RECHECK_S))
+            await self._notifications.wait(
+                {cached.keys.wake: response.version}, required_growth=1, timeout_s=min(left_s, RECHECK_S)
+            )
             response = await self.step(name, response.event)
         return response
 
@@ -173,11 +183,14 @@ class Groups:
     ) -> bool:
         """Renew a member's session, without loading the group. `epoch` is the generation or the member epoch.
 
-        `protocol` is that of the request: a group type. Returns False if the member uses another one, or
-        if it needs a full response: then call `handle`. Raises UNKNOWN_MEMBER_ID, ILLEGAL_GENERATION,
-        FENCED_INSTANCE_ID, REBALANCE_IN_PROGRESS.
+        Return True if the member needs nothing more. Return False if the caller must pass the request to `handle`: the
+        member needs a full response, or it joined with another protocol than `protocol` (classic, consumer, share or
+        streams).
+
+        Raises UNKNOWN_MEMBER_ID, ILLEGAL_GENERATION, FENCED_INSTANCE_ID, REBALANCE_IN_PROGRESS.
         """
         keys = self._get_cached(name).keys
+        # The `=` lets the script distinguish an empty instance id from none.
         instance_argument = "" if instance_id is None else f"={instance_id}"
         script_keys = (keys.head, keys.sessions, keys.beats)
         args = (member_id, epoch, instance_argument, protocol)
@@ -189,14 +202,17 @@ class Groups:
 
     async def share_heartbeat(self, name: str, heartbeat: ShareHeartbeat) -> HeartbeatResponse:
         """Handle a ShareGroupHeartbeat (KIP-932). Raise GROUP_ID_NOT_FOUND if a member joins a classic group."""
+        # Epoch 0 joins. `handle` cannot make this check: it does not see a classic group that only has offsets.
         if heartbeat.member_epoch == 0 and isinstance(await self.get(name), ClassicGroup):
-            raise wrong_type_error("share")  # it may only have offsets, so that `handle` does not find it
+            raise wrong_type_error("share")
         return await self._handle_member_heartbeat(name, heartbeat, "share")
 
     async def streams_heartbeat(self, name: str, heartbeat: StreamsHeartbeat) -> StreamsResponse:
         """Handle a StreamsGroupHeartbeat (KIP-1071).
 
-        Unless the member leaves, the topics are reloaded first: outdated ones would take the tasks from all members.
+        An epoch of 0 joins the group, a positive one also renews the session, and a negative one leaves. Unless the
+        member leaves, the topics are reloaded first, because an assignment from outdated topics would take the tasks
+        from all members.
         """
         if heartbeat.member_epoch > 0:
             await self.heartbeat(
@@ -228,10 +244,10 @@ class Groups:
         return response
 
     async def _refresh_topics(self, name: str) -> None:
-        """Apply changed topics to a consumer group: its assignment depends on them."""
+        """Let a group update its assignment, if the topics have changed since this process last did that for it."""
         if self._topics_seen.get(name) != self._topics.version:
             await self._topics.reload()
-            version = self._topics.version  # the event may miss later changes
+            version = self._topics.version  # read it first: the topics can change again during `Refresh`
             await self.handle(name, Refresh())
             self._topics_seen[name] = version
 
@@ -243,9 +259,11 @@ class Groups:
     async def wait_for_change(self, name: str, version: int, timeout_s: float) -> bool:
         """Wait for a change after `version` that may concern other members. Return False at the timeout.
 
-        It may return True too early.
+        It can also return True without a change, so the caller must check the group.
         """
-        return await self._notifications.wait({self._get_cached(name).keys.wake: version}, 1, timeout_s)
+        return await self._notifications.wait(
+            {self._get_cached(name).keys.wake: version}, required_growth=1, timeout_s=timeout_s
+        )
 
     # --- reading and deleting ------------------------------------------------------------------------------------
 
@@ -331,7 +349,10 @@ class Groups:
     # --- for maintenance -------------------------------------------------------------------------------------------
 
     async def refresh_list(self) -> None:
-        """Read the list of groups, and add those that this process knows if they are missing but still exist."""
+        """Read the list of groups again, and forget the metrics of groups that are no longer listed.
+
+        If a group in the cache of this process is missing from the list but still exists in Redis, list it again.
+        """
         await self.group_list.refresh()
         listed = self.group_list.summaries
         self.rebalances = {name: count for name, count in self.rebalances.items() if name in listed}
@@ -344,9 +365,8 @@ class Groups:
         with contextlib.suppress(KafkaError):  # Redis does not respond, or the list is full: tried again later
             await self._load(cached)
             if cached.group is not None:
-                self.group_list.summaries.pop(
-                    cached.name, None
-                )  # `update` may have set it, but only `add` lists a group
+                # `add` writes nothing if the local copy has the summary, and `update` may have put it there meanwhile.
+                self.group_list.summaries.pop(cached.name, None)
                 await self.group_list.add(cached.name, cached.group)
 
     async def remove_from_list(self, name: str) -> None:
@@ -387,6 +407,7 @@ class Groups:
         """Apply the waiting events of a group, batch by batch, until there are none. An error fails a whole batch."""
         while cached.events:
             events = [cached.events.popleft() for _ in range(choose_batch_size(cached))]
+            # Skip the events whose requests were cancelled.
             events = [pending for pending in events if not pending.response.done()]
             try:
                 await self._await_storage(cached.name, self._apply(cached, events))
@@ -406,18 +427,19 @@ class Groups:
     async def _apply(self, cached: CachedGroup, events: Events) -> None:
         """Apply events, store the group, and send the responses. Repeat that if another process was faster.
 
-        After each lost race, the later half of `events` goes back to the queue. Raises COORDINATOR_NOT_AVAILABLE after
-        `SWAP_ATTEMPTS` attempts.
+        If storing fails, the later half of `events` is removed from that list and goes back to the queue of the group.
+        Raises COORDINATOR_NOT_AVAILABLE after `SWAP_ATTEMPTS` attempts.
         """
         self._topics.check_lost()
         for attempt in range(SWAP_ATTEMPTS):
-            # From the third attempt on, there was a backoff, during which others have changed the group again.
+            # A failed store returns the current group, so the second attempt needs no load. Later attempts follow a
+            # backoff, during which other processes have probably changed the group again.
             just_loaded = cached.version is None or attempt > 1
             if just_loaded:
                 await self._load(cached)
             if cached.group is None:
-                await self._topics.confirm()
-            self.pauses.check()  # before the events are applied
+                await self._topics.confirm()  # raises if the group is missing because Redis has lost its data
+            self.pauses.check()  # if this process was paused, the batch must postpone the deadlines
             batch = EventBatch(cached, events, self.settings_of(cached.name), self._context)
             if not batch.changed:
                 if not just_loaded:
@@ -441,13 +463,17 @@ class Groups:
     async def _store(self, cached: CachedGroup, batch: EventBatch, events: Events, *, check_time: bool) -> bool:
         """Store the result of a batch if the group is unchanged in Redis. Return whether it was stored.
 
-        With `check_time`, a group with a deadline is not stored either if the batch arrives more than `STALE_MS` late.
-        After a failure, `cached` and `events` are prepared for the next attempt.
+        With `check_time`, Redis also rejects the batch if the group has a deadline and the batch arrives more than
+        `STALE_MS` late, because members may have been unable to send requests meanwhile.
+
+        After a rejection, this prepares the next attempt: it caches the newer group, records the pause, or removes the
+        expiries from `events`.
         """
         if batch.before is None:
-            await self.group_list.add(cached.name, batch.group)  # first: no group may exist without maintenance
+            # List a new group before it is stored, because `Maintenance` only finds listed groups.
+            await self.group_list.add(cached.name, batch.group)
         keys = cached.keys
-        token = secrets.token_hex(6)
+        token = secrets.token_hex(6)  # lets the script recognize this call if it is sent twice
         until_ms = batch.now_ms + STALE_MS if check_time and cached.has_deadline else 0  # 0: no limit
         outcome, version, now_ms, value = await self._storage.run(
             script("swap_group"),
@@ -510,7 +536,7 @@ class Groups:
         if took_ms > STALE_MS:
             cached.record_pause(took_ms)
         if version == sent_version and cached.version is None:
-            # It was dropped from the cache meanwhile, and Redis sent no value.
+            # Redis sent no value, because the cache was up to date. But an error has invalidated the cache meanwhile.
             return await self._load(cached)
         if version not in (sent_version, cached.version):
             cached.update(bytes(version), unpack(value))
@@ -534,9 +560,11 @@ class Groups:
     async def _await_storage(self, name: str, call: Awaitable[T], *, is_script: bool = False) -> T:
         """Await a call to Redis for a group, and raise storage errors as COORDINATOR_NOT_AVAILABLE.
 
-        After such an error, the cached version is dropped, the wait is recorded as a pause, and `on_unavailable` is
-        called. `is_script` says that `call` is a single script. If that is slow, Redis was paused, and members get the
-        time again.
+        While Redis is unavailable, members cannot reach their group. So after such an error, the wait is recorded as a
+        pause, which postpones the deadlines of the group. The cached version is dropped, and `on_unavailable` is
+        called.
+
+        Pass `is_script` if `call` is a single script. That is normally fast, so a slow success counts as a pause, too.
         """
         began_s = self._loop.time()
         try:

@@ -40,10 +40,12 @@ if TYPE_CHECKING:
 class Backlog(NamedTuple):
     """What a share group has to do in a partition.
 
-    `waiting` records have had no attempt; most are from `next_offset` on. A member has locked those that are `running`;
+    `waiting` records have had no attempt; most are from `next_offset` on. `running` records are locked by a member, and
     `members` has their number by member id. `retrying` ones will be delivered again. `delayed` ones are not due yet.
-    `waiting_s` is how long the oldest work is due, of any kind; -1 until the age of records shows it. `finished`
-    counts offsets.
+    `finished` is the number of offsets that the group is done with.
+
+    `waiting_s` is for how long the oldest record has been due. It is -1 if the state of the group does not show that;
+    `Lag.without_hidden` then takes it from the timestamps of the records.
     """
 
     next_offset: int
@@ -59,14 +61,16 @@ class Backlog(NamedTuple):
     def from_share_state(cls, share: ShareState, high_watermark: int) -> Backlog:
         """Build the backlog from the state of a share partition, without the age of the records in the log.
 
-        Records in flight can be deleted by retention, and are only forgotten when their lock ends.
+        Retention can delete records that are in flight, and `share` counts them until their lock ends. So each count is
+        capped by the number of records that the log still has.
         """
         never_acquired = max(0, high_watermark - share.next_offset)
         unfinished = min(never_acquired + share.in_flight, max(0, high_watermark - share.first_offset))
         in_flight = unfinished - never_acquired
         running = min(sum(share.locked.values()), in_flight)
         returned_unbegun = min(share.unbegun, in_flight - running)
-        waiting_s = -1 if share.due_ms < 0 else max(share.late_ms, share.due_ms) / 1000
+        waiting_s = -1 if share.due_ms < 0 else max(share.late_ms, share.due_ms) / 1000  # -1: unknown
+        # `share.late` counts delayed records that are due but not appended yet, and `share.later` those not due.
         return cls(
             next_offset=share.next_offset,
             waiting=max(0, never_acquired - share.cancelled) + returned_unbegun + share.late,
@@ -80,8 +84,10 @@ class Backlog(NamedTuple):
 
 
 class Lag(NamedTuple):
-    """The lag of one partition. `offsets` is the lag as Kafka counts it. `seconds` is the age of the oldest batch that
-    is not committed.
+    """The lag of a group in one partition.
+
+    `records` is the lag in records that consumers receive. `offsets` is the lag as Kafka counts it, with markers and
+    aborted records. `seconds` is the age of the oldest batch that is not committed.
 
     Without a commit, `committed` is `NO_COMMIT` (offset -1). Share groups have a `backlog`. Their `committed` is the
     first record that is not finished, or `NO_COMMIT` if they have not begun to read.
@@ -96,7 +102,7 @@ class Lag(NamedTuple):
 
     @property
     def first_offset(self) -> int:
-        """Where the lag begins."""
+        """The first offset that the group has not committed, or that a share group has not finished."""
         if self.backlog is None:
             return self.high_watermark - self.offsets
         return self.backlog.next_offset if self.committed is NO_COMMIT else self.committed.offset
@@ -117,9 +123,11 @@ class Lag(NamedTuple):
         if self.backlog is None:
             records = self.records if from_first is None else from_first.records
             return self._replace(records=records, seconds=first_age_s)
+        # A share group: subtract the markers and aborted records among the offsets that no member has acquired.
         hidden_count = 0 if from_next is None else self.high_watermark - self.next_offset - from_next.records
         hidden_count = min(hidden_count, self.backlog.waiting)
         waiting = self.backlog.waiting - hidden_count
+        # New records and those that are due again both wait. If the wait of the latter is unknown (-1), use their age.
         new_waiting_s = next_age_s if waiting else 0.0
         due_waiting_s = first_age_s if self.backlog.waiting_s < 0 else self.backlog.waiting_s
         waiting_s = max(new_waiting_s, due_waiting_s)
@@ -165,7 +173,10 @@ class Lags:
         self._status = status
 
     async def read(self, names: Sequence[str], *, partitions_max: int | None = None) -> list[GroupLag | KafkaError]:
-        """Return the lag of each group, in the order of `names`. `partitions_max` limits all partitions together."""
+        """Return the lag of each group, in the order of `names`.
+
+        With `partitions_max`, only the first so many partitions of all groups together get a lag.
+        """
         results: list[GroupLag | KafkaError] = []
         readings: list[Reading] = []
         for chunk in split_into_chunks(names, AT_ONCE):
@@ -191,7 +202,10 @@ class Lags:
         return results
 
     async def _load_offset_lags(self, readings: Sequence[Reading]) -> list[Lag | KafkaError]:
-        """Load the bounds and share states of the partitions, and return the lag of each reading in offsets."""
+        """Return the lag in offsets for each of the `readings`, which are pairs of a group and a partition.
+
+        This loads the log bounds of each partition once, and the progress of the share groups.
+        """
         partitions = list(dict.fromkeys((reading.topic, reading.partition) for reading in readings))
         bounds: dict[tuple[Topic, int], Bounds | KafkaError] = {}
         for partition_chunk in split_into_chunks(partitions, AT_ONCE):
@@ -213,7 +227,10 @@ class Lags:
     async def _count_visible_records(
         self, readings: Sequence[Reading], lags: Sequence[Lag | KafkaError]
     ) -> dict[OffsetRange, RecordCount | None]:
-        """Count the records that consumers receive, from the first and the next offset of each lag to its end."""
+        """Count the records that consumers receive, from the first and the next offset of each lag to its end.
+
+        The counts are keyed by topic, partition, first offset and high watermark.
+        """
         unread_ranges: dict[OffsetRange, None] = {}  # an ordered set: groups at the same offset share one count
         for reading, lag in zip(readings, lags, strict=True):
             if not isinstance(lag, Lag):

@@ -100,7 +100,9 @@ class GroupStatus(NamedTuple):
 async def load_status(groups: Groups, keys: GroupKeys, name: str, *, renew: bool, overdue_ms: int) -> GroupStatus:
     """Read the status of a group from Redis, including the members whose session has expired.
 
-    With `renew`, all members get a new session first. So do those whose session ended more than `overdue_ms` ago.
+    With `renew`, the session timeout of all members starts again first. It also does for a member whose session ended
+    more than `overdue_ms` ago, because then no process has watched the group. Either happens only once after the last
+    heartbeat of a member.
     """
     script_keys = (keys.head, keys.sessions, keys.beats, keys.offsets, keys.pending_offsets)
     reply = await groups.run(name, "expired_members", script_keys, (int(renew), overdue_ms))
@@ -108,9 +110,9 @@ async def load_status(groups: Groups, keys: GroupKeys, name: str, *, renew: bool
 
 
 async def require_empty(groups: Groups, settings: Settings, name: str) -> None:
-    """Raise NON_EMPTY_GROUP if a group has members: they would overwrite changed offsets.
+    """Raise NON_EMPTY_GROUP if a group has members. Call it before changing offsets, which members would overwrite.
 
-    Members whose session has ended are removed first. Without workers, no process may have checked them.
+    Members whose session has ended are removed first, because without workers, no other process may have done that.
     """
     group = await groups.get(name)
     if group is None or not group.members:
@@ -130,9 +132,10 @@ async def require_empty(groups: Groups, settings: Settings, name: str) -> None:
 
 
 class Schedule:
-    """When to check one group, and whether this process has to.
+    """When to check one group, and whether this process has to (`coordinated`).
 
-    `sessions_valid`: since the last pause, every member has had a full session to send a heartbeat.
+    `sessions_valid` is False if members may have been unable to send heartbeats, for example because Redis did not
+    respond. The next check then gives every member a new session instead of expiring it.
     """
 
     __slots__ = (
@@ -196,7 +199,10 @@ class Maintenance:
             schedule.expiry_s = math.inf
 
     def _check_soon(self, name: str, created: bool) -> None:
-        """Move the next check of a group forward: this process has changed it, so a deadline may be earlier now."""
+        """Check a group earlier, because this process has changed it and it may have an earlier deadline now.
+
+        If this process has just `created` the group, its sessions are new, so the first check need not renew them.
+        """
         if created:
             self._get_schedule(name).sessions_valid = True
         if schedule := self._schedules.get(name):
@@ -225,7 +231,8 @@ class Maintenance:
     async def catch_up(self, names: Iterable[str]) -> None:
         """Remove the members of these groups whose session has just ended, so that a request does not see them.
 
-        It only waits if this process coordinates such a group, and at most `LONG_S`.
+        This checks only the groups that this process coordinates. It waits at most `LONG_S` for the checks; after that,
+        they continue in the background.
         """
         if names_to_check := [name for name in names if self._may_have_expired(name)]:
             checking = self._tasks.start(self._check_all(names_to_check, for_request=True))
@@ -237,7 +244,7 @@ class Maintenance:
         return schedule is not None and schedule.expiry_s <= self._loop.time() and self._get_schedule(name).coordinated
 
     async def _until_next_round(self) -> None:
-        """Wait for `group_tend_ms`, and check the groups that have a deadline in this time."""
+        """Sleep for `group_tend_ms`. Meanwhile, check each group whose next check becomes due."""
         began_s = self._loop.time()
         end_s = began_s + self._settings.group_tend_ms / 1000
         upcoming = sorted(
@@ -268,7 +275,10 @@ class Maintenance:
         await self._check_all(due_names)
 
     async def _check_all(self, names: Sequence[str], *, for_request: bool = False) -> None:
-        """Check these groups, `AT_ONCE` at a time. `for_request`: only those in which a session may have ended."""
+        """Check these groups, `AT_ONCE` at a time.
+
+        With `for_request`, a request waits for this, so only groups in which a session may have ended are checked.
+        """
         for chunk in split_into_chunks(names, AT_ONCE):
             await asyncio.gather(*(self._check(name, for_request) for name in chunk))
 
@@ -289,15 +299,17 @@ class Maintenance:
         if schedule is None:
             interval_s = self._settings.offsets_retention_check_ms / 1000
             schedule = Schedule(offsets_check_s=self._loop.time() + random.uniform(0.5, 1) * interval_s)
-            schedule.sessions_valid = not live_workers  # without workers, the other members maintain the group already
+            # Without workers, the processes of the other members have watched the sessions, so they need no renewal.
+            schedule.sessions_valid = not live_workers
             self._schedules[name] = schedule
         if not live_workers:
             if schedule.workers:  # the last worker has just left
                 schedule.sessions_valid = False
                 schedule.next_check_s = 0.0
             schedule.workers = None
+            # Without workers, each process maintains the groups that it uses.
             schedule.coordinated = self._groups.is_cached(name)
-        elif schedule.workers is not live_workers:
+        elif schedule.workers is not live_workers:  # the workers have changed, so compute the coordinator again
             schedule.workers = live_workers
             coordinated = self._workers.owns(name)
             if coordinated and not schedule.coordinated:
@@ -309,12 +321,13 @@ class Maintenance:
     async def _check(self, name: str, for_request: bool) -> None:
         """Maintain one group, after any check of it that is running. Log errors instead of raising them.
 
-        With `for_request`, do nothing unless a session may still have ended.
+        With `for_request`, a request only needs expired members to be removed. Then nothing is done if no session can
+        have ended, for example because the check that held the lock has just removed them.
         """
         schedule = self._get_schedule(name)
         try:
             async with schedule.check_lock:
-                if not for_request or self._may_have_expired(name):  # else the check before has done it
+                if not for_request or self._may_have_expired(name):
                     await self._maintain(name, schedule)
         except KafkaError as error:
             level = logging.DEBUG
@@ -336,10 +349,11 @@ class Maintenance:
         status = await self._read_status(name, schedule)
         left_ms = status.next_session_ms - status.now_ms - 1  # the server's time is rounded down
         schedule.expiry_s = began_s + left_ms / 1000 if status.next_session_ms > 0 else math.inf
-        if status.version == b"0" and not status.has_offsets:
+        has_stored_value = status.version != b"0"
+        if not has_stored_value and not status.has_offsets:
             schedule.not_found_count += 1
             schedule.next_check_s = self._loop.time() + REFRESH_S
-            if schedule.not_found_count > 1:  # a group is listed just before it is created
+            if schedule.not_found_count > 1:  # once is normal: a group is listed just before it is created
                 await self._groups.remove_from_list(name)
             return
         schedule.not_found_count = 0
@@ -356,7 +370,7 @@ class Maintenance:
         elif 0 < status.deadline_ms <= status.now_ms:
             await self._groups.step(name, Tick())
         await self._correct_list(name, status)
-        # An empty share group stays, because its partitions have its progress.
+        # A share group has no offsets, but must not be deleted as unused: its progress is stored with the partitions.
         if offsets_due and status.type != "share":
             await self._delete_old_offsets(name, status)
 
@@ -371,9 +385,11 @@ class Maintenance:
             await self._on_expired(name, [member.instance_id or str(member.id) for member in removed_members])
 
     async def _read_status(self, name: str, schedule: Schedule) -> GroupStatus:
-        """Read the status of a group. After a pause, renew its sessions, so that no member is reported as expired.
+        """Read the status of a group, including the members whose session has expired.
 
-        If the read itself reveals a pause or a jump of the server's clock, it is repeated with a renewal.
+        A session may only expire if its member could send heartbeats. So unless `schedule.sessions_valid`, all sessions
+        are renewed with the read. If a read without renewal was slow, or this process was paused, or the clock of the
+        server has jumped, its result is discarded, and it is repeated with a renewal.
         """
         keys = GroupKeys(self._settings.key_prefix, name)
         while True:
@@ -387,8 +403,9 @@ class Maintenance:
             )
             schedule.clock_offset_ms = clock_offset_ms
             was_slow = self._loop.time() - sent_s > LONG_S
-            self._groups.pauses.check()
-            if renew or (schedule.sessions_valid and not clock_jumped and not was_slow):
+            self._groups.pauses.check()  # after a long pause, this clears `schedule.sessions_valid`
+            was_undisturbed = schedule.sessions_valid and not clock_jumped and not was_slow
+            if renew or was_undisturbed:
                 schedule.sessions_valid = True
                 return status
             schedule.sessions_valid = False
@@ -402,8 +419,11 @@ class Maintenance:
         return min(self._loop.time() + left_s, schedule.offsets_check_s)
 
     async def _correct_list(self, name: str, status: GroupStatus) -> None:
-        """Store the current summary if the list has an old one."""
-        if status.version == b"0":
+        """Update the entry of a group in the list of groups if it differs from `status`.
+
+        Nothing is written if members have expired, because their removal has made `status` outdated.
+        """
+        if status.version == b"0":  # the group only has offsets
             current_summary = encode_summary(None)
         else:
             current_summary = orjson.dumps(
@@ -428,13 +448,15 @@ class Maintenance:
         is_empty = group is None or not group.members
         has_protocol = group is not None and bool(group.protocol_type)
         cutoff_ms = status.now_ms - self._settings.offsets_retention_minutes * 60_000
-        if group is not None and not is_empty and not (group.protocol_type in READING_PROTOCOLS and group.owners_known):
-            return  # it is unknown which topics the members read
+        if group is not None and not is_empty:
+            are_subscriptions_known = group.protocol_type in READING_PROTOCOLS and group.owners_known
+            if not are_subscriptions_known:
+                return  # the members may read any of the topics
 
         expired_entries = []  # alternating: field, entry
         for field, entry, committed in entries:
             last_used_ms = committed.commit_ms
-            if is_empty and has_protocol:
+            if is_empty and has_protocol:  # it has had members, and is empty since `status.since_ms`
                 last_used_ms = max(last_used_ms, status.since_ms)
             is_unread = group is None or is_empty or not is_subscribed(group, parse_partition_field(field).topic)
             is_topic_deleted = committed is NO_COMMIT

@@ -88,7 +88,8 @@ class Offsets:
         """Store offsets. Return OFFSET_METADATA_TOO_LARGE or None for each commit.
 
         `epoch` is the generation or the member epoch, and -1 for consumers that assign partitions themselves. `version`
-        is that of OffsetCommit. `transaction` is the argument of commit_offsets.lua.
+        is the API version of OffsetCommit. If `transaction` is not empty, the offsets are pending until that
+        transaction ends; `PendingOffsets.commit` encodes it.
 
         Errors of the whole request are raised: UNKNOWN_MEMBER_ID, ILLEGAL_GENERATION,
         FENCED_INSTANCE_ID, REBALANCE_IN_PROGRESS, STALE_MEMBER_EPOCH, GROUP_ID_NOT_FOUND (version 9 and above),
@@ -107,9 +108,12 @@ class Offsets:
         script_keys: tuple[bytes, ...] = (keys.head, keys.sessions, keys.beats, keys.assignment, keys.offsets)
         if transaction:
             script_keys = (*script_keys, keys.offset_transactions, keys.pending_offsets)
+        # A commit from outside the group is allowed only if the group is empty, and can create it. So remove the
+        # members that have just expired, and list the group.
         if epoch < 0:
             await self._groups.catch_up([name])
             await self._groups.group_list.add_missing(name)
+        # The `=` lets the script distinguish an empty instance id from none.
         instance_argument = "" if instance_id is None else f"={instance_id}"
         is_new_group = await self._groups.write(
             name,
@@ -139,11 +143,13 @@ class Offsets:
         """
         reply = await self._read(name, partitions, member_id=member_id or "", epoch=epoch, stable=stable)
         if not any(reply):
-            await self._topics.confirm()  # without its offsets, a consumer would begin again
+            # Raise if the offsets are missing because Redis has lost its data. The consumer would start over otherwise.
+            await self._topics.confirm()
         if b"" in reply:  # an open transaction has a pending offset
             self.held_up.add(name)
         if partitions is not None:
             return dict(zip(partitions, await self._decode(reply), strict=True))
+        # For all partitions, the reply alternates fields and entries.
         offsets = await self._decode(reply[1::2])
         stored_partitions = map(parse_partition_field, reply[::2])
         pairs = sorted(zip(stored_partitions, offsets, strict=True))
@@ -154,10 +160,11 @@ class Offsets:
     ) -> TopicPartition | None:
         """Store offsets for a group without members, if its stored entries are still the expected ones.
 
-        `expected_entries` has one for each commit, as `entries` returned it, or b"" if there was none.
+        `expected_entries` has one for each commit, as `load_entries` returned it, or b"" if there was none. If an entry
+        has changed, nothing is stored, and its partition is returned. Otherwise the result is None. Raises
+        NON_EMPTY_GROUP.
 
-        If one has changed, nothing is stored, and its partition is returned. Raises NON_EMPTY_GROUP. With `mirrored`,
-        the new entries end with `MIRRORED`.
+        With `mirrored`, the new entries are marked as copied from Kafka by a mirror.
         """
         args: list[bytes] = []
         for commit, expected_entry in zip(commits, expected_entries, strict=True):
@@ -192,6 +199,7 @@ class Offsets:
             for partition in partitions:
                 if partition.topic not in subscribed:
                     fields_and_entries += (encode_partition_field(partition), b"")  # an empty entry matches any
+            # `delete_unchanged` returns -1 if the group has changed since it was loaded. Then try again.
             if not fields_and_entries or await self.delete_unchanged(name, version, fields_and_entries) >= 0:
                 return [
                     subscribed_error(partition.topic) if partition.topic in subscribed else None
@@ -241,6 +249,8 @@ class Offsets:
         """Run fetch_offsets.lua, whose reply has the stored entry of each partition.
 
         If `partitions` is None, the reply has all offsets of the group, and alternates fields and entries.
+
+        An entry is None if there is no commit. With `stable`, it is b"" if an open transaction has a pending offset.
         """
         fields = [] if partitions is None else [encode_partition_field(partition) for partition in partitions]
         keys = self._group_keys(name)
@@ -251,12 +261,16 @@ class Offsets:
     def _encode_commit(self, commit: Commit) -> tuple[bytes, bytes, bytes]:
         """Encode a commit as its field, and its JSON entry in two parts. The script puts the commit time in between."""
         topic = self._topics.get(commit.topic)
-        before_time = orjson.dumps([commit.offset, commit.leader_epoch, commit.metadata])[:-1] + b","
+        before_time = orjson.dumps([commit.offset, commit.leader_epoch, commit.metadata])[:-1] + b","  # without `]`
         after_time = b"]" if topic is None else b',"%s"]' % topic.hex
         return encode_partition_field(TopicPartition(commit.topic, commit.partition)), before_time, after_time
 
     async def _decode(self, entries: Sequence[bytes | None]) -> list[Committed]:
-        """Decode entries. Missing ones and those of deleted topics are `NO_COMMIT`, empty ones `UNSTABLE`."""
+        """Decode stored entries into committed offsets.
+
+        None, and an entry of a deleted topic, become `NO_COMMIT`. b"" stands for a pending offset of an open
+        transaction, and becomes `UNSTABLE`. An entry may lack the topic id; then its topic is assumed to exist.
+        """
         rows = [parse_entry(entry) if entry else () for entry in entries]
         deleted_ids = self._find_unknown_topic_ids({row[TOPIC_ID_INDEX] for row in rows if len(row) > TOPIC_ID_INDEX})
         if deleted_ids:

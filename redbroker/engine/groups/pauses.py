@@ -37,7 +37,7 @@ class Pauses:
             self.check()
 
     def check(self) -> None:
-        """Record a pause if the last check was too long ago, and call `on_long_pause` if it was a long one."""
+        """Record a pause of the event loop if the last check was too long ago. Call `on_long_pause` for a long one."""
         now_s = self._loop.time()
         paused_s = now_s - self._last_check_s
         self._last_check_s = now_s
@@ -54,6 +54,7 @@ class Pauses:
         """
         self.check()
         since_s = self._last_check_s - silent_s
+        # Add up the pauses, as far as they fall into the silent time.
         blocked_s = sum(min(length_s, end_s - since_s) for end_s, length_s in self._recent_pauses if end_s > since_s)
         if 2 * blocked_s >= silent_s:
             return f"the event loop was blocked for {blocked_s:.1f} s. Fix: {fix}"

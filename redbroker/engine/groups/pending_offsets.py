@@ -40,7 +40,8 @@ class PendingOffsets:
         Raises the errors of `Offsets.commit` except REBALANCE_IN_PROGRESS. Also raises INVALID_TXN_STATE if the
         transaction has ended, and CONCURRENT_TRANSACTIONS if an older one has not ended in this group.
 
-        Pass `unchecked` if the number can be outdated. Then a group that does not know the producer rejects it.
+        Pass `unchecked` if `number` comes from a cache and can be outdated. The commit is then rejected unless the
+        group already knows this producer, because only then can the script check the number.
         """
         unchecked_mark = b"?" if unchecked else b""
         transaction = b"%016x %d%s %s" % (producer_id, number, unchecked_mark, transactional_id.encode())
@@ -55,9 +56,10 @@ class PendingOffsets:
     async def end(
         self, group: str, producer_id: int, transactional_id: str, number: int, *, commits: bool, token: str = ""
     ) -> None:
-        """Commit the pending offsets of a transaction if it `commits`, and else drop them. The call may be repeated.
+        """Commit the pending offsets of a transaction if `commits`, or else drop them. The call may be repeated.
 
-        With a `token`, do so only if the call of swap_transaction.lua with this token has stored the outcome.
+        Pass `token` if the outcome was sent to Redis but is not confirmed yet. It is the random id of that call of
+        swap_transaction.lua, and nothing is changed unless that call has succeeded.
         """
         keys = GroupKeys(self._prefix, group)
         outcome_keys = (TransactionKeys(self._prefix, transactional_id).transaction,) if token else ()

@@ -44,12 +44,13 @@ class ShareOffsets:
                     raise
 
     async def move(self, name: str, offsets: Mapping[tuple[Topic, int], int]) -> list[KafkaError | None]:
-        """Let a group continue at an offset of each partition; at -1, as a new group does. It is created if necessary.
+        """Set the offset at which a share group continues in each partition. Return an error or None for each.
 
-        Returns an error or None for each partition.
+        The group must have no members, and is created if it does not exist. The offset -1 removes its position, so that
+        it begins there as a new group would.
         """
         if await self._groups.get(name) is not None:
-            # Without a member, `handle` does not find a group that only has offsets.
+            # Check the type here, because `handle` does not see a classic group that only has offsets.
             await self._require_empty_group(name)
         topic_names = frozenset(topic.name for topic, _ in offsets)
         await self._groups.handle(name, ChangeOffsets(moved=topic_names))

@@ -70,7 +70,7 @@ def default_dlq_name(name: str) -> str:
 
 
 def queue_of(topic: str) -> str:
-    """Return the job queue that a topic can belong to: those of its priorities are `NAME.high` and `NAME.low`."""
+    """Return the name of the job queue that a topic would belong to: its name without a suffix `.high` or `.low`."""
     name, _, priority = topic.rpartition(".")
     return name if name and priority in ("high", "low") else topic
 
@@ -146,7 +146,10 @@ class Configs:
         return self._group_settings.get(group, self._settings)
 
     def read(self, broker: Mapping[str, bytes], groups: Mapping[str, bytes]) -> bool:
-        """Replace all configs by those of the hashes. Returns whether the settings for a group may have changed."""
+        """Replace all cached configs by the contents of their two Redis hashes.
+
+        The fields of `groups` are `<config>:<group>`. Return whether the settings for any group may have changed.
+        """
         settings_before = self._settings.model_copy(update={})
         self._apply_broker_configs(broker)
         stored_by_group: dict[str, dict[str, str]] = {}
@@ -163,7 +166,11 @@ class Configs:
         return True
 
     def _apply_broker_configs(self, stored: Mapping[str, bytes]) -> None:
-        """Use the stored broker configs, except invalid ones. The rules among them change the engine's settings."""
+        """Use the stored broker configs, and ignore invalid ones.
+
+        Some are rules of the cluster, which override a setting in every process. These are written into the settings of
+        the engine.
+        """
         configs = {name: value.decode() for name, value in stored.items()}
         # Configs that RedBroker does not know are for plugins of clients.
         plugin_configs = {name: value for name, value in configs.items() if name not in BROKER_CONFIGS}
@@ -193,7 +200,8 @@ class Configs:
         self._check_broker(after)
         if validate_only:
             return
-        # A lower min.insync.replicas also applies to its own change, because a replica may be missing.
+        # Operators lower min.insync.replicas when a replica is missing, so this write must not wait for that replica.
+        # Therefore use the new value for the write already, unless it is higher than the old one.
         copies_before = self._durability.copies_default
         self._durability.use_broker_configs(after)
         if self._durability.copies_default > copies_before:
@@ -242,13 +250,17 @@ class Configs:
         return self.own_settings.model_copy(update=rules)
 
     def _check_rules(self, changes: Mapping[str, str], broker: Mapping[str, str]) -> None:
-        """Raise INVALID_REQUEST if a new value is wrong, or if the change to `broker` causes a contradiction."""
+        """Raise INVALID_REQUEST if a value in `changes` is wrong, or causes a new contradiction between settings.
+
+        `broker` has all broker configs as they would be after the change. Contradictions that exist already are
+        tolerated.
+        """
         for name, value in changes.items():
             if reason := _find_value_problem(name, value):
                 raise KafkaError(ErrorCode.INVALID_REQUEST, f"{name} = {value!r:.100} is wrong: {reason}.")
         before = self._settings_with_rules(self.broker)
         after = self._settings_with_rules(broker)
-        if before == after:  # there can be many groups to check
+        if before == after:  # skip the search, which checks every group
             return
         old_problems = {*self._find_contradictions(before)}
         for problem in self._find_contradictions(after):
@@ -258,6 +270,7 @@ class Configs:
     def _find_contradictions(self, settings: Settings) -> Iterator[str]:
         """Yield a sentence for each way in which these rules contradict each other, or the configs of a group."""
         for lower, higher, gap in ORDERED_SETTINGS:
+            # The setting named `lower` must be at least `gap` below the one named `higher`.
             low = getattr(settings, lower)
             high = getattr(settings, higher)
             if low + gap > high:
@@ -276,9 +289,10 @@ class Configs:
 def _resolve_contradictions(settings: Settings, broker: Mapping[str, str]) -> dict[str, Any]:
     """Return the values of the settings, corrected where a rule of the cluster contradicts another setting.
 
-    The process that has set a rule did not know the settings of this one. A local setting that contradicts a rule gets
-    its default. If that does not help, as when two rules were changed at the same time, the setting that must be higher
-    wins, and the other one is lowered.
+    A rule is a broker config that overrides a setting in every process. The process that stored it did not know the
+    local settings of this one, so a pair in `ORDERED_SETTINGS` can be in the wrong order. Then the local setting of the
+    pair gets its default. If that does not help, as when two rules were changed at the same time, the setting that must
+    be higher wins, and the other one is lowered.
     """
     values = dict(vars(settings))
     for lower, higher, gap in ORDERED_SETTINGS:
@@ -287,6 +301,7 @@ def _resolve_contradictions(settings: Settings, broker: Mapping[str, str]) -> di
         if involves_rule and higher in RULES and values[lower] + gap > values[higher]:
             values |= {name: DEFAULTS[name] for name in local_names}
             if values[lower] + gap > values[higher]:
+                # The pairs with a gap are heartbeat intervals and session timeouts: allow three heartbeats.
                 values[lower] = values[higher] // 3 if gap else values[higher]
     return values
 

@@ -39,8 +39,9 @@ CREATOR: ContextVar[tuple[str, bool]] = ContextVar("redbroker_creator", default=
 def limit_for(limit: int, user_count: int, *, super_user: bool = False) -> int:
     """Return how many entries a list may have before a user who has created `user_count` of them is rejected.
 
-    Beyond the list's `limit`, there is a reserve of a tenth. A user may use it while it has fewer entries than are
-    left, so at most half of that. Super users have as much again.
+    When a list has reached its `limit`, there is a reserve of a tenth of that, plus 10. It is twice as large for super
+    users. Each entry that a user has created reduces the reserve for this user by one. So a user who has filled the
+    list gets none of it, and a new user can take at most half.
     """
     reserve = (limit // 10 + 10) * (2 if super_user else 1)
     return max(limit, limit + reserve - user_count)
@@ -61,13 +62,14 @@ class Creators:
         self._limit = limit
         self._counts: Counter[str] = Counter()
         self._counted_s = -math.inf
-        self._counting = asyncio.Lock()
+        self._counting_lock = asyncio.Lock()
 
     async def create(self, name: str, store: Callable[[int], Awaitable[T]]) -> T:
-        """Add an entry by calling `store` with the limit of the list, and return what it returns.
+        """Add an entry to the list by calling `store` with the maximum number of entries. Return what `store` returns.
 
-        If that is truthy, the client of the current request is recorded as the creator. If `store` raises
-        POLICY_VIOLATION, it is called again with the higher limit for this client.
+        If `store` raises POLICY_VIOLATION because the list is full, it is called again with a higher maximum, which
+        leaves a reserve for users who have created few entries. If its result is truthy, the client of the current
+        request is recorded as the creator of `name`.
         """
         creator, super_user = CREATOR.get()
         try:
@@ -88,7 +90,7 @@ class Creators:
         """Call `store` with the limit for this creator, who may use the reserve of a full list."""
         await self._refresh_counts()
         user_count = self._counts[creator]
-        self._counts[creator] += 1  # before the others that this client creates at the same time
+        self._counts[creator] += 1  # count it now, so that concurrent requests of this client see it
         try:
             return await store(limit_for(self._limit, user_count, super_user=super_user))
         except KafkaError as error:
@@ -102,14 +104,14 @@ class Creators:
 
     async def _refresh_counts(self) -> None:
         """Count the entries of each creator and warn that the list is full, unless that was done a moment ago."""
-        async with self._counting:
+        async with self._counting_lock:
             now_s = asyncio.get_running_loop().time()
             if now_s - self._counted_s < COUNT_S:
                 return
             creators = parse_hash(await self._storage.call(self._creators_key, "HGETALL", self._creators_key))
             stored_names = await self._storage.call(self._entries_key, "HKEYS", self._entries_key)
             entry_names = {name.decode() for name in stored_names}
-            deleted_names = list(creators.keys() - entry_names)  # by an older worker, which leaves their creators
+            deleted_names = list(creators.keys() - entry_names)  # older workers delete entries but not creators
             for chunk in split_into_chunks(deleted_names, DELETED_AT_ONCE):
                 self._send_without_waiting("HDEL", *chunk)
             self._counts = Counter(creator.decode() for name, creator in creators.items() if name in entry_names)
@@ -127,4 +129,5 @@ class Creators:
     def _send_without_waiting(self, command: str, *args: str) -> None:
         """Send a command for the hash of creators, and ignore its result. If it fails, an entry counts for no user."""
         sent = self._storage.call(self._creators_key, command, self._creators_key, *args)
+        # Retrieve the exception, so that asyncio does not log it.
         sent.add_done_callback(lambda done: done.cancelled() or done.exception())

@@ -35,7 +35,7 @@ class Deletions:
         self._unfinished: dict[UUID, tuple[Topic, float]] = {}  # by topic id: the topic, and when it was first seen
 
     async def drop(self, topic: Topic) -> None:
-        """Drop all logs of a deleted topic, then remove its note."""
+        """Drop all logs of a deleted topic, then remove it from the hash of unfinished deletions."""
         await self._drop_partitions(topic)
         await self._storage.call(self._key, "HDEL", self._key, topic.hex)
 

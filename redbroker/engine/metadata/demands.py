@@ -28,9 +28,9 @@ WORKERS_FEW = 16
 async def exchange_demands(
     storage: Storage, keys: MetaKeys, node_id: int, own_demands: Mapping[str, float], interval_s: float
 ) -> dict[str, list[float]]:
-    """Store the demands of this worker, and return those of the others, by quota. They may be infinite.
+    """Store how much of each quota this worker needs, and return the demands of the other workers, by quota.
 
-    `interval_s` is the time between two calls.
+    The demand of a worker is infinite while its clients are throttled. `interval_s` is the time between two calls.
     """
     half_interval_ms = math.ceil(1000 * interval_s / 2)
     args = (node_id, EXPIRATION_MS, orjson.dumps(own_demands), WORKERS_FEW, half_interval_ms)
@@ -51,7 +51,8 @@ async def exchange_demands(
 def _estimate_other_demands(total: bytes, own_demand: float | None) -> list[float]:
     """Estimate the demand of each other worker from the total of a quota, which includes `own_demand`.
 
-    A worker whose clients wait has an infinite demand. All others are assumed to need the same.
+    `total` has three numbers: how many workers have an infinite demand because their clients are throttled, how many
+    have a finite one, and the sum of the finite ones. Each of the latter is assumed to need the average.
     """
     infinite_count, finite_count, finite_sum = map(float, total.split())
     if own_demand == math.inf:

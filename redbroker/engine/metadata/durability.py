@@ -68,7 +68,7 @@ class Durability:
         """If set, `write` calls it with a warning instead of raising REQUEST_TIMED_OUT."""
 
     def set_replicas(self, masters: Iterable[tuple[Sequence[tuple[int, int]], int]]) -> None:
-        """Set the number of replicas of each master, which is given by its ranges of slots."""
+        """Set the number of replicas of each master. Each item has its slot ranges (first, last), and that number."""
         replica_counts = []
         for slot_ranges, replica_count in masters:
             replica_counts.append(replica_count)
@@ -78,7 +78,10 @@ class Durability:
         self.replicas_max = max(replica_counts)
 
     def use_in_sync_copies(self, copies_min: int) -> None:
-        """Switch to the rules for voters, who keep at least `copies_min` copies in sync. acks=all waits for all."""
+        """Let acks=all wait only for the copies that are in sync, of which there are at least `copies_min`.
+
+        Call it if the cluster has voters, which track the replicas that are in sync.
+        """
         self._in_sync_min = copies_min
 
     def use_broker_configs(self, configs: Mapping[str, str]) -> None:
@@ -93,7 +96,8 @@ class Durability:
     def required_copies(self, topic: Topic | None, slot: int) -> int:
         """Return how many copies, including the master, acks=all waits for. `topic` is None for metadata.
 
-        With voters, acks=all waits for all copies in sync, and this is their smallest number.
+        By default that is all copies, unless `min.insync.replicas` is set. If voters track which replicas are in sync,
+        acks=all waits for all of those, and the result is the fewest that must be in sync.
         """
         configured = self._min_insync
         if topic is not None and topic.min_insync_replicas:
@@ -139,9 +143,10 @@ class Durability:
     ) -> Any:
         """Run a script that changes metadata, and wait until as many copies have it as acks=all requires.
 
-        Raises REQUEST_TIMED_OUT if the script ran, but too few copies confirmed it in time. If the change is not
-        `repeatable`, for example because the topic exists then, this is only logged as a warning. If `on_unconfirmed`
-        is set, it is called instead of both, unless the copies are `required`.
+        If the script ran, but too few copies confirmed it in time, this normally raises REQUEST_TIMED_OUT. There are
+        two exceptions. If the callback `on_unconfirmed` is set, it gets a warning instead, unless the caller passes
+        `required`. Otherwise, with `repeatable=False`, a warning is logged: that is for changes whose retry would fail,
+        such as creating a topic.
         """
         slot = key_slot(keys[0])
         replicas = self.required_copies(topic=None, slot=slot) - 1
@@ -150,20 +155,21 @@ class Durability:
         )
         if acked < replicas:
             confirmers = "not all copies in sync" if self._in_sync_min else f"only {acked} of {replicas} replicas"
-            sentence = f"The change is stored, but {confirmers} confirmed it in time."
+            problem = f"The change is stored, but {confirmers} confirmed it in time."
             if self.on_unconfirmed is not None and not required:
-                self.on_unconfirmed(sentence)
+                self.on_unconfirmed(problem)
             elif repeatable:
                 advice = self.format_copies_advice(slot=slot) or "."
-                raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, sentence.removesuffix(".") + advice)
+                raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, problem.removesuffix(".") + advice)
             else:
-                log.warning("%s: %s A failover may lose it. fix: start the missing replicas.", operation, sentence)
+                log.warning("%s: %s A failover may lose it. fix: start the missing replicas.", operation, problem)
         return reply
 
     def check(self, configs: Mapping[str, str], before: Mapping[str, str]) -> None:
         """Reject a new `min.insync.replicas` that exceeds the number of copies, because acks=all would always fail.
 
-        With voters, such a number means all copies, as in Kafka.
+        If voters track which replicas are in sync, any number is allowed: one that is too high means all copies, as in
+        Kafka.
         """
         if self._in_sync_min:
             return

@@ -27,36 +27,39 @@ NO_POSITION = b""
 
 
 class Follower:
-    """The position of a copy in its journal. The script `reader` reads the journal, with these keys."""
+    """Keeps a local copy of data in Redis up to date, by reading a journal of their changes from its last position.
+
+    `reader` is the name of the script that reads the journal, and `keys` are the keys of that script.
+    """
 
     def __init__(self, storage: Storage, reader: str, keys: tuple[bytes, ...]) -> None:
         self._storage = storage
         self._script_name = reader
         self._script_keys = keys
         self._position: bytes | int = NO_POSITION
-        self._reading = anyio.Lock()
-        self._calls = 0  # of `_catch_up`
-        self._served_calls = 0  # the calls that began before the latest read, and need no other
+        self._read_lock = anyio.Lock()
+        self._call_count = 0  # how often `_catch_up` was called
+        self._last_served_call = 0  # calls up to this number began before the latest read, and use its result
         self._read_error: KafkaError | None = None
 
     async def _catch_up(self, read: Callable[[], Awaitable[None]], *, shared: bool = True) -> None:
         """Bring the copy up to date by calling `read`, which uses `_read_journal` and `_moving_to`.
 
-        Only one read runs at a time, and its KafkaError is raised. Calls that arrive during a read share the next one.
-        Otherwise each would wait for its own timeout if Redis hangs. Without `shared`, this call always has its own
-        read.
+        Only one read runs at a time. All calls that arrive during a read share the next one, and raise its KafkaError
+        if it fails. Otherwise they would wait for their timeouts one after the other if Redis hangs. With
+        `shared=False`, this call always runs its own `read`.
         """
-        self._calls += 1
-        call_number = self._calls
-        async with self._reading:
-            if call_number > self._served_calls or not shared:
-                calls_before_read = self._calls
+        self._call_count += 1
+        call_number = self._call_count
+        async with self._read_lock:
+            if call_number > self._last_served_call or not shared:
+                calls_before_read = self._call_count
                 error = None
                 try:
                     await read()
                 except KafkaError as failure:
                     error = failure
-                self._served_calls = calls_before_read
+                self._last_served_call = calls_before_read
                 self._read_error = error
             if self._read_error is not None:
                 raise self._read_error
@@ -94,7 +97,11 @@ class NotifiedFollower(Follower, ABC):
         self._changed.set()
 
     def maybe_lost(self) -> None:
-        """Read soon if polls are rarer than normal, because Redis may have been emptied. That has no notification."""
+        """Read soon, because Redis may have been emptied, which sends no notification.
+
+        This is only needed if a large cluster has stretched the interval between polls. Otherwise the next poll comes
+        soon enough.
+        """
         if self._current_multiplier > 1:
             self.changed()
 

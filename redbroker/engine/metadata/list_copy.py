@@ -38,7 +38,11 @@ def whole_list_s(size: int, readers: int) -> float:
 
 
 class ListCopy(Follower):
-    """A copy of the hash `listed`. `changed` is the key of its latest changes, `workers` that of the workers."""
+    """A local copy of the Redis hash `listed`.
+
+    `changed` is the key of the journal of its latest changes. `workers` is the key of the hash of workers: the more
+    workers there are, the less often each reads the whole list.
+    """
 
     def __init__(
         self, storage: Storage, listed: bytes, changed: bytes, workers: bytes, clock: Callable[[], float] = monotonic
@@ -61,7 +65,7 @@ class ListCopy(Follower):
 
     async def remove(self, name: str) -> None:
         """Remove an entry from Redis."""
-        await self.store(name, value=b"")
+        await self.store(name, value=b"")  # the script deletes an entry whose value is empty
 
     async def _read(self) -> None:
         """Apply the latest changes to the copy. Read the whole list if that is due, or if changes may be missing."""
@@ -74,7 +78,7 @@ class ListCopy(Follower):
         if is_full_read_due or journal_has_gap or len(entries) != size:
             entries = await self._read_all()
         with self._moving_to(position):
-            # Callers compare the object to notice changes.
+            # Keep the old dict if the content is equal, because callers notice changes by comparing with `is`.
             if entries is not self._entries and entries != self._entries:
                 self._entries = entries
 

@@ -30,7 +30,7 @@ class MirrorSigns:
         self._process_id = uuid4().hex.encode()
 
     async def claim(self, topics: Iterable[str]) -> None:
-        """Show that this process copies these topics from now on."""
+        """Store a sign of life for these topics, the time and the id of this process, to show that it mirrors them."""
         sign = b"%d %s" % (time.time_ns(), self._process_id)
         names_and_signs: list[str | bytes] = []
         for name in topics:
@@ -39,9 +39,9 @@ class MirrorSigns:
             await self._storage.call(self._key, "HSET", self._key, *names_and_signs)
 
     async def renew(self, topics: Sequence[str]) -> set[str]:
-        """Show that this process still copies these topics. Returns those that another process has claimed.
+        """Store a new sign of life for these topics, to show that this process still mirrors them.
 
-        Call it every few seconds.
+        Topics that another process has claimed meanwhile are skipped, and returned. Call it every few seconds.
         """
         signs = await self.read(topics)
         lost_topics = {name for name, sign in signs.items() if sign and not sign.endswith(self._process_id)}
@@ -49,7 +49,7 @@ class MirrorSigns:
         return lost_topics
 
     async def read(self, topics: Sequence[str]) -> dict[str, bytes | None]:
-        """Return the sign of life of each topic's mirror, or None if its process has ended.
+        """Return the last sign of life of each topic's mirror, `<time in ns> <process id>`, or None if there is none.
 
         As long as a sign keeps changing, a process copies the topic.
         """
@@ -63,7 +63,10 @@ class MirrorSigns:
             await self._storage.call(self._key, "HDEL", self._key, *own_topics)
 
     async def find_alive(self, topics: Sequence[str]) -> set[str]:
-        """Return the topics whose mirror has written a sign within `ALIVE_S`. This relies on the clocks."""
+        """Return the topics whose mirror has stored a sign of life, `<time in ns> <process id>`, within `ALIVE_S`.
+
+        This compares the clocks of different machines.
+        """
         oldest_ns = time.time_ns() - ALIVE_S * 1_000_000_000
         signs = await self.read(topics)
         return {name for name, sign in signs.items() if sign and int(sign.split()[0]) > oldest_ns}

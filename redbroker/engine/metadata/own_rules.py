@@ -56,9 +56,10 @@ class OwnRules:
         self._lifetime = lifetime
 
     def publish(self, process: str, instance: str = "", excluded: Collection[str] = ()) -> None:
-        """Publish the rules whose settings differ from their defaults, until the engine closes.
+        """Publish in Redis which settings of this process should be set for the whole cluster instead.
 
-        The rules in `excluded` are left out. An entry replaces an earlier one with the same `process` and `instance`.
+        These are the settings in `RULES` that differ from their defaults, except those in `excluded`. The entry stays
+        until the engine closes, and replaces an earlier one with the same `process` and `instance`.
         """
         values = {name: getattr(self._configs.own_settings, name) for name in RULES if name not in excluded}
         own_rules = {name: format_config_value(value) for name, value in values.items() if value != DEFAULTS[name]}
@@ -73,7 +74,7 @@ class OwnRules:
         reply = await self._storage.call(self._key, "HGETALL", self._key)
         for stored in reply[1::2]:
             ends_ms, _, entry_json = stored.partition(b" ")
-            with contextlib.suppress(AttributeError, KeyError, TypeError, ValueError):  # of a later version
+            with contextlib.suppress(AttributeError, KeyError, TypeError, ValueError):  # skip unknown formats
                 if int(ends_ms) > int(now_s) * 1000:
                     entry = orjson.loads(entry_json)
                     entries |= {(config, str(value), str(entry["process"])) for config, value in entry["rules"].items()}
@@ -83,7 +84,10 @@ class OwnRules:
         return processes
 
     async def _renew(self, field: str, process: str, own_rules: Mapping[str, str]) -> None:
-        """Store this process's entry every `RENEW_S`, and log once where its settings belong. Never returns."""
+        """Store the entry with this process's own settings every `RENEW_S`, so that it does not expire. Never returns.
+
+        It also logs once for each setting that it belongs into the configs of the cluster.
+        """
         entry = orjson.dumps({"process": process, "rules": {RULES[name]: value for name, value in own_rules.items()}})
         while True:
             for name, value in own_rules.items():
@@ -104,7 +108,10 @@ class OwnRules:
 
 @lru_cache(1_000)
 def _log_once(setting: str, own_value: str, cluster_value: str | None) -> None:
-    """Log where a setting belongs. Clients can be opened again and again, so each line appears once in a process."""
+    """Log that a local setting should be set for the whole cluster, or that the cluster's value overrides it.
+
+    `lru_cache` makes each line appear only once in a process, even if it opens clients again and again.
+    """
     config = RULES[setting]
     if cluster_value is None:
         log.info(
@@ -112,5 +119,5 @@ def _log_once(setting: str, own_value: str, cluster_value: str | None) -> None:
         )
     else:
         level = logging.INFO if own_value == cluster_value else logging.WARNING
-        sentence = "%s=%s has no effect, because the cluster has %s=%s. Remove the setting."
-        log.log(level, sentence, setting, own_value, config, cluster_value)
+        message = "%s=%s has no effect, because the cluster has %s=%s. Remove the setting."
+        log.log(level, message, setting, own_value, config, cluster_value)

@@ -18,23 +18,23 @@ that may write to a topic could fence them there.
 class ProducerIds:
     """Each id has 40 bits of milliseconds and 22 random bits, and is above the last one of this process.
 
-    It is no counter in Redis. A failover could lose an increment, and two producers would get the same id. The records
-    of the second would then be dropped as duplicates.
+    A counter in Redis would not be safe: a failover could lose an increment, and two producers would get the same id.
+    The records of the second would then be dropped as duplicates.
     """
 
     def __init__(self) -> None:
         self._last_id = 0
 
     def new_transactional(self) -> int:
-        """Return a new id for a transactional id."""
+        """Return a new producer id in the range that is reserved for producers with a transactional id."""
         return TRANSACTIONAL_FROM + self.new()
 
     def take(self, topic: object, partition: int) -> int:
-        """Return a new id for a partition of the SDK's producer."""
+        """Return a new producer id, which the SDK's producer uses for one partition. The arguments are unused."""
         return self.new()
 
     async def renew(self, topic: object, partition: int) -> None:
-        """Do nothing: `take` needs no request."""
+        """Do nothing. The SDK's producer calls this to prepare ids for `take`, which needs no preparation here."""
 
     def new(self) -> int:
         """Return a new id for a producer without a transactional id."""

@@ -103,7 +103,8 @@ class Security(NotifiedFollower):
     async def take_changes(self) -> list[list[Any]]:
         """Take some of the changes by commands that are not in an audit log yet, so that this worker logs them.
 
-        Each is a list: author, table, field, value; or, if a command changed very much: author, number of other fields.
+        A change is a list `[author, table, field, value]`. If one command has changed more than `LOGGED_MAX` fields,
+        the rest is summarized as `[author, number of further fields]`.
         """
         entries = await self._unlogged.take()
         return [orjson.loads(entry) for entry in entries]
@@ -116,11 +117,11 @@ class Security(NotifiedFollower):
     async def _read(self) -> None:
         """Apply what has changed since the last read, or replace everything. After a change, call `on_change`."""
         position, *reply = await self._read_journal()
-        if not reply:
+        if not reply:  # nothing has changed
             return
         is_complete, *tables, secret = reply
         with self._moving_to(position):
-            if is_complete:
+            if is_complete:  # the reply has the whole tables, not only their changes
                 self.users, self.acls, self.quotas = map(parse_hash, tables)
                 self.changed_acls = None
             else:

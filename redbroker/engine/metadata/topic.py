@@ -106,7 +106,7 @@ class Topic:
         return f"{self.name} has partitions 0 to {self.partitions - 1}, not {partition}."
 
     def mirror_error(self) -> KafkaError:
-        """Return the error for producers while a mirror copies this topic from `mirror_source`. Clients try again."""
+        """Return the retriable error that producers get while a mirror copies this topic from `mirror_source`."""
         servers = self.mirror_source.partition(" ")[0]
         return KafkaError(
             ErrorCode.KAFKA_STORAGE_ERROR,
@@ -118,7 +118,8 @@ class Topic:
 def _local_retention(values: Mapping[str, str], name: str, copying: bool) -> int:
     """Return the retention limit `name` for the records in Redis.
 
-    It is that of the whole log if nothing is copied to the bucket, or if the local config is Kafka's -2.
+    That is the config `local.<name>`. The limit of the whole log, `name`, applies instead if no records are copied to
+    the bucket, or if the local config is -2, as in Kafka.
     """
     local = int(values[f"local.{name}"])
     return local if copying and local != -2 else int(values[name])
@@ -146,7 +147,10 @@ def check_name(name: str) -> None:
 
 
 def check_topic_argument(argument: str, name: object) -> None:
-    """Raise TypeError or INVALID_TOPIC_EXCEPTION if an argument of the SDK is not the name of a topic."""
+    """Raise TypeError or INVALID_TOPIC_EXCEPTION if an argument of the SDK is not the name of a topic.
+
+    `argument` is the name of the parameter, for the error message, and `name` is the value that the user has passed.
+    """
     if not isinstance(name, str):
         name_attribute = getattr(name, "name", None)
         if argument == "dlq" and isinstance(name, bool):
@@ -180,7 +184,7 @@ def pack_topic(topic_id: UUID, partitions: int, configs: Mapping[str, str], crea
 def repack_topic(stored: bytes, partitions: int, changed: Mapping[str, str | None]) -> bytes:
     """Return a stored topic with this number of partitions, and with the `changed` configs. None removes a config.
 
-    What a later version has added stays.
+    Fields and configs that this version of RedBroker does not know are kept, because a later one may have added them.
     """
     value = orjson.loads(stored)
     configs = {name: config for name, config in {**value["configs"], **changed}.items() if config is not None}

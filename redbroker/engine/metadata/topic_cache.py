@@ -60,9 +60,10 @@ class TopicCache:
     # --- private: used by Topics ---------------------------------------------------------------------------
 
     def _update(self, topics: Mapping[str, bytes | None], broker_configs: Mapping[str, str]) -> None:
-        """Replace these topics by their JSON; None removes one. The broker configs determine the defaults.
+        """Update the cache from `topics`, which has the stored JSON of each changed topic, or None if it was deleted.
 
-        If one cannot be read, it raises the error after it has replaced the others.
+        The broker configs determine the defaults of topic configs. If a topic cannot be decoded, its error is raised
+        after the others are updated.
         """
         if broker_configs != self._broker_configs:
             defaults = resolve_topic_defaults(broker_configs, self._static_configs)

@@ -114,9 +114,10 @@ class Topics(TopicCache, NotifiedFollower):
         return topic
 
     async def catch_up(self, names: Iterable[str]) -> None:
-        """Do nothing: notifications keep this cache up to date.
+        """Do nothing, because notifications keep this cache up to date.
 
-        A consumer calls it before it begins, because a client of the Kafka port must load these topics, or all, first.
+        Consumers call this before they begin. It is only needed if they connect through the Kafka port, whose
+        implementation must load the topics first.
         """
 
     @property
@@ -133,9 +134,7 @@ class Topics(TopicCache, NotifiedFollower):
         return True
 
     async def auto_create(self, name: str) -> Topic | None:
-        """Return the topic for a producer of the SDK, and create it if that is allowed. Otherwise None if it is
-        missing.
-        """
+        """Return a topic for a producer of the SDK. Create a missing one, or return None if that is forbidden."""
         if self.forbids_creation:
             return await self.find(name)
         return await self.ensure(name)
@@ -152,14 +151,14 @@ class Topics(TopicCache, NotifiedFollower):
 
     @property
     def lost(self) -> bool:
-        """Whether Redis is empty, although it had tiered topics. Groups and changes of topics wait."""
+        """Whether Redis is empty, although it had tiered topics. Until that is fixed, groups and topic changes fail."""
         return self._lost
 
     def check_lost(self, code: ErrorCode = ErrorCode.KAFKA_STORAGE_ERROR) -> None:
-        """Raise an error if Redis was emptied, and the records of tiered topics can be restored.
+        """Raise an error with `code` if Redis was emptied although it had tiered topics.
 
-        Until then, clients must neither create the topics again nor begin without their offsets. A process that starts
-        later does not know of the loss.
+        Their records can be restored from the bucket. Until then, clients must neither create the topics again nor
+        begin without their offsets. A process that starts after the loss does not know of it.
         """
         if self._lost:
             raise KafkaError(
@@ -170,9 +169,10 @@ class Topics(TopicCache, NotifiedFollower):
             )
 
     async def confirm(self) -> None:
-        """Ask Redis again if it was emptied. Call it if something is missing there that clients rely on.
+        """Check with Redis that it was not emptied, and raise COORDINATOR_NOT_AVAILABLE if it was.
 
-        Raises COORDINATOR_NOT_AVAILABLE as `check_lost`. Without tiered topics, there is nothing to wait for.
+        Call it before reporting to a client that a group or its offsets do not exist. It does nothing without tiered
+        topics, because then no data can be restored from the bucket.
         """
         if self._tiered:
             with contextlib.suppress(KafkaError):
@@ -224,8 +224,9 @@ class Topics(TopicCache, NotifiedFollower):
     async def _find_surviving_logs(self, name: str) -> tuple[UUID, int] | None:
         """Look for logs of a topic that Redis has lost from the list. Return its id and its number of partitions.
 
-        Return None if there are no logs, or if the topic is still listed or was deleted. If one master of a cluster
-        comes back empty, others still have records. A new id would delete them.
+        If one master of a cluster comes back empty, the list of topics can be lost while other masters still have
+        records. Creating the topic with a new id would delete those. Return None if there are no logs, or if the topic
+        is still listed or was deleted.
         """
 
         def load_topic_id(partition: int) -> Awaitable[bytes | None]:
@@ -262,10 +263,12 @@ class Topics(TopicCache, NotifiedFollower):
         *,
         creating: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
     ) -> Topic:
-        """Return the topic with this name, and create it if there is none. Several processes can do so at the same
-        time.
+        """Return the topic with this name, and create it if there is none.
 
-        If it is lost later, for example with the data of Redis, calls with only its name create it in the same way.
+        Several processes can do so at the same time. `partitions` and `configs` are remembered: if the topic is lost
+        later, for example with the data of Redis, a call with only its name creates it in the same way.
+
+        `creating` returns a context manager that is entered around each attempt to create the topic.
         """
         if partitions is not None or configs is not None:
             self._ensured[name] = partitions, configs
@@ -362,18 +365,20 @@ class Topics(TopicCache, NotifiedFollower):
     async def reload(self, *, check: bool = False) -> None:
         """Read the topics and configs that have changed.
 
-        Raises KAFKA_STORAGE_ERROR if Redis has lost the list of topics. If the version is unchanged, this is noticed
-        only with `check`. Raises UNSUPPORTED_VERSION, after it has read all others, if a topic has an unknown form. It
-        must not seem to be deleted: its committed offsets would be deleted, too.
+        Raises KAFKA_STORAGE_ERROR if Redis has lost the list of topics. If the stored version is unchanged, that is
+        noticed only with `check`.
+
+        Raises UNSUPPORTED_VERSION if a topic has an unknown form, after it has read all others. Skipping such a topic
+        would make it look deleted, and then its committed offsets would be deleted, too.
         """
         await self._catch_up(partial(self._reload, check), shared=not check)
 
     async def _reload(self, check: bool) -> None:
         """Read the changes, and also the topics that this process has cached without a reload.
 
-        If that fails, those are read with the next reload.
+        A failover may have lost what this process has written or looked up, and the journal would not show that. So
+        these topics are read by name. If the read fails, they are remembered for the next reload.
         """
-        # A failover may have lost what this process has written or found. Then the journal does not name it.
         local_changes = self._local_changes
         self._local_changes = {}
         try:
@@ -390,7 +395,9 @@ class Topics(TopicCache, NotifiedFollower):
         was_emptied = had_topics and (version == 0 or await self._has_journal_restarted(reply))
         if was_emptied and not self._lost:
             self.losses += 1
-        self._lost = version == 0 and bool(self._tiered)  # also if the position is known: the data can be back
+        # Version 0 means that Redis is empty. Update this before the early return, because the data may be back
+        # unchanged.
+        self._lost = version == 0 and bool(self._tiered)
         if not reply:  # nothing has changed
             return
         if self._lost:
@@ -408,7 +415,10 @@ class Topics(TopicCache, NotifiedFollower):
         self._read_version = version
 
     async def _record_loss(self) -> None:
-        """Note in Redis that it has lost tiered topics, so that no new process begins there for a few reloads."""
+        """Note in Redis that it has lost tiered topics, so that new processes refuse to start on the empty data.
+
+        The note expires after `LOST_REFRESHES` reload intervals, unless a process that knows of the loss renews it.
+        """
         keys = self._keys
         call = partial(self._storage.call, keys.lost)
         duration_ms = LOST_REFRESHES * self._settings.metadata_refresh_ms
@@ -420,7 +430,7 @@ class Topics(TopicCache, NotifiedFollower):
         """Update the cached topics, configs and unfinished deletions from a reply of load_topics.lua at `version`."""
         is_complete, changes, *hashes = reply
         topics = parse_changes(changes)
-        deleted, *configs = map(parse_hash, hashes)
+        deleted, *configs = map(parse_hash, hashes)  # `configs` is empty, or has the broker and the group configs
         if is_complete:  # the reply has all topics, so the others were removed
             removed_names = self._topics.keys() - topics.keys()
             topics = dict.fromkeys(removed_names) | topics
@@ -435,7 +445,8 @@ class Topics(TopicCache, NotifiedFollower):
     async def _has_journal_restarted(self, reply: list[Any]) -> bool:
         """Return whether Redis was emptied since the last read, and a topic was created after that.
 
-        Then the journal begins with the very first change, and that is newer than the last read.
+        `reply` is that of load_topics.lua, and has all topics in this case. The oldest entry of the journal then has no
+        predecessor (version 0), but is newer than the last read.
         """
         is_complete = reply and reply[0]
         if not is_complete:
@@ -465,8 +476,9 @@ class Topics(TopicCache, NotifiedFollower):
     # --- private -------------------------------------------------------------------------------------------
 
     async def _store_configs(self, key: bytes, values: Mapping[str, str | None], *, audit: bool) -> None:
-        """Change fields of a hash of configs, and reload. None removes one. With `audit`, the audit log gets the
-        change.
+        """Change fields of a hash of configs, and reload.
+
+        A value of None removes its field. With `audit`, the audit log gets the change.
         """
         if not values:
             return
@@ -531,8 +543,8 @@ class Topics(TopicCache, NotifiedFollower):
     async def _write(self, operation: str, keys: tuple[bytes, ...], args: tuple[Any, ...], note: Note) -> Any:
         """Run a script that changes metadata, with the `note` for the audit log, and wait for the copies."""
         note_keys, note_args = note
-        # Too few copies are only a warning. Kafka's clients do not repeat a change that timed out. If the user does, it
-        # fails: the topic exists.
+        # If too few copies confirm the change, log a warning instead of raising a timeout. Kafka's clients do not retry
+        # such a request, and a retry by the user would fail, for example because the topic exists by then.
         return await self._durability.write(
             self._storage, operation, (*keys, *note_keys), (*args, *note_args), repeatable=False
         )

@@ -75,13 +75,13 @@ class Workers:
     ) -> None:
         """`on_gone` is called in a worker when another one has left, or may have left just before this one joined.
 
-        Not in apps: their producers send nothing through workers.
+        It is never called in apps, because their producers send nothing through workers.
         """
         self._storage = storage
         self._keys = keys
         self._settings = settings
         self._on_gone = on_gone
-        self._instance = secrets.token_hex(8)
+        self._instance_id = secrets.token_hex(8)
         self.tiered = 0
         """A checksum of the URL of the bucket for tiered topics, which this worker registers; 0 without a bucket."""
         self.certificate_ends_s: Callable[[], float] = lambda: 0
@@ -103,7 +103,7 @@ class Workers:
         self._gone_since_s: dict[Worker, float] = {}  # when each worker has left
         self._version = b""
         self._changed = anyio.Event()
-        self._refreshing = anyio.Lock()
+        self._refresh_lock = anyio.Lock()
 
     @property
     def node_id(self) -> int:
@@ -186,7 +186,10 @@ class Workers:
         return bool(self.live()) and self.controller().node_id == self.node_id
 
     def is_oldest(self, listener: str) -> bool:
-        """Return whether no live worker with this listener has joined before this one."""
+        """Return whether no live worker with this listener has joined before this one.
+
+        A worker that joins later has a higher rank. Between equal ranks, the lower node id counts as older.
+        """
         return all((self._rank, self.node_id) <= (_rank(worker), worker.node_id) for worker in self.live(listener))
 
     def levels(self) -> Levels:
@@ -247,7 +250,10 @@ class Workers:
         return self._version == b"silent"
 
     async def are_heartbeats_hindered(self) -> bool:
-        """Return whether Redis cannot store heartbeats, or could not within `worker_timeout_ms`, as seen from here."""
+        """Return whether this process has seen Redis reject writes or fail within the last `worker_timeout_ms`.
+
+        Then a worker without a recent heartbeat may still be alive.
+        """
         if await self._storage.rejections():
             self._note_hindrance()
         return anyio.current_time() < self._hindered_until_s
@@ -255,13 +261,14 @@ class Workers:
     async def find_missing(self) -> dict[str, int]:
         """Return the workers that were killed or cannot reach Redis: the time of their last heartbeat, by address.
 
-        A worker that is stopped is not missing. Neither is one that was replaced or forgotten.
+        A worker that was stopped normally is not missing. Neither is one that was replaced, or removed with `forget`.
         """
         keys = self._keys
         live_addresses = {f"{worker.host}:{worker.port}" for worker in self.live()}
         stored = parse_hash(await self._storage.call(keys.missing, "HGETALL", keys.missing))
         last_seen_ms = {address: int(seen_ms) for address, seen_ms in stored.items()}
-        if not live_addresses and not await self.are_heartbeats_hindered():  # no worker has removed the last ones
+        # Live workers move dead ones to the hash `missing`. If all have died, the last ones are still registered.
+        if not live_addresses and not await self.are_heartbeats_hindered():
             registered = await self._storage.call(keys.workers, "HGETALL", keys.workers)
             for worker in _unpack_readable(registered[1::2]):
                 if seen_ms := await self._storage.call(keys.beats, "ZSCORE", keys.beats, worker.node_id):
@@ -290,6 +297,7 @@ class Workers:
         `listeners` has the name and the advertised host and port of each listener, and `settings` the name and the hash
         of each setting that must be the same in all workers.
         """
+        # The rank orders the workers by when they joined. It is 0 until this one has got one.
         if listeners and not self._rank:
             self._rank = 1 + max(map(_rank, self.live()), default=0)
         listeners = tuple(listeners)
@@ -303,7 +311,7 @@ class Workers:
                 host,
                 port,
                 rack or "",
-                self._instance,
+                self._instance_id,
                 NODES_MAX,
                 orjson.dumps(listeners),
                 orjson.dumps(dict(settings)),
@@ -338,14 +346,15 @@ class Workers:
         await self._storage.run(
             script("deregister_worker"),
             (keys.workers, keys.beats, keys.versions, keys.changes, keys.missing, keys.absent),
-            (own_worker.node_id, self._instance, f"{own_worker.host}:{own_worker.port}"),
+            (own_worker.node_id, self._instance_id, f"{own_worker.host}:{own_worker.port}"),
         )
 
     async def raise_level(self, durability: Durability, level: int = LEVEL, version: str = VERSIONS[-1]) -> None:
-        """Raise the level of the stored data, unless it is as high already. `version`: the first one that has it.
+        """Raise the format level of the stored data, so that older versions of RedBroker refuse to open them.
 
-        Raises UNSUPPORTED_VERSION if a live worker could not open the data any more, and REQUEST_TIMED_OUT if a
-        failover could lose the new level.
+        Nothing changes if it is that high already. `version` is the first release that supports `level`. Raises
+        UNSUPPORTED_VERSION if a live worker is too old for it, and REQUEST_TIMED_OUT if a failover could lose the
+        change.
         """
         await self.refresh()
         if older_workers := [str(worker) for worker in self.live() if dict(worker.features).get(FEATURE, 0) < level]:
@@ -364,12 +373,12 @@ class Workers:
 
     async def refresh(self) -> None:
         """Read the live workers. If this process is one of them, send a heartbeat, or join again if it was removed."""
-        async with self._refreshing:
+        async with self._refresh_lock:
             own_worker = self._own_worker
             if own_worker is None:
                 await self._read()
                 return
-            if self._replaced:
+            if self._replaced:  # another worker has taken this address, so send no heartbeats until it is gone
                 await self._read()
                 removed = all(worker.node_id != own_worker.node_id for worker in self._live.workers)
                 reason = "The worker that had replaced node %d is gone. This one joins again."
@@ -382,6 +391,7 @@ class Workers:
             log.warning(reason, own_worker.node_id)
             self.on_removed()
             self._rank = 0
+        # Registering again also publishes changed features, such as the end of a new certificate.
         if removed or (own_worker.features != self._features() and not self._replaced):
             await self.register(
                 own_worker.host, own_worker.port, own_worker.rack, own_worker.listeners, own_worker.settings
@@ -416,7 +426,11 @@ class Workers:
         self._hindered_until_s = anyio.current_time() + self._settings.worker_timeout_ms / 1000
 
     def _features(self) -> Levels:
-        """Return what this worker publishes: the levels of its version, and those of its state that are not 0."""
+        """Return the features that this worker publishes, as sorted pairs of a name and a number.
+
+        Besides the feature levels of its version, they carry its state: its bucket, the end of its certificate, the
+        losses that it has seen, and its rank. A state whose value is 0 is left out.
+        """
         state = {
             TIER: self.tiered,
             CERTIFICATE: int(self.certificate_ends_s()),
@@ -434,7 +448,8 @@ class Workers:
         if own_worker is None or self._replaced or silent_s < self._settings.worker_timeout_ms / 1000:
             return
         others = [worker for worker in self._live.workers if worker.node_id != own_worker.node_id]
-        if others and len(others) < len(self._live.workers):
+        is_still_listed = len(others) < len(self._live.workers)
+        if others and is_still_listed:
             log.warning(
                 "Redis has not replied for worker_timeout_ms. Clients of node %d use the others.", own_worker.node_id
             )
@@ -451,7 +466,14 @@ class Workers:
         status, *worker_list = await self._storage.run(
             script("worker_heartbeat"),
             (keys.workers, keys.beats, keys.versions, keys.changes, keys.missing, keys.absent),
-            (own_worker.node_id, self._instance, self._settings.worker_timeout_ms, self._version, address, NODES_MAX),
+            (
+                own_worker.node_id,
+                self._instance_id,
+                self._settings.worker_timeout_ms,
+                self._version,
+                address,
+                NODES_MAX,
+            ),
         )
         self._heartbeat_s = anyio.current_time()
         if status == b"replaced" and self._own_worker is own_worker:
@@ -468,7 +490,7 @@ class Workers:
 
     def _forget_gone(self) -> None:
         """Stop reporting the workers that left more than `GONE_S` ago."""
-        # This worker stays, because clients may reach no other one.
+        # Keep reporting this worker itself, even if it is cut off from Redis: clients may be unable to reach another.
         now = anyio.current_time()
         self._gone_since_s = {
             worker: since
@@ -508,7 +530,7 @@ class Workers:
             self._set_live(live_by_id.values())
 
     def _set_live(self, workers: Iterable[Worker]) -> None:
-        """Replace the live workers, and remember which have left. In a worker, call `gone` if one may have left."""
+        """Replace the live workers, and remember which have left. In a worker, call `on_gone` if one may have left."""
         before = self._live
         self._live = Rendezvous(workers)
         self._led_cache = {}

@@ -48,19 +48,25 @@ class Activity:
         self._prefix = prefix
 
     async def store(self, queue: str, part: Part, reports: Mapping[str, bytes]) -> None:
-        """Store reports by name, and delete those that are empty. While Redis is too full, only deletions succeed."""
+        """Store reports by name, and delete those whose value is empty.
+
+        While Redis is too full, this raises a KafkaError, unless it only deletes reports.
+        """
         keys = GroupKeys(self._prefix, queue)
         if any(reports.values()):
             rejection = self._pressure.get_rejection(keys.head)
             if rejection:
                 raise rejection
-        args: list[int | str | bytes] = [*LIMITS[part]]
+        args: list[int | str | bytes] = [*LIMITS[part]]  # for how many ms, and how many reports are kept
         for name, report in reports.items():
             args += (name, report)
         await self._storage.run(script("store_activity"), (keys.head, *keys.activity(part)), args)
 
     async def read(self, queue: str, part: Part, names: Sequence[str] | None = None) -> dict[str, Report]:
-        """Return the reports with these names, or all. Beyond `READ_BYTES_MAX`, the last or oldest ones are missing."""
+        """Return the reports with these names, or all reports with the newest first.
+
+        Reading stops with a warning after about `READ_BYTES_MAX` bytes, and the remaining reports are left out.
+        """
         reports_key, times_key = GroupKeys(self._prefix, queue).activity(part)
         if names is None:
             oldest_first = await self._storage.call(reports_key, "ZRANGE", times_key, 0, -1)

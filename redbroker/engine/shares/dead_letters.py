@@ -57,7 +57,7 @@ class DeadLetters:
         self._tasks.start(self._copy(share, ranges))
 
     async def close(self) -> None:
-        """Stop copying. Other processes continue."""
+        """Stop copying. Another process copies the remaining records when their locks end."""
         await self._tasks.stop()
 
     async def _copy(self, share: SharePartition, ranges: Sequence[AcquiredRange]) -> None:
@@ -89,7 +89,7 @@ class DeadLetters:
         """
         name = settings.group_share_dlq_topic
         prefix = settings.group_share_dlq_prefix
-        if name == default_dlq_name(group):  # that of a job queue needs neither the prefix nor the config
+        if name == default_dlq_name(group):  # a job queue's own topic needs neither the prefix nor `ENABLE_CONFIG`
             queue_topic = await self._topics.find(name)
             if queue_topic:
                 return queue_topic
@@ -107,7 +107,11 @@ class DeadLetters:
     async def _copy_range(
         self, share: SharePartition, dead_range: AcquiredRange, target: Topic, *, with_records: bool
     ) -> None:
-        """Append the dead letters of one range, in batches that `target` accepts. `with_records` copies the content."""
+        """Append a dead letter for each offset of a range to `target`, in batches that are small enough for it.
+
+        With `with_records`, they contain the key, value and headers of the original records. Otherwise they only say
+        where those are.
+        """
         offset = dead_range.first_offset
         while offset <= dead_range.last_offset:
             records: dict[int, Record] = {}
@@ -123,7 +127,10 @@ class DeadLetters:
             offset += len(batch)
 
     async def _read_records(self, share: SharePartition, first: int, last: int) -> tuple[dict[int, Record], int]:
-        """Read records from offset `first` on, with one read. Return them by offset, and the last offset covered."""
+        """Read records from offset `first` on, with one read. Return them by offset, and the last offset covered.
+
+        That offset is at most `last`. If the records no longer exist, the result has none, and covers all up to `last`.
+        """
         topic, partition = share.topic_partition
         [result] = await self._log.read([Read(topic, partition, first, READ_BYTES)], max_bytes=READ_BYTES)
         if isinstance(result, KafkaError):
@@ -134,6 +141,7 @@ class DeadLetters:
             return {}, last
         records = {}
         for stored in result.batches:
+            # The header of a stored batch can have another base offset than the batch has in the log.
             offset_shift = stored.base_offset - read_header(stored.batch).base_offset
             for record in iter_records(stored.batch):
                 records[record.offset + offset_shift] = record

@@ -60,7 +60,10 @@ class Schedule(NamedTuple):
 
 
 class DueSchedules(NamedTuple):
-    """Some schedules that are due, by name. Without one, the next one is due after `wait_ms`, or there is none."""
+    """Some schedules that are due at `now_ms`, by name.
+
+    If none is due, `wait_ms` is the time until the next one is, or None if the topic has no schedules.
+    """
 
     now_ms: int
     wait_ms: int | None
@@ -77,7 +80,7 @@ class DelayedRecord(NamedTuple):
 
     @property
     def unique(self) -> str:
-        """The unique key that its sender has chosen."""
+        """The unique key that the sender has chosen. It is empty if `key` was only generated from the id."""
         return self.key.removeprefix(make_lookup_key(self.id))
 
 
@@ -90,7 +93,7 @@ class CancelledRecord(NamedTuple):
 
 
 class RecordLocation(NamedTuple):
-    """Where `find` looks for a record: at an offset, or with the same `id` and `unique` as `add`."""
+    """Identifies a record for `Delayed.find`: by its `offset`, or if that is -1, by its `id` and `unique` key."""
 
     topic: Topic
     partition: int
@@ -142,13 +145,14 @@ class Delayed:
     ) -> str:
         """Store a record that is appended to a partition at `due_ms`, and return its `id`.
 
-        If `due_ms` is 0, it is due `delay_ms` from now, by the clock of Redis. Repeat a failed call with the same `id`.
-        That works until two minutes after the record was appended.
+        If `due_ms` is 0, the record is due `delay_ms` from now, by the clock of Redis. To repeat a failed call, pass
+        the same `id`: Redis recognizes it until two minutes after the record was appended.
 
-        If a record with the same `unique` key waits, or is not finished by the group, nothing is stored, and the id of
-        that record is returned. The exception is the record whose id is `ended`: its key counts as free.
+        `unique` prevents duplicates. If a record with the same key waits, or is not finished by the group, nothing is
+        stored, and the id of that record is returned. If the caller knows that this record has ended, it passes its id
+        as `ended`, and the key counts as free.
 
-        With `findable`, `find` knows the record even if it has no `unique` key.
+        With `findable`, `find` can look the record up by its id even if it has no `unique` key.
         """
         if len(unique.encode()) > UNIQUE_KEY_BYTES_MAX:
             raise KafkaError(ErrorCode.INVALID_REQUEST, f"A unique key has more than {UNIQUE_KEY_BYTES_MAX} bytes.")
@@ -165,10 +169,10 @@ class Delayed:
     async def cancel(
         self, topic: Topic, partition: int, group: str, unique: str, *, id: str, only: str = ""
     ) -> CancelledRecord | None:
-        """Cancel the record with a unique key. Return None if there is none, or if a member of the group handles it.
+        """Cancel the record with the key `unique`. Return None if there is none, or if a member is handling it.
 
-        If it was appended, it stays in the log, but `begin` returns False. With `only`, cancel it only if that is its
-        id.
+        If the record was appended already, it stays in the log, but members skip it: `begin` returns False for it. If
+        `only` is set, the record is cancelled only if its id is `only`.
 
         `id` identifies this cancellation, not the record. Use a new one each time, and the same one to repeat a failed
         call.
@@ -203,6 +207,7 @@ class Delayed:
         key = self._partition_keys(topic, partition).unique
         entry: bytes = await self._storage.call(key, "HGET", key, unique) or b""
         record_id = entry.decode().partition(" ")[0]
+        # The entry begins with the id of the record. A first word of another length is no id.
         return record_id if len(record_id) == ID_CHARACTERS else ""
 
     async def forget(self, topic: Topic, partition: int, id: str) -> None:
@@ -226,6 +231,7 @@ class Delayed:
     async def count(self, topic: Topic, partition: int) -> int:
         """Count the records of a partition that wait for their time."""
         key = self._partition_keys(topic, partition).delayed
+        # The scores up to `APPENDED` are due times. Higher ones belong to records that are in the log already.
         return int(await self._storage.call(key, "ZCOUNT", key, 0, APPENDED))
 
     async def list_waiting(
@@ -247,7 +253,7 @@ class Delayed:
         return [
             DelayedRecord(int(float(due_ms)), id, unique, batch)
             for due_ms, id, unique, batch in zip(due_times, ids, unique_keys, batches, strict=False)
-            if batch  # otherwise it is in the log
+            if batch  # a record without a batch has been appended to the log already
         ]
 
     async def list_waiting_after(
@@ -258,6 +264,7 @@ class Delayed:
             script("list_delayed"), (self._partition_keys(topic, partition).delayed,), (due_ms, id, count)
         )
         return [
+            # The reply alternates members and due times. A member is an id, followed by a unique key.
             (int(float(time_ms)), count_reply(member)[:ID_CHARACTERS].decode())
             for member, time_ms in zip(reply[::2], reply[1::2], strict=True)
         ]
@@ -269,13 +276,14 @@ class Delayed:
         key = self._partition_keys(topic, SCHEDULES_PARTITION).schedules
         schedules: dict[str, Schedule] = {}
         unread_names = count_reply(await self._storage.call(key, "HKEYS", key))
+        # A read can return fewer values than names, because its size is limited.
         while values := await self._read_fields(key, unread_names[:NEXT_MAX]):
             for name, value in zip(unread_names, values, strict=False):
                 if value:
                     schedules[name.decode()] = Schedule.unpack(value)._replace(batch=b"")
             del unread_names[: len(values)]
             if unread_names:
-                check_loads()
+                check_loads()  # raises if this request has loaded too much
         return schedules
 
     async def count_schedules(self, topic: Topic) -> int:
@@ -316,7 +324,10 @@ class Delayed:
         return seconds * 1000 + microseconds // 1000
 
     async def schedule(self, topic: Topic, name: str, schedule: Schedule, seen: Schedule | None = None) -> bool:
-        """Create a schedule, or replace the one that was `seen`. Return False if Redis has another one now."""
+        """Create a schedule, or replace it if Redis still has `seen`, the one that the caller has read.
+
+        Return False and change nothing if another process has created or changed it meanwhile.
+        """
         expected = b"" if seen is None else seen.pack()
         return await self._swap_schedule(topic, name, expected, schedule.pack())
 
@@ -327,12 +338,14 @@ class Delayed:
         return self._notifications.get_counter(channel)
 
     async def wait_for_schedules(self, topic: Topic, version: int, timeout_s: float) -> bool:
-        """Wait until another schedule has become the first one that is due, after `version`.
+        """Wait until a change has put another schedule first in line. `version` is from `schedules_version`.
 
-        Returns False at the timeout. It may return True too early.
+        Return False at the timeout. It can also return True without such a change.
         """
         return await self._notifications.wait(
-            {self._partition_keys(topic, SCHEDULES_PARTITION).schedules: version}, 1, timeout_s
+            {self._partition_keys(topic, SCHEDULES_PARTITION).schedules: version},
+            required_growth=1,
+            timeout_s=timeout_s,
         )
 
     async def unschedule(self, topic: Topic, name: str, *, id: str) -> bool:
@@ -340,7 +353,11 @@ class Delayed:
         return await self._swap_schedule(topic, name, expected=ANY, value=b"", id=id)
 
     async def fire(self, topic: Topic, name: str, seen: Schedule, next_ms: int, batch: bytes) -> bool:
-        """Make `batch` due now, and move the schedule to `next_ms`. Return False if it is no longer the one `seen`."""
+        """Run a schedule once: store `batch` as a record that is due now, and set the next time to `next_ms`.
+
+        Return False and change nothing if Redis no longer has `seen`, the schedule that the caller has read. So if
+        several processes try, only one succeeds.
+        """
         advanced = seen._replace(next_ms=next_ms)
         return await self._swap_schedule(topic, name, expected=seen.pack(), value=advanced.pack(), batch=batch)
 
@@ -349,7 +366,9 @@ class Delayed:
     ) -> bool:
         """Replace a stored schedule by `value` if it is still `expected`. Return whether that was done.
 
-        An empty `value` deletes it. A `batch` is stored as a record that is due now. `id` identifies a repeated call.
+        `expected` is empty if there must be no schedule yet, and `ANY` to skip the comparison. An empty `value` deletes
+        the schedule. If there is a `batch`, it is stored as a record that is due now. With the same `id`, Redis
+        recognizes a repeated call.
         """
         keys = self._partition_keys(topic, SCHEDULES_PARTITION)
         if value:

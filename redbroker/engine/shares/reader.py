@@ -77,8 +77,8 @@ KEPT_BYTES_MAX = 128 << 20
 class ShareRules(NamedTuple):
     """How a group reads.
 
-    `committed`: only transactions that have ended. `begin`: where a group begins that is new in a partition, with the
-    values of `share.auto.offset.reset`.
+    With `committed`, members get only records of committed transactions (read_committed). `begin` is the value of
+    `share.auto.offset.reset`: where the group begins in a partition that it has never read.
     """
 
     limits: ShareLimits
@@ -158,12 +158,14 @@ Outcomes = dict[Source, Delivery | KafkaError]
 
 
 class ShareReader:
-    """Reads partitions for one member. `rules` returns those of the group, which can change.
+    """Reads partitions for one member. `rules` returns the current rules of the group, which can change.
 
-    `on_dead` gets the ranges that must be copied to the dead-letter topic. `recent`: also read from the memory of this
-    worker. `keep`: keep records that the next `read` may need, which takes `max_bytes` for each partition. `now_s`:
-    the clock by which locks end; the default is that of the event loop. `exists` returns whether the group exists: if
-    not, it cannot begin in a partition. The default is that it does.
+    `on_dead` is called with the ranges that must be copied to the dead-letter topic. `exists` returns whether the group
+    exists, because only then may it begin in a new partition; by default it is assumed to exist.
+
+    With `recent`, records are also read from the memory of this worker. With `keep`, records that were read but not
+    locked are kept for the next `read`, which takes up to `max_bytes` for each partition. `now_s` is the clock by which
+    locks end; the default is that of the event loop.
     """
 
     def __init__(
@@ -210,10 +212,11 @@ class ShareReader:
     async def read(
         self, partitions: Sequence[tuple[Topic, int]], *, max_records: int, max_bytes: int, whole: bool = False
     ) -> list[Delivery | KafkaError]:
-        """Lock up to `max_records` records, and return them with their batches.
+        """Lock up to `max_records` records, and return a `Delivery` or an error for each partition.
 
-        New records have at most `max_bytes`, or one larger batch. The same holds for those that are due again.
-        Partitions that come first have an advantage. `whole`: do not divide a batch, even if it has more records.
+        `max_bytes` limits the new records, and separately those that are delivered again, but one larger batch is
+        always allowed. The partitions are tried in order until some have records, so the first ones have an advantage.
+        With `whole`, a batch is not divided, even if that exceeds `max_records`.
         """
         if self._shares.is_paused(self._group):
             return [Delivery()] * len(partitions)
@@ -249,24 +252,27 @@ class ShareReader:
                     committed=committed,
                 )
                 await self._run_for_all(chunk, results, acquire)
-                # Without a delivery, go on: the caller would `wait`, although other partitions may have records.
+                # Stop only after a delivery. Otherwise the caller would `wait`, although later partitions have records.
                 if any(isinstance(results.get(source), Delivery) for source in chunk):
                     break
         return [results.get(source, Delivery()) for source in sources]
 
     async def wait(self, partitions: Sequence[tuple[Topic, int]], timeout_s: float) -> bool:
-        """Wait until a `read` may return records; False at the timeout. Call it after a `read` without any."""
+        """Wait until `read` may return records, or return False at the timeout. Call it after a `read` without records.
+
+        The wait ends with a notification of new or released records, or when a lock ends or a delayed record is due.
+        """
         if self._shares.is_paused(self._group):
             await asyncio.sleep(min(timeout_s, PAUSED_CHECK_S))
-            return timeout_s > PAUSED_CHECK_S
+            return timeout_s > PAUSED_CHECK_S  # with time left, the caller reads again: the pause may be over
         sources = [self._get_source(topic, partition) for topic, partition in partitions]
         now_s = self._now_s()
         due_s = min((min(source.due_s, source.append_due_s) for source in sources), default=now_s + timeout_s)
         last_reads = [source.last_read for source in sources if source.last_read is not None]
         free_counters = {source.share.keys.free: source.seen_free_counter for source in sources}
         wait_s = max(0.0, min(timeout_s, due_s - now_s))
-        if not await self._log.wait(last_reads, 1, wait_s, free_counters):
-            return due_s <= now_s + timeout_s
+        if not await self._log.wait(last_reads, missing_bytes=1, timeout_s=wait_s, also=free_counters):
+            return due_s <= now_s + timeout_s  # whether the wait has ended because records are due
 
         if notified_sources := [source for source in sources if self._is_notified(source)]:
             # If other processes were faster lately, let them go first.
@@ -275,13 +281,17 @@ class ShareReader:
             if backoff_s:
                 await asyncio.sleep(random.uniform(0, backoff_s))
         else:
-            for source in sources:  # notifications may have been missed
+            # The wait has ended without a notification, so some may have been lost. Make all partitions due now.
+            for source in sources:
                 source.due_s = 0.0
                 source.append_due_s = 0.0
         return True
 
     async def refresh_backlog(self, partitions: Sequence[tuple[Topic, int]]) -> None:
-        """Update `unread` and `oldest_ms`, while the member acquires no records. A failure changes nothing."""
+        """Update what `unread` and `oldest_ms` report, without locking records.
+
+        Call it while the member does not `read`. A partition that cannot be loaded keeps its old values.
+        """
         sources = [self._get_source(topic, partition) for topic, partition in partitions]
         states = await asyncio.gather(*(source.share.describe() for source in sources), return_exceptions=True)
         for source, state in zip(sources, states, strict=True):
@@ -309,7 +319,7 @@ class ShareReader:
     def _get_source(self, topic: Topic, partition: int) -> Source:
         """Return what this process knows of a partition. Its readers for the same group share that object.
 
-        The first one creates it, and subscribes to the channel `free`.
+        The first reader creates it, and subscribes to the notifications that records can be acquired again.
         """
         source = self._sources.get((topic.hex, partition))
         if source is None:
@@ -352,9 +362,10 @@ class ShareReader:
             source.next_offset = acquired.next_offset
 
     async def _append_due(self, source: Source) -> None:
-        """Append records that have waited for their time. `acquire` says when the next one is due.
+        """Append the delayed records of a partition that are due now to its log.
 
-        If that fails, the others can still be acquired.
+        After a success, the partition is due at once, and the reply of its next `acquire` says when to append again. A
+        failure is only logged and retried later, so that members can still acquire the records in the log.
         """
         try:
             await self._log.append_due(*source.share.topic_partition)
@@ -381,8 +392,9 @@ class ShareReader:
         return bounds.high_watermark
 
     async def _read_new(self, sources: Sequence[Source], results: Outcomes, max_bytes: int, committed: bool) -> None:
-        """Read the records that no member has acquired into `new_span`, unless that has some. Put errors into
-        `results`.
+        """Read the records that no member has acquired into the `new_span` of each source, without locking them.
+
+        Sources that still have batches from an earlier read are skipped. Errors are put into `results`.
         """
         to_read = [source for source in sources if not source.new_span.batches]
         reads = [self._build_read(source, source.next_offset, max_bytes, committed) for source in to_read]
@@ -399,7 +411,11 @@ class ShareReader:
                 results[source] = result
 
     def _track_kept_bytes(self, source: Source, nbytes: int) -> None:
-        """Count a read of `nbytes` that is kept, and drop the oldest ones of this process beyond `KEPT_BYTES_MAX`."""
+        """Account for the `nbytes` that were just read ahead for a partition, and limit the total of this process.
+
+        While that would exceed `KEPT_BYTES_MAX`, the partition that was read longest ago drops its batches, and reads
+        them again when they are needed. Small reads are not counted.
+        """
         kept_bytes = self._shares.kept_bytes
         kept_bytes.pop(source, None)
         if self._keep and nbytes > SMALL_BYTES:
@@ -433,21 +449,26 @@ class ShareReader:
     def _count_notified_bytes(self, source: Source) -> int:
         """Return how many bytes were appended since the last read, according to notifications.
 
-        It is 0 while some records before them are not acquired, or if no notification has come since the last
-        `acquire`.
+        Return 0 if the last read has seen records that are still not acquired, because those come first. Also return 0
+        if no notification has come since the last `acquire`.
         """
         if source.last_read is None:
             return 0
         _, result = source.last_read
         if result.high_watermark > source.next_offset:
             return 0
+        # The counter of the channel `tail` and `result.written` both count all bytes ever appended to the partition.
         counter = self._shares.notifications.get_counter(source.share.partition.keys.tail)
         if counter == source.seen_tail_counter:
             return 0
         return max(0, counter - result.written)
 
     def _has_few_new_records(self, source: Source, max_bytes: int = SMALL_BYTES) -> bool:
-        """Return whether notifications show new records that fit into one small read: they can be locked meanwhile."""
+        """Return whether notifications show new records, and these fit into one small read.
+
+        Such records can be read and locked in the same round trip, without the risk of locking more than the read
+        returns.
+        """
         return (
             0 < self._count_notified_bytes(source) <= min(max_bytes, SMALL_BYTES)
             and self._count_notified_records(source) > 0
@@ -476,9 +497,9 @@ class ShareReader:
         acquire = partial(
             source.share.acquire, self._member, limits, max_records=max_records, whole=whole, new_first=self.new_first
         )
-        in_one_trip = self._has_few_new_records(source, max_bytes) and not (
-            whole and self._count_notified_records(source) > max_records
-        )
+        in_one_trip = self._has_few_new_records(source, max_bytes)
+        if in_one_trip and whole and self._count_notified_records(source) > max_records:
+            in_one_trip = False  # to stop at the end of a batch, the batches must be read first
         needs_read = (source.new_count or self._count_notified_bytes(source)) and not source.new_span.batches
         source.seen_tail_counter = self._shares.notifications.get_counter(source.share.partition.keys.tail)
         if needs_read and not in_one_trip:  # another member has used the records that were read, or more have arrived
@@ -487,10 +508,12 @@ class ShareReader:
                 return read_errors[source]
 
         span = source.new_span
+        # If records are expected but none is acquired, other processes were faster. That counts as a miss below.
         expects_records = in_one_trip or source.new_count > 0 or source.has_freed_records
         source.seen_free_counter = source.share.free_counter
         source.requested_count += max_records
-        sent_s = self._now_s()  # the reply's times count from here: a test's clock can jump before it arrives
+        # Delays in the reply count from the request, because the clock of a test can jump before the reply arrives.
+        sent_s = self._now_s()
         try:
             if in_one_trip and source.last_read:
                 _, last_result = source.last_read
@@ -505,13 +528,13 @@ class ShareReader:
                 acquired = await acquire(end=end)
         finally:
             source.requested_count -= max_records
-            source.acquire_ended.set()
+            source.acquire_ended.set()  # wakes only the members that wait right now
             source.acquire_ended.clear()
 
         if acquired.leader_epoch != span.leader_epoch:
-            span = EMPTY_SPAN  # records may have been lost, and others may have their offsets
-        offer_used_up = in_one_trip or (bool(span.batches) and end <= acquired.next_offset)
-        self._schedule_next_acquire(source, acquired, sent_s, max_records=max_records, offer_used_up=offer_used_up)
+            span = EMPTY_SPAN  # after a failover, other records may have the offsets of those that were read
+        reached_end = in_one_trip or (bool(span.batches) and end <= acquired.next_offset)
+        self._schedule_next_acquire(source, acquired, sent_s, max_records=max_records, reached_end=reached_end)
         if acquired.ranges:
             source.misses = 0
         elif expects_records:
@@ -531,13 +554,15 @@ class ShareReader:
         return delivery or read_errors.get(source)
 
     def _schedule_next_acquire(
-        self, source: Source, acquired: Acquired, sent_s: float, *, max_records: int, offer_used_up: bool
+        self, source: Source, acquired: Acquired, sent_s: float, *, max_records: int, reached_end: bool
     ) -> None:
         """Set when to ask the partition again without a notification, and when to append its delayed records.
 
-        It is asked again at once if it may have more records. `sent_s` is when the request for `acquired` was sent, and
-        `source.next_offset` must still be the one from before. `offer_used_up` says that the request may have stopped
-        only because it reached the last new record that this process knew.
+        The partition is asked again at once if it may have more records. `acquired` is the reply to the request that
+        was sent at `sent_s`. `reached_end` says that the request may have stopped only because it reached the last new
+        record that this process knew.
+
+        Call this before updating `source.next_offset`: it compares the reply with the old position.
         """
         if acquired.delayed_ms >= 0:
             source.append_due_s = max(source.append_retry_s, sent_s + acquired.delayed_ms / 1000)
@@ -545,7 +570,7 @@ class ShareReader:
             source.append_due_s = float("inf")
 
         position_moved = not acquired.ranges and acquired.next_offset != source.next_offset  # records may follow it
-        has_more_new = offer_used_up and acquired.next_offset < source.end
+        has_more_new = reached_end and acquired.next_offset < source.end
         if position_moved or has_more_new or self.new_first or count_records(acquired.ranges) >= max_records:
             source.due_s = sent_s
         elif acquired.wait_ms < 0:  # no record will be due again
@@ -581,8 +606,11 @@ class ShareReader:
         visible_ranges, other_ranges = split_ranges(
             ranges, [(batch.base_offset, batch.next_offset) for batch in batches]
         )
+        # A locked offset without a visible batch is a gap if a read has covered it: for example a marker, or an aborted
+        # record. Otherwise it was not read.
         gaps, unread_ranges = split_ranges(other_ranges, merge_spans(spans))
         acknowledgements = [Acknowledgement("accept", gap.first_offset, gap.last_offset) for gap in gaps]
+        # If nothing could be read, retry later, so that a failing read is not repeated in a tight loop.
         delay_ms = 0 if visible_ranges else UNREAD_RETRY_MS
         acknowledgements += [
             Acknowledgement("return", unread.first_offset, unread.last_offset, delay_ms) for unread in unread_ranges
@@ -597,7 +625,11 @@ class ShareReader:
     async def _read_older(
         self, source: Source, ranges: Sequence[AcquiredRange], max_bytes: int, committed: bool
     ) -> list[Span]:
-        """Read the records of ranges that are due again, up to about `max_bytes`. Skip those whose read fails."""
+        """Read the records of ranges that are due again, up to about `max_bytes`. Skip those whose read fails.
+
+        The size of each read is estimated from the number of its records. If it ends too early, the rest is read in the
+        next round.
+        """
         spans: list[Span] = []
         record_bytes = max(1, source.share.partition.record_bytes)  # an estimate
         missing = plan_reads(ranges, gap_max=GAP_BYTES // record_bytes)

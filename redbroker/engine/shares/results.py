@@ -51,12 +51,12 @@ GetResult = Callable[[], Awaitable[bytes | None]]
 
 
 def digest(string: str) -> str:
-    """Hash a string to an id that no sender creates: its SHA-256 in hex."""
+    """Return the SHA-256 of a string in hex, for use as an id that cannot collide with the ids that senders create."""
     return hashlib.sha256(string.encode()).hexdigest()
 
 
 def second_id(job_id: str, queue: str) -> str:
-    """Return the id for the state of a job, if a job of another queue has `job_id`."""
+    """Return the id under which the state of a job is stored if a job of another queue already uses `job_id`."""
     return digest(f"queue {job_id} {queue}")
 
 
@@ -65,7 +65,11 @@ async def no_substitute() -> None:
 
 
 class StoredJob(NamedTuple):
-    """What Redis has of a job at its time `now_ms`; keys.py describes the fields."""
+    """The state of a job in Redis, when the clock of Redis showed `now_ms`. keys.py describes the fields.
+
+    `value` is the result: it begins with `=` after a success, and with `!` after a failure. `sent` is what the sender
+    has stored about the job. `cancel` says that its cancellation was requested.
+    """
 
     now_ms: int
     value: bytes | None
@@ -77,24 +81,24 @@ class StoredJob(NamedTuple):
     error: str | None
     cancel: bool
     until: bytes
-    """The end of the lock of the last attempt. 0: its process has ended it itself, without a result."""
+    """When the lock of the last attempt ends, in ms. It is 0 if the process has ended that attempt without a result."""
 
     @property
     def has_failed(self) -> bool:
-        """Whether it has an error as its result, and was not cancelled."""
+        """Whether the result of the job is an error, which begins with `!`, and the job was not cancelled."""
         return (self.value or b"").startswith(b"!") and not self.cancel
 
     @property
     def has_ended(self) -> bool:
-        """Whether it has a result, or will get that of a cancellation without another attempt."""
+        """Whether the job has a result, or was cancelled while it is not running, so that no attempt will follow."""
         return self.value is not None or (self.cancel and not self.is_running)
 
 
 class Results:
-    """Stores states and results, and waits for them.
+    """Stores the states and results of jobs, and waits for them.
 
-    What a failover must not undo is as durable as the job: it waits for the copies of its `topic`, or for none if
-    that is empty. `find_topic` returns a topic by its name.
+    Changes that a failover must not undo take the `topic` of the job, and wait for as many copies as acks=all does
+    there. With an empty `topic`, they wait for no replica. `find_topic` returns a topic by its name.
     """
 
     def __init__(
@@ -115,7 +119,7 @@ class Results:
         self._expiry = expiry
 
     async def register(self, job_id: str, queue: str, sent: bytes, delay_ms: int, *, topic: str) -> None:
-        """Store `sent`, what the sender knows of a job that can start in `delay_ms`."""
+        """Store the state of a new job that can start in `delay_ms`. `sent` is the sender's description of it."""
         ttl_ms = UNFINISHED_MS + delay_ms
         await self._change(
             job_id,
@@ -128,7 +132,10 @@ class Results:
     async def begin(
         self, job_id: str, queue: str, attempt: int, *, lock_ms: int, keep_ms: int, if_cancelled: bytes
     ) -> bool:
-        """Record that an attempt begins. Return False if the job was cancelled; then `if_cancelled` is its result."""
+        """Record that an attempt of a job begins, and counts as running for `lock_ms`.
+
+        Return False if the job was cancelled. Then `if_cancelled` is stored as its result, for `keep_ms`.
+        """
         args = attempt, lock_ms, UNFINISHED_MS, keep_ms, if_cancelled
         is_cancelled = await self._change(job_id, queue, "begin_job", lambda id: (*args, self._hold_argument(id)))
         return not is_cancelled
@@ -136,9 +143,10 @@ class Results:
     async def note(
         self, job_id: str, queue: str = "", *, lock_ms: int = LOCK_UNCHANGED, delay_ms: int = 0, **fields: str | bytes
     ) -> bool:
-        """Store fields of a job that can start in `delay_ms`. Returns whether it should be cancelled.
+        """Store `fields` in the state of a job, and return whether its cancellation was requested.
 
-        `lock_ms`: from now on, it counts as running for so long.
+        With `lock_ms`, the job counts as running for that long from now on. `delay_ms` is the time until the job can
+        start; its state is kept that much longer.
         """
         ttl_ms = UNFINISHED_MS + delay_ms
         names_and_values = list(chain.from_iterable(fields.items()))
@@ -157,14 +165,21 @@ class Results:
         topic: str = "",
         queue: str = "",
     ) -> None:
-        """Store a result. A later one replaces it, but no error replaces a success. An empty `value` replaces none."""
+        """Store `value` as the result of a job, for `keep_ms`.
+
+        It replaces an earlier result, with two exceptions: an error never replaces a success, and an empty `value`
+        never replaces anything. With a `topic`, wait for as many copies as acks=all does there.
+        """
         args = value, keep_ms, int(cancelled)
         await self._change(
             job_id, queue, "store_result", lambda id: (*args, self._hold_argument(id, keep_ms)), topic=topic
         )
 
     async def cancel(self, job_id: str, if_cancelled: bytes, *, topic: str = "", queue: str = "") -> bool:
-        """Cancel a job, or notify the process that runs it. Returns False if it is unknown, or has a result."""
+        """Cancel a job, or notify the process that runs it. Return False if the job is unknown, or has a result.
+
+        `if_cancelled` is the value to store as the result of the cancelled job.
+        """
         return bool(await self._change(job_id, queue, "cancel_job", lambda _: (if_cancelled,), topic=topic))
 
     async def reopen(self, job_id: str, failed: StoredJob, sent: bytes, *, topic: str) -> None:
@@ -175,8 +190,8 @@ class Results:
     async def read(self, job_id: str, *, brief: bool = False, queue: str = "") -> StoredJob | None:
         """Load all that is stored of a job, or return None if nothing is.
 
-        With `brief`, its value and progress are empty if it has them. If it belongs to another queue than `queue`, only
-        the name of its queue is loaded.
+        With `brief`, the result and the progress are not transferred: each is b"" if the job has one, and None if not.
+        If `queue` is given and the job belongs to another queue, only the name of that queue is loaded.
         """
         reply = await self._storage.run(script("read_job"), (self._job_key(job_id),), (int(brief), queue))
         now_ms, *names_and_values = count_reply(reply)
@@ -204,7 +219,7 @@ class Results:
         return int(await self._storage.run(script("result_bytes"), (self._job_key(job_id),), ()))
 
     async def find_queue(self, job_id: str) -> str | None:
-        """Return the queue of a job. It is empty if that is not stored, and None if nothing is."""
+        """Return the queue of a job: an empty string if its state does not name one, and None if the job is unknown."""
         key = self._job_key(job_id)
         if queue := await self._storage.call(key, "HGET", key, "queue"):
             return str(queue.decode())
@@ -224,7 +239,7 @@ class Results:
                     counter = 0
                 elif should_cancel:
                     return
-            await self._notifications.wait({key: counter}, 1, CANCEL_CHECK_S)
+            await self._notifications.wait({key: counter}, required_growth=1, timeout_s=CANCEL_CHECK_S)
 
     async def wait(self, job_id: str, timeout_s: float, instead: GetResult = no_substitute) -> bytes | None:
         """Wait for the result of a job and return it, or None after `timeout_s`.
@@ -238,11 +253,11 @@ class Results:
 
         def receive(message: bytes) -> None:
             nonlocal notified_result
-            if message.startswith(b"="):  # the notification contains the result
-                notified_result = message.replace(b"\x01", b" ")
+            if message.startswith(b"="):  # a small, successful result is sent in the notification itself
+                notified_result = message.replace(b"\x01", b" ")  # store_result.lua sends spaces as the byte 1
 
         async def read() -> bytes | None:
-            """Return the result from a notification, or else from Redis. One can arrive during that call."""
+            """Return the result from a notification or from Redis. A notification can also arrive during HGET."""
             return notified_result or await self._storage.call(key, "HGET", key, "value") or notified_result
 
         with self._notifications.reading(key, receive):
@@ -251,7 +266,8 @@ class Results:
     async def _wait(self, key: bytes, timeout_s: float, read: GetResult, instead: GetResult) -> bytes | None:
         """Call `read` after each notification on `key`, until it returns a result or `timeout_s` has passed.
 
-        At growing intervals and at the end, also call `instead`, and return its substitute if it has one.
+        Some jobs end without a result. So at growing intervals and at the end, this also calls `instead`, which returns
+        a substitute if no result can come any more. Return the result, the substitute, or None at the timeout.
         """
         now_s = asyncio.get_running_loop().time
         end_s = now_s() + timeout_s
@@ -281,7 +297,7 @@ class Results:
             if left_s <= 0:
                 return None
             until_check_s = max(0.0, next_check_s - now_s())
-            await self._notifications.wait({key: counter}, 1, min(left_s, until_check_s))
+            await self._notifications.wait({key: counter}, required_growth=1, timeout_s=min(left_s, until_check_s))
 
     async def _change(
         self,
@@ -292,10 +308,11 @@ class Results:
         *,
         topic: str = "",
     ) -> Any:
-        """Run a script on the state of a job, and return its reply. With a `topic`, wait for the copies of that.
+        """Run the script `operation` on the state of a job, and return its reply.
 
-        If the id belongs to a job of another queue, the script runs again with `second_id`. `build_args` returns the
-        arguments after the queue, for either id.
+        If a job of another queue already uses `job_id`, the script runs again with the `second_id` of this job.
+        `build_args` is called with the id in use, and returns the script's arguments after the queue. With a `topic`,
+        wait for as many copies as acks=all does there.
         """
         reply = await self._write(job_id, topic, operation, queue, *build_args(job_id))
         if reply != OTHER_QUEUE:
@@ -324,10 +341,11 @@ class Results:
         return reply
 
     def _hold_argument(self, job_id: str, keep_ms: int = UNFINISHED_MS) -> int:
-        """Return the scripts' argument `held`, for a job that must be kept for at least `keep_ms`.
+        """Return the argument `held`, which selects how a script expires the key of a job after at least `keep_ms`.
 
-        It is 1 if Redis could evict a key with an expiry. Then this also registers the key with `Expiry`, which looks
-        after it instead.
+        Normally it is 0, and the script uses the expiry of Redis. It is 1 if Redis could evict keys that have an
+        expiry. Then the script only stores a deadline, and this call registers the key with `Expiry`, which deletes it
+        in time.
         """
         return self._expiry.track_expiry(self._job_key(job_id), keep_ms)
 

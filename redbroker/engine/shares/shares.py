@@ -55,9 +55,12 @@ Outcome = Literal["done", "running", "finished", "changed"]
 class ShareLimits(NamedTuple):
     """The limits of a share group. `in_flight_max` is for the records of one partition that are not finished.
 
-    `dead_letters`: records that are rejected, or fail `attempts_max` times, must be copied before they are finished.
-    `one_by_one`: if a record fails, only this one is released.
-    `alone_from`: the first attempt that can be the last one, if that is not `attempts_max`. See acquire.lua.
+    With `dead_letters`, records that are rejected, or fail `attempts_max` times, must be copied to the dead-letter
+    topic before they are finished. `one_by_one` says that members release only the records that have failed, not their
+    whole range.
+
+    The last attempt of a record is delivered alone, so that another record cannot make it fail. If members give up on
+    some records before `attempts_max`, `alone_from` is the first attempt that can be the last one.
     """
 
     lock_ms: int = 30_000
@@ -79,9 +82,10 @@ class ShareLimits(NamedTuple):
 
 
 class AcquiredRange(NamedTuple):
-    """Neighbouring records that have the same state. `attempts` includes this one.
+    """Consecutive records that were locked together. `attempts` includes the attempt that begins now.
 
-    `expired`: the lock of the last attempt has ended, because the member died or was too slow.
+    `expired` says that the lock of the previous attempt ran out, because its member died or was too slow. `owner` is
+    `=` and the member id, or begins with `!` if the records are to become dead letters.
     """
 
     first_offset: int
@@ -99,8 +103,9 @@ class AcquiredRange(NamedTuple):
 class Acquired(NamedTuple):
     """The result of `acquire`.
 
-    `wait_ms`: when another record will be due again, or -1; known if there are fewer records than wanted, or none is
-    wanted. `delayed_ms`: when a record that waits for its time must be appended, or -1 if not soon.
+    `next_offset` is the first offset that the group has never acquired. `wait_ms` is the time until another record can
+    be delivered again, or -1 if none will. It is only valid if fewer records were acquired than requested, or none were
+    requested. `delayed_ms` is the time until a delayed record must be appended, or -1 if that is not soon.
     """
 
     leader_epoch: int
@@ -124,16 +129,18 @@ class Acknowledgement(NamedTuple):
 
 
 class ShareState(NamedTuple):
-    """How far a group has read a partition: `first_offset` is not finished, `next_offset` was never acquired.
+    """How far a share group has read a partition, and what it still has to do there.
 
-    Both are -1 if the group has not read it. `locked` has how many of the records `in_flight` each member has locked.
-    The key "" is for dead letters that are being copied.
+    `first_offset` is the first unfinished offset, and `next_offset` the first that was never acquired. Both are -1 if
+    the group has not read the partition. `cancelled` counts the records from `next_offset` on that will be skipped.
 
-    `later` delayed records wait for their time. `late` ones are due, the first since `late_ms`, but no member has
-    appended them yet. `late_ms` also counts for a schedule.
+    `in_flight` counts the records that were acquired but are not finished. `locked` has how many of them each member
+    has locked; its key "" is for dead letters that are being copied. `unbegun` counts those that were returned before
+    their first attempt. `due_ms` is for how long the oldest one that can be acquired has been due, or -1 if that is
+    unknown.
 
-    Of the records in flight, `unbegun` ones were returned before their first attempt. The first one that can be
-    acquired is due since `due_ms`, or -1 if that is unknown. From `next_offset` on, `cancelled` ones are skipped.
+    `later` counts the delayed records that are not due yet, and `late` those that are due but not appended yet.
+    `late_ms` is for how long the oldest of these, or a schedule, has been due.
     """
 
     first_offset: int
@@ -149,7 +156,11 @@ class ShareState(NamedTuple):
 
 
 class HeldRange(NamedTuple):
-    """Records in flight: see `lua/lib/share_ranges.lua`. `member` has locked them until `due_ms`, or is None."""
+    """Consecutive records that a share group has acquired but not finished (`lua/lib/share_ranges.lua`).
+
+    `member` has locked them until `due_ms`. If it is None, they were released, and can be acquired again from `due_ms`
+    on.
+    """
 
     first_offset: int
     last_offset: int
@@ -159,7 +170,10 @@ class HeldRange(NamedTuple):
 
 
 def parse_member(owner: bytes) -> str | None:
-    """Return the member that has locked a range, or None. Return "" for dead letters that are being copied."""
+    """Return the member id from the stored owner of a range, `=<member id>`, or None if no member has locked it.
+
+    Return "" for dead letters that are being copied.
+    """
     if owner.startswith(DEAD_LETTER):
         return ""
     member_id = owner[1:].decode()  # after the `=`
@@ -201,9 +215,14 @@ class SharePartition:
     ) -> Acquired:
         """Lock up to `max_records` records for a member: first those that are due again, then new ones before `end`.
 
-        `whole`: all new ones before `end`. `begin`: where a group begins that is new in this partition. Without it,
-        such a group gets `next_offset` -1 and no records. `new_first`: only new ones, if there are some.
-        `notified_epoch`: `end` is from a notification in this leader epoch, and the records are not read yet.
+        With `whole`, the member gets all new records before `end`, even beyond `max_records`, so that no batch is
+        divided. With `new_first`, it gets only new records if there are any.
+
+        `begin` is the offset at which the group starts if it has never read this partition. Without it, such a group
+        gets no records, and `next_offset` is -1.
+
+        Pass `notified_epoch` if the caller has not read the records yet, and knows `end` only from a notification. New
+        records are then locked only if the partition still has this leader epoch, and no open transaction.
         """
         leader_epoch, next_offset, wait_ms, delayed_ms, *ranges = await self._shares.storage.run(
             script("acquire"),
@@ -242,8 +261,10 @@ class SharePartition:
     ) -> list[int]:
         """Apply acknowledgements, sorted by offset. They are as durable as appends with acks=all.
 
-        Returns the indexes of those for records that the member does not hold. `strict` selects the rules of Kafka (see
-        acknowledge.lua): none is applied then, and only the first one is returned.
+        Return the indexes of the acknowledgements that failed, because the member does not have their records locked.
+        With `strict`, the rules of Kafka apply (see acknowledge.lua): if one fails, none is applied, and only the first
+        such index is returned.
+
         Records that become dead letters are passed to `Shares.on_dead`.
         """
         owner = f"={member}"
@@ -339,6 +360,7 @@ class SharePartition:
                 self._shares.storage, "unfinished_ranges", keys, args
             )
             ranges += page
+        # Merge the ranges that overlap or are adjacent.
         merged: list[tuple[int, int]] = []
         for first, last in sorted(ranges):
             if merged and first <= merged[-1][1] + 1:
@@ -349,7 +371,10 @@ class SharePartition:
         return min(acquired_end, end), merged
 
     async def load_held_ranges(self, offset: int, count: int) -> list[HeldRange]:
-        """Return up to `count` ranges in flight that begin after `offset`, preceded by the one that contains it."""
+        """Return up to `count` ranges in flight that begin after `offset`, preceded by the one that contains it.
+
+        A range is in flight if the group has acquired its records, but has not finished them.
+        """
         key = self.keys.held
         call = self._shares.storage.call
         preceding, following = await asyncio.gather(
@@ -368,7 +393,7 @@ class SharePartition:
         ranges = list[tuple[int, int]]()
         offset = 0
         while len(ranges) < HELD_MAX:
-            check_loads()
+            check_loads()  # raises if this request has loaded too much
             page = await self.load_held_ranges(offset, HELD_AT_ONCE)
             ranges += [(max(offset, held.first_offset), held.last_offset) for held in page]
             if len(page) < HELD_AT_ONCE:
@@ -401,9 +426,9 @@ class SharePartition:
         return outcome
 
     async def move(self, offset: int) -> bool:
-        """Let the group continue at an offset, or forget the partition (-1). Its locks there end.
+        """Let the group continue at `offset` in this partition, and end its locks there. -1 removes its position.
 
-        This is as durable as appends with acks=all. Returns whether the group had read the partition.
+        Return whether the group had read the partition. The change is as durable as appends with acks=all.
         """
         keys = self.partition.keys.state, self.partition.keys.shares, self.keys.held, self.keys.due, self.keys.free
         args = self.partition.topic.hex, self.group, offset
@@ -421,7 +446,7 @@ class Shares:
         settings: Settings,
         copies: Callable[[Topic, int], int],
     ) -> None:
-        """`copies`: how many copies an acknowledgement must have, by topic and hash slot."""
+        """`copies` is called with a topic and a hash slot, and returns how many copies a write must reach."""
         self.storage = storage
         self.notifications = notifications
         self.copies = copies

@@ -47,7 +47,10 @@ class Span(NamedTuple):
         return self.batches[-1].next_offset if self.batches else self.first_offset
 
     def find_end_by_count(self, record_count: int) -> int:
-        """Return the offset after the first batches that have `record_count` records together, or after all."""
+        """Return the offset after the first batches that have at least `record_count` records together.
+
+        If the span has fewer records, return its end.
+        """
         for batch in self.batches:
             if batch.next_offset - self.first_offset >= record_count:
                 return batch.next_offset

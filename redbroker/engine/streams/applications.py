@@ -40,7 +40,11 @@ class Applications:
         return description
 
     async def change(self, application_id: str, change: Callable[[bytes | None], bytes | Awaitable[bytes]]) -> None:
-        """Replace a description by what `change` makes of it. It is called again if another process was faster."""
+        """Replace the description of an application by the result of `change`, with compare and set.
+
+        `change` gets the stored description or None, and may be async. It is called again if another process was
+        faster.
+        """
         for _ in range(ATTEMPTS):
             before = await self.read(application_id)
             result = change(before)

@@ -41,7 +41,10 @@ def sum_sizes(sizes: Sequence[StoreSize]) -> StoreSize:
 
 
 async def measure_store(storage: Storage, keys: TaskKeys, store: str, stores: Collection[str] = ()) -> StoreSize:
-    """Measure a store of one task: its hash, timers, windows and references. `stores` are all those of the task."""
+    """Measure a store of one task: its hash, timers, windows, and the references of a foreign-key join.
+
+    `stores` has the names of all stores of the task. They show whether this one belongs to such a join.
+    """
     timers_key = keys.timers(store)
     values, timers, clock_timers = await asyncio.gather(
         measure(storage, "HLEN", [keys.store(store)]),
@@ -64,6 +67,7 @@ async def _sample_window_keys(storage: Storage, keys: TaskKeys, store: str, time
     """
     timers_key = keys.timers(store)
     sample_size = min(timer_count, KEYS_MAX)
+    # Divide the timers into `sample_size` equal parts, and take the one in the middle of each.
     ranks = [(2 * index + 1) * timer_count // (2 * sample_size) for index in range(sample_size)]
     replies = await asyncio.gather(*(storage.call(timers_key, "ZRANGE", timers_key, rank, rank) for rank in ranks))
     timer_names = [reply[0] for reply in replies if reply]
@@ -73,8 +77,9 @@ async def _sample_window_keys(storage: Storage, keys: TaskKeys, store: str, time
 async def _measure_references(storage: Storage, keys: TaskKeys, store: str, stores: Collection[str]) -> StoreSize:
     """Measure the references of a store: one sorted set for each foreign key.
 
-    Nothing lists the foreign keys, so this searches Redis for them. If it has too many keys for that, random row keys
-    of each of the task's tables are tried as foreign keys, and the largest estimate counts.
+    Nothing lists the foreign keys, so this looks for the sets with one SCAN call. If Redis has too many keys for that,
+    the size is estimated. The foreign keys are row keys of one of the task's tables, but it is unknown of which. So
+    random row keys of each table are tried, and the largest estimate counts.
     """
     pattern = _prefix_pattern(keys.references(store, b"").decode())
     cursor, reference_keys = await storage.call(keys.task, "SCAN", 0, "MATCH", pattern, "COUNT", PAGE_KEYS)
@@ -98,6 +103,7 @@ async def measure(storage: Storage, length_command: str, names: Sequence[bytes],
         asyncio.gather(*(storage.call(name, length_command, name) for name in names)), measure_keys(storage, names)
     )
     scale = max(1, among / len(names)) if any(lengths) else 1
+    # The memory of a key with more than `FEW_SAMPLES` entries is an estimate, too.
     estimated = scale > 1 or max([0, *lengths]) > FEW_SAMPLES
     return StoreSize(round(scale * sum(lengths)), round(scale * sum(sizes)), estimated)
 
@@ -117,7 +123,7 @@ async def delete_state(storage: Storage, key_prefix: str, application_id: str) -
     pattern = _prefix_pattern(f"{key_prefix}:{{s:{application_id}:")
     deleted_count = 0
     for slot in storage.slots().values():
-        routing_key = copies_key(slot)
+        routing_key = copies_key(slot)  # any key in this slot sends SCAN to its master
         cursor = b"0"
         while True:
             cursor, names = await storage.call(routing_key, "SCAN", cursor, "MATCH", pattern, "COUNT", PAGE_KEYS)

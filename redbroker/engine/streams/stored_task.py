@@ -58,7 +58,12 @@ class Changes:
         self.script_args: list[Argument] = []  # for each call: command, position of its key, argument count, arguments
 
     def add(self, command: str, key: bytes, arguments: Sequence[Argument], step: int = 1) -> None:
-        """Add a command to the commit. Many arguments are split between several calls, in multiples of `step`."""
+        """Add a Redis command on `key` to the commit.
+
+        Lua limits the number of arguments, so a long command is split into several calls. `step` is how many arguments
+        belong together and must stay in one call: 2 for the fields and values of HSET.
+        """
+        # Lua counts KEYS from 1, and the first one is the key of the task.
         key_position = self.keys.setdefault(key, len(self.keys) + 2)
         chunk_size = ARGUMENTS_MAX // step * step
         for start in range(0, max(1, len(arguments)), chunk_size):  # a command without arguments is one call, too
@@ -67,9 +72,10 @@ class Changes:
 
     @property
     def nbytes(self) -> int:
-        """The size of all keys and values in the commands. Each counts with at most `VALUE_BYTES`.
+        """The size of all fields and values in the commands, where each counts with at most `VALUE_BYTES`.
 
-        A smaller batch would not make such a large value smaller.
+        A larger value is the state of one key with very many records. Every commit that changes it has all of it, so
+        processing fewer records per commit would not help.
         """
         return sum(min(len(argument), VALUE_BYTES) for argument in self.script_args if isinstance(argument, bytes))
 
@@ -112,7 +118,7 @@ class StoredTask:
         keys = (self.keys.task, *changes.keys)
         args = (self.epoch, self.commit_number, *changes.script_args)
         while True:
-            replicas = self._durability.required_copies(None, self._slot) - 1
+            replicas = self._durability.required_copies(topic=None, slot=self._slot) - 1
             try:
                 _, acked = await self.storage.run_acked(
                     self._commit_script, keys, args, replicas=replicas, timeout_ms=self._timeout_ms
@@ -137,8 +143,10 @@ class StateReads:
     """Reads the state of a task. While Redis is unreachable, calls wait.
 
     `has_too_many` returns whether a store should forget values that it has read, because they need too much memory.
-    While `written` is a list, stores add four items for each change: their values, the key, and its value before and
-    after. With a tuple for each, Python would collect garbage much more often.
+
+    While `written` is a list, the stores record each change in it as four consecutive items: the store's dict of
+    values, the key, the value before, and the value after. The list is flat because a tuple for each change would make
+    Python collect garbage much more often.
     """
 
     def __init__(self, storage: Storage, keys: TaskKeys, has_too_many: HasTooMany) -> None:

@@ -56,8 +56,10 @@ class Abandoned:
         """
         key = self._log.partitions.get(topic, partition).keys.producers
         stored_producer = await self._storage.call(key, "HGET", key, f"{producer.id:016x}")
-        if stored_producer is not None and int(stored_producer.split()[0]) > producer.epoch:
-            raise KafkaError(ErrorCode.INVALID_PRODUCER_EPOCH)
+        if stored_producer is not None:
+            stored_epoch = int(stored_producer.split()[0])
+            if stored_epoch > producer.epoch:
+                raise KafkaError(ErrorCode.INVALID_PRODUCER_EPOCH)
         transaction = await self.find_open(topic, partition, producer.id)
         if transaction is not None:
             await self._markers.end(
@@ -70,7 +72,11 @@ class Abandoned:
             )
 
     async def end(self, topic: Topic, partition: int, producer_id: int) -> bool:
-        """End the open transaction of a producer in a partition, if it is abandoned. Return False if one is left."""
+        """End the open transaction of a producer in a partition, if it is abandoned.
+
+        It is abandoned if its coordinator has ended it, but Redis has lost its marker in this partition. Return whether
+        the producer has no open transaction there afterwards.
+        """
         transaction = await self.find_open(topic, partition, producer_id)
         if transaction is None:
             return True
@@ -89,7 +95,10 @@ class Abandoned:
         return await self.find_open(topic, partition, producer_id) is None
 
     async def end_offsets(self, group: str) -> list[OpenTransaction]:
-        """End the abandoned transactions that have pending offsets in a group. Return those that are still open."""
+        """End the abandoned transactions that have pending offsets in a group. Return those that are still open.
+
+        A transaction is abandoned if its coordinator has ended it, but Redis has lost its marker in this group.
+        """
         still_open = []
         key = self._pending_offsets.transactions_key(group)
         reply = await self._storage.call(key, "HGETALL", key)
@@ -108,17 +117,18 @@ class Abandoned:
         return still_open
 
     async def _find_outcome(self, transaction: OpenTransaction) -> bool | None:
-        """Return True if a transaction whose marker is lost was committed, and False if it was aborted.
+        """Ask the coordinator whether a transaction that is still open in a partition or group was committed.
 
-        Return None if it is not abandoned: it is open, or its coordinator is still ending it. In the last case, this
-        writes the missing markers. The coordinator remembers which of its last transactions were committed. Older ones
-        are aborted.
+        Return None if the caller must not end it: it is really open, or its coordinator is still ending it. In the
+        latter case, this call writes the missing markers.
+
+        The coordinator remembers only which of its last transactions were committed. An older one counts as aborted.
         """
         name = transaction.transactional_id
         number = transaction.number
         latest = await self._transactions.get(name, certain=True)
         if latest is not None and not latest.is_known:
-            return None  # a later version has the outcome
+            return None  # only a later version of RedBroker can read its state
         if latest is not None and latest.number == number:
             if latest.is_ending:
                 await self._transactions.finish(name)

@@ -35,7 +35,7 @@ AT_ONCE = 50
 
 
 class HeldUp:
-    """The partitions and groups whose consumers wait."""
+    """Watches the partitions and groups whose consumers are blocked by an open transaction, and tries to end it."""
 
     def __init__(
         self, partitions: Partitions, offsets: Offsets, maintenance: Maintenance, abandoned: Abandoned
@@ -55,7 +55,11 @@ class HeldUp:
             await self.run_round()
 
     async def run_round(self) -> None:
-        """Try to end the transactions for which readers or groups have waited for `WAIT_S`."""
+        """Try to end the transactions for which readers or groups have waited for `WAIT_S`.
+
+        Reads that an open transaction blocks add their partition or group to a set `held_up`. Each round empties these
+        sets.
+        """
         held_partitions = self._partitions.held_up
         self._partitions.held_up = set()
         held_groups = self._offsets.held_up
@@ -74,7 +78,7 @@ class HeldUp:
     def _take_overdue(self, waiting_since_s: dict[T, float], waiters: Iterable[T]) -> list[T]:
         """Add new waiters to `waiting_since_s`. Remove and return those that have been there for `WAIT_S`.
 
-        One that still waits then will be added again.
+        If a returned waiter is still blocked, a later call adds it again, and its time starts over.
         """
         now_s = self._loop.time()
         for waiter in waiters:
@@ -93,7 +97,10 @@ class HeldUp:
             log.exception("Consumers still wait for a transaction")
 
     async def _free_readers(self, partition: Partition) -> None:
-        """End the open transactions of a partition, the oldest first, until one is neither overdue nor abandoned."""
+        """End the open transactions of a partition that have timed out or lost their marker, the oldest first.
+
+        Stop at the first one that stays open, because read_committed consumers cannot pass it anyway.
+        """
         topic = partition.topic
         partition_number = partition.name.partition
         while transaction := await self._abandoned.find_oldest_open(topic, partition_number):
@@ -102,6 +109,6 @@ class HeldUp:
                 return
 
     async def _free_group(self, group: str) -> None:
-        """End the transactions with pending offsets in a group that are abandoned or overdue."""
+        """End the transactions with pending offsets in a group that have timed out or lost their marker."""
         for transaction in await self._abandoned.end_offsets(group):
             await self._maintenance.end_if_due(transaction.transactional_id)

@@ -90,7 +90,7 @@ class Maintenance:
         for name in due_names:
             if len(self._checks) >= AT_ONCE:
                 await asyncio.wait(self._checks, return_when=asyncio.FIRST_COMPLETED)
-            self._next_check_s[name] = now_s + STUCK_CHECK_S
+            self._next_check_s[name] = now_s + STUCK_CHECK_S  # the check replaces this when it ends
             self._checks.start(self._check(name))
 
     async def _refresh(self, live_workers: Sequence[Worker]) -> None:
@@ -118,7 +118,7 @@ class Maintenance:
                     self._next_check_s[name] = now_s + random.uniform(0, min(TAKEN_OVER_S, timeout_s))
                 elif self._timeouts_ms.get(name) != timeouts_ms[name]:  # its next transaction may be overdue earlier
                     self._next_check_s[name] = min(self._next_check_s[name], now_s + timeout_s)
-            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # let other tasks run
         for name in self._next_check_s.keys() - timeouts_ms.keys():
             del self._next_check_s[name]
         self._missing &= self._next_check_s.keys()
@@ -126,7 +126,11 @@ class Maintenance:
         self._live_workers = live_workers
 
     def _is_coordinated(self, name: str, live_workers: Sequence[Worker]) -> bool:
-        """Return whether this worker coordinates an id. While the workers are the same, reuse the last result."""
+        """Return whether this worker coordinates a transactional id.
+
+        If the workers are the same as at the last refresh, and the id was listed then, the hashing is skipped: the id
+        has a scheduled check exactly if this worker coordinates it.
+        """
         if live_workers is self._live_workers and name in self._timeouts_ms:
             return name in self._next_check_s
         return self._workers.owns(name)
@@ -143,6 +147,7 @@ class Maintenance:
                 if left_s is None:
                     delay_s = await self._handle_missing(name)
                 else:
+                    # With many ids, each waits longer, so that there are at most `CHECKS_PER_S` checks a second.
                     delay_s = max(left_s, len(self._next_check_s) / CHECKS_PER_S)
                     self._missing.discard(name)
                 self._unreachable_until_s.pop(server, None)
@@ -156,9 +161,10 @@ class Maintenance:
             self._next_check_s[name] = self._loop.time() + delay_s
 
     def _claim_attempt(self, server: str) -> bool:
-        """Return False if a master has just failed, so that the checks of its ids wait.
+        """Return whether a check may contact the Redis master `server` now. It may not if that has just failed.
 
-        After `RETRY_S`, one caller gets True and tries the master again, while the others wait for another `RETRY_S`.
+        `RETRY_S` after a failure, one caller gets True and tries the master again, while the others wait for another
+        `RETRY_S`.
         """
         until_s = self._unreachable_until_s.get(server)
         if until_s is None:
@@ -171,7 +177,8 @@ class Maintenance:
     async def _handle_missing(self, name: str) -> float:
         """Handle a listed id that Redis does not have, and return the seconds until its next check.
 
-        It has expired, or will be created in a moment. So it is removed from the list only the second time in a row.
+        Either the id has expired, or it was listed just now and will be created in a moment. So it is removed from the
+        list only if two checks in a row do not find it.
         """
         if name in self._missing:
             await self._transactions.remove_from_list(name)
@@ -179,9 +186,10 @@ class Maintenance:
         return REFRESH_S
 
     async def end_if_due(self, name: str) -> float | None:
-        """End the last transaction of a transactional id, if that is due. Returns the seconds until the next check.
+        """Abort the transaction of a transactional id if it has timed out, or write its markers if they are missing.
 
-        None: the id does not exist. Any process may call this for any id.
+        Return the seconds until the id should be checked again, or None if it does not exist. Any process may call this
+        for any id. Time in which Redis was unreachable does not count towards the timeout.
         """
         transaction = await self._transactions.get(name)
         if transaction is None:

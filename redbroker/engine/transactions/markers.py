@@ -40,7 +40,10 @@ class OpenTransaction(NamedTuple):
 
 
 def parse_open_transaction(producer_id: int, stored: bytes) -> OpenTransaction | None:
-    """Decode an entry of lua/lib/transactions.lua. None if the transaction has ended."""
+    """Decode what a partition or group stores about a producer's last transaction. Return None if that has ended.
+
+    lua/lib/transactions.lua describes the format.
+    """
     number, _, state, name = stored.split(b" ", 3)
     return OpenTransaction(producer_id, int(number), name.decode()) if state == b"open" else None
 
@@ -48,7 +51,8 @@ def parse_open_transaction(producer_id: int, stored: bytes) -> OpenTransaction |
 async def collect_errors(coroutines: Sequence[Coroutine[Any, Any, None]]) -> list[BaseException | None]:
     """Run coroutines at the same time, and return their exceptions. The list may have None for a success.
 
-    A single one, as in most transactions, runs without a task, because its client waits for it.
+    Most transactions have only one coroutine here. It is awaited directly, because a task would delay the response to
+    the client.
     """
     if len(coroutines) > 1:
         return await asyncio.gather(*coroutines, return_exceptions=True)
@@ -74,8 +78,8 @@ class Markers:
     async def write(self, name: str, transaction: Transaction, now_ms: int, token: str = "") -> None:
         """Write all markers of a transaction that is being ended. Raises the first error if some are missing.
 
-        With a `token`, its outcome is still on the way to the same server. Then each marker is written only if the call
-        of swap_transaction.lua with this token has stored it.
+        Pass `token` if the outcome was sent to the same Redis server but is not confirmed yet. It is the random id of
+        that call of swap_transaction.lua, and a marker is written only if that call has succeeded.
         """
         marker = transaction.marker
         assert marker is not None
@@ -88,6 +92,7 @@ class Markers:
             for group in transaction.groups
         ]
         for error in await collect_errors(writes):
+            # An older transaction blocks this marker. End it now, so that the caller's next attempt succeeds.
             if isinstance(error, KafkaError) and error.code is ErrorCode.CONCURRENT_TRANSACTIONS and not token:
                 await self._end_older(name, transaction, partitions, marker, now_ms)
             if error is not None:
@@ -103,7 +108,8 @@ class Markers:
     ) -> None:
         """End older transactions of the producer that are still open in the partitions and groups of `transaction`.
 
-        All their markers were stored once, so Redis has lost these.
+        A transaction begins only after all markers of the one before are stored. So if an older one is open, Redis has
+        lost its marker. `transaction.committed` has the numbers of the earlier ones that were committed.
         """
         for partition in partitions:
             key = self._log.partitions.get(*partition).keys.transactions
@@ -135,8 +141,10 @@ class Markers:
     ) -> None:
         """Append the commit or abort marker of transaction `number` to these partitions.
 
-        Raises the first error, after it has tried all; a deleted topic is no error. With a `token`, a marker is written
-        only if the call of swap_transaction.lua with this token has stored the outcome.
+        Raises the first error, after it has tried all partitions. A deleted topic is no error.
+
+        Pass `token` if the outcome was sent to the same Redis server but is not confirmed yet. It is the random id of
+        that call of swap_transaction.lua, and a marker is written only if that call has succeeded.
         """
         batch = build_marker_batch(*producer, commits=commits, now_ms=now_ms)
         header = read_header(batch)

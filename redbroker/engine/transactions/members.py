@@ -30,8 +30,9 @@ async def abort_member_transactions(transactions: Transactions, group: str, memb
 
     async def abort(name: str) -> None:
         transaction = await transactions.get(name)
+        # An unrelated producer may have an id of the same form. So abort only a transaction that includes this group.
         if transaction is None or transaction.state != ONGOING or group not in transaction.groups:
-            return  # others may use such an id, too
+            return
         if await transactions.abort(name, transaction.number):
             log.info("A transaction of %r is aborted, because the session of its member has expired.", name)
 

@@ -92,17 +92,19 @@ class Outages:
         reached the master, its client has at least `START_MS` from then on.
         """
         master = self._masters.get(address)
-        if master is not None and started_ms - now_ms > GAP_MS:  # the clock was set back, perhaps only now
-            if master.last_ms - now_ms > GAP_MS:
+        # If the transaction started in the future, the clock of the master was set back. Then its timeout starts again.
+        if master is not None and started_ms - now_ms > GAP_MS:
+            if master.last_ms - now_ms > GAP_MS:  # no probe has seen the new time yet
                 return now_ms + timeout_ms
-            started_ms = master.first_ms
+            started_ms = master.first_ms  # the first probe that saw the new time
         deadline_ms = started_ms + timeout_ms
-        if master is None:  # it has just appeared; a storage in memory has none
+        if master is None:
+            # Either no master is probed, as with a storage in memory, or this one is new and has not replied yet.
             return deadline_ms if not self._masters else max(deadline_ms, now_ms + START_MS)
         if started_ms < master.first_ms:
             deadline_ms = max(deadline_ms, master.first_ms + START_MS)
         outages = [*master.outages]
-        if self._is_outage(now_ms - master.last_ms):
+        if self._is_outage(now_ms - master.last_ms):  # an outage that still lasts
             outages.append((master.last_ms, now_ms))
         for outage_start_ms, outage_end_ms in outages:
             overlap_ms = outage_end_ms - max(outage_start_ms, started_ms)

@@ -99,9 +99,9 @@ LOST_RACE = object()
 
 
 def unpack(value: bytes) -> Transaction | None:
-    """Decode a stored value. It is empty if the transactional id is unknown.
+    """Decode a stored transaction. Return None for an empty value, which means that the transactional id is unknown.
 
-    If only a later version can read it, its state is one that this version does not know.
+    If only a later version of RedBroker can read the value, return a placeholder with the state "Unknown".
     """
     try:
         return Transaction.from_json(orjson.loads(value)) if value else None
@@ -110,12 +110,14 @@ def unpack(value: bytes) -> Transaction | None:
 
 
 class CachedTransaction:
-    """A transactional id as all copies had it when this process last used it.
+    """The state of a transactional id, as all Redis copies had it when this process last used it.
 
-    `version` is None if it is unknown what Redis has, and b"0" if it has nothing. `lock` is held during all calls that
-    change these two.
-    `transaction` can be ahead of Redis: it is complete, but only the next change will store that.
-    `marker_task` writes the markers. `changed_by_others`: another process has changed it since it was last complete.
+    `version` is None if it is unknown what Redis has, and b"0" if Redis has nothing. Calls that change `version` or
+    `transaction` hold `lock`. `transaction` can be newer than that in Redis in one way: it is marked as complete here
+    first, and stored so a moment later.
+
+    `marker_task` is the task that writes the markers. `changed_by_others` says that another process has changed the
+    transaction since it was last complete.
     """
 
     __slots__ = ("changed_by_others", "key", "lock", "marker_task", "name", "stored_s", "transaction", "version")
@@ -202,7 +204,8 @@ class Transactions:
     ) -> int | None:
         """Return the number of the open transaction if the cache shows that it has all these partitions, else None.
 
-        It may have ended since. Then the partitions reject batches with this number.
+        The cache can be outdated, and the transaction may have ended. That is safe, because the partitions then reject
+        batches with this number.
         """
         cached = self._cache.get(name)
         transaction = None if cached is None else cached.transaction
@@ -233,9 +236,9 @@ class Transactions:
     ) -> int:
         """Add partitions and groups to the transaction, and begin one if none is open. Returns its number.
 
-        Without `new`, nothing is added: INVALID_TXN_STATE is raised if one was not added before. Also raises
-        INVALID_PRODUCER_ID_MAPPING, PRODUCER_FENCED, CONCURRENT_TRANSACTIONS (markers of the one before are still
-        missing), COORDINATOR_NOT_AVAILABLE.
+        With `new=False`, this only verifies that the transaction has them all, and raises INVALID_TXN_STATE if not.
+        Also raises INVALID_PRODUCER_ID_MAPPING, PRODUCER_FENCED, CONCURRENT_TRANSACTIONS (markers of the previous
+        transaction are still missing), COORDINATOR_NOT_AVAILABLE.
         """
         added = frozenset((topic.hex.decode(), partition) for topic, partition in partitions)
         number: int = await self._apply(name, Add(producer, added, frozenset(groups), new))
@@ -253,12 +256,13 @@ class Transactions:
     ) -> ProducerEpoch:
         """Commit or abort the open transaction. Returns the producer for the next one.
 
-        The outcome is certain then. All records are visible, too, unless writing the markers takes longer than
-        `MARKERS_WAIT_S`, or the transaction has more than `awaited_max` partitions: then they are a moment later.
+        When this returns, a failover can no longer change the outcome. Normally the markers are written, too, so that
+        consumers see the records. They follow a moment later if they take longer than `MARKERS_WAIT_S`, or if the
+        transaction has more than `awaited_max` partitions.
 
-        If `bumps`, each transaction has its own epoch (KIP-890). Without it, `number` is the transaction that the
-        client means. Raises INVALID_TXN_STATE, PRODUCER_FENCED, INVALID_PRODUCER_ID_MAPPING, CONCURRENT_TRANSACTIONS,
-        COORDINATOR_NOT_AVAILABLE.
+        With `bumps`, the next transaction gets a new producer epoch (KIP-890). Without it, the epoch does not identify
+        the transaction, so `number` says which one the client means. Raises INVALID_TXN_STATE, PRODUCER_FENCED,
+        INVALID_PRODUCER_ID_MAPPING, CONCURRENT_TRANSACTIONS, COORDINATOR_NOT_AVAILABLE.
         """
         spare_producer_id = self._new_producer_id() if bumps else -1  # for when the epochs are used up
         event = End(producer, commit, bumps, spare_producer_id, number)
@@ -272,11 +276,11 @@ class Transactions:
     async def get(self, name: str, *, certain: bool = False) -> Transaction | None:
         """Load the last transaction of a transactional id from Redis. Return None if the id is unknown.
 
-        It may be lost again in a failover, or older than the one in Redis, if this master was replaced. With `certain`,
-        all copies have it.
+        By default, the result is only what one master has: a failover may undo it, and it is outdated if that master
+        was just replaced. With `certain`, this waits until all copies have confirmed it.
         """
-        # The cache can be ahead of Redis: it knows that a transaction is complete before that is stored. So prefer it
-        # if it has the version that was read. Look before and after the read: `Complete` may be stored meanwhile.
+        # The cache knows that a transaction is complete before that is stored in Redis. So prefer the cached one if it
+        # has the version that was read. Look before and after the read, because the cache can change meanwhile.
         cached_before = self._cached_by_version(name)
         version, value = await self._read(self._key(name), known_version=b"", certain=certain)
         cached_by_version = cached_before | self._cached_by_version(name)
@@ -290,7 +294,10 @@ class Transactions:
         return {} if cached is None else {cached.version: cached.transaction}
 
     async def is_committed(self, name: str, number: int) -> bool:
-        """Return whether transaction `number` is committed, on all copies. Only the last ones are remembered."""
+        """Return whether transaction `number` is committed, as confirmed by all copies.
+
+        Only the last transactions of an id are remembered. For an older one, the result is False.
+        """
         latest = await self.get(name, certain=True)
         return latest is not None and number in latest.committed
 
@@ -359,7 +366,7 @@ class Transactions:
     async def _apply(
         self, name: str, event: Event, finish_s: float = FINISH_S, *, awaited_max: int | None = None
     ) -> Any:
-        """Apply an event, and return its response or raise its error. All copies have the change then.
+        """Apply an event, and return its response or raise its error. Return only when all copies have the change.
 
         If the event needs markers that are still missing, wait up to `finish_s` for them. If it ends the transaction,
         wait up to `MARKERS_WAIT_S` for its markers, unless it has more than `awaited_max` partitions.
@@ -373,8 +380,8 @@ class Transactions:
                 await asyncio.sleep(random.uniform(0, BACKOFF_S * min(attempt, 10)))
             elif response is UNFINISHED:  # the event must wait for the markers of the last transaction
                 if marker_task is not None:
-                    done, _ = await asyncio.wait([marker_task], timeout=finish_s)
-                    if not done:
+                    finished_tasks, _ = await asyncio.wait([marker_task], timeout=finish_s)
+                    if not finished_tasks:
                         raise KafkaError(
                             ErrorCode.CONCURRENT_TRANSACTIONS,
                             "The last transaction is still being ended. Send the request again.",
@@ -420,7 +427,8 @@ class Transactions:
     async def _read(self, key: bytes, known_version: bytes, *, certain: bool) -> tuple[bytes, bytes]:
         """Return the version and the value in Redis. The value is empty if the version is `known_version`.
 
-        With `certain`, the script also writes, and this waits until all copies have that version.
+        With `certain`, this waits until all copies have that version, so that a failover cannot undo it. For that the
+        script also writes, because WAIT of Redis only covers writes.
         """
         args = (known_version, int(certain))
         if certain:
@@ -452,23 +460,29 @@ class Transactions:
     ) -> bool:
         """Store a transaction on all copies, and update the cache. Return False if another process has changed it.
 
-        By default, an open transaction does not expire, and an ended one after `transactional_id_expiration_ms`.
-        `with_markers` says that it has an outcome, and sends its markers in the same round trip.
+        `expiration_ms` is how long Redis keeps the id; 0 is for ever. By default, an open transaction does not expire,
+        and an ended one does after `transactional_id_expiration_ms`.
+
+        Pass `with_markers` for a transaction that was just committed or aborted, to send its markers in the same round
+        trip.
         """
         assert cached.version is not None and transaction is not None
         if expiration_ms is None:
             expiration_ms = 0 if transaction.is_open else self._settings.transactional_id_expiration_ms
         keys = (cached.key,)
-        token = secrets.token_hex(6)
+        token = secrets.token_hex(6)  # identifies this call, if it is sent twice and for the markers that depend on it
         markers_stored = False
-        held = self._expiry.track_expiry(cached.key, expiration_ms) if expiration_ms else 0  # protects it from eviction
+        # `held` is 1 if Redis could evict keys that have an expiry. Then `Expiry` deletes the key instead of Redis.
+        held = self._expiry.track_expiry(cached.key, expiration_ms) if expiration_ms else 0
         args = (cached.version, token, orjson.dumps(transaction.to_json()), expiration_ms, held)
         cached.version = None  # unknown if this fails or is cancelled
         began_s = self._loop.time()
         self._completed.discard(cached)
         if with_markers:
             swap = self._storage.run(script("swap_transaction"), keys, args)
-            self._storage.flush(0)  # Redis stores the outcome while this process prepares the markers
+            # Send it now, so that Redis stores the outcome while this process prepares the markers. There is only one
+            # server, so any slot will do.
+            self._storage.flush(slot=0)
             try:
                 markers_stored = await self._send_markers_with_outcome(cached, transaction, token)
                 reply = await swap
@@ -489,8 +503,10 @@ class Transactions:
     # --- markers -------------------------------------------------------------------------------------------------
 
     def _can_send_markers_with_outcome(self, ending: Transaction | None, awaited_max: int | None) -> bool:
-        """Return whether to send the markers together with the outcome: the client waits for them, and there is one
-        copy.
+        """Return whether the markers of a transaction can be sent in the same round trip as its outcome.
+
+        All copies must have the outcome before any marker is written. So this needs a single Redis server without
+        replicas. The transaction must also be small, because its client then waits for all markers.
         """
         return (
             self._one_server
@@ -499,11 +515,15 @@ class Transactions:
             and len(ending.partitions) <= (AT_ONCE_MAX if awaited_max is None else awaited_max)
             and len(ending.groups) <= AT_ONCE_MAX
             and not self._durability.replicas_max
-            and self._durability.required_copies(None, 0) == 1
+            and self._durability.required_copies(topic=None, slot=0) == 1
         )
 
     async def _send_markers_with_outcome(self, cached: CachedTransaction, ending: Transaction, token: str) -> bool:
-        """Send the markers directly after their outcome. Return False if some are missing; a task then writes those."""
+        """Send the markers of a transaction without waiting for the reply to the call that stores its outcome.
+
+        `token` is the random id of that call: Redis writes a marker only if the call has succeeded. Return False if
+        some markers are missing; a background task then writes those.
+        """
         try:
             await self._markers.write(cached.name, ending, self.now_ms(cached.name), token)
         except KafkaError as error:
@@ -523,9 +543,10 @@ class Transactions:
         return cached.marker_task
 
     async def _write_markers(self, cached: CachedTransaction, ending: Transaction) -> None:
-        """Write markers until all are stored. Then the transaction is complete, unless another process has changed it.
+        """Write the markers of a transaction, with retries, and then mark it as complete in the cache.
 
-        The task runs on after the request that began it. If it gives up, a later request begins another one.
+        This runs as a background task, and outlives the request that started it. It gives up after `MARKER_ATTEMPTS`; a
+        later request then starts another task.
         """
         backoff = Backoff(RETRY_S, RETRY_MAX_S)
         try:
@@ -537,8 +558,8 @@ class Transactions:
                     log.info("Markers of transaction %r are missing, and are written again: %s", cached.name, error)
                     await backoff.sleep()
             else:
-                return
-            if cached.transaction is ending:
+                return  # all attempts have failed
+            if cached.transaction is ending:  # otherwise another process has changed it meanwhile
                 self._mark_complete(cached, ending)
         except Exception:
             log.exception("The markers of transaction %r could not be written", cached.name)
@@ -549,14 +570,18 @@ class Transactions:
         """Mark a transaction as complete in the cache, now that its markers are stored. A task stores that in Redis."""
         cached.transaction = step(ending, Complete(ending.number), now_ms=0).transaction
         self._completed.add(cached)
-        if cached.changed_by_others:  # the worker with the next request must not write the markers again
+        if cached.changed_by_others:
+            # Another worker may get the next request, too. Store this at once, or it would write the markers again.
             cached.changed_by_others = False
             self._background_tasks.start(self._store_complete(cached))
         elif self._flush_task is None:
             self._flush_task = self._loop.create_task(self._flush_completed())
 
     async def _flush_completed(self) -> None:
-        """Store that transactions are complete, unless their next change has stored it meanwhile."""
+        """Store the state `Complete` of the transactions that have it only in the cache, until none is left.
+
+        Each waits for `STORE_S` first, because the next change of its transactional id often makes this write needless.
+        """
         try:
             while self._completed:
                 completed = list(self._completed)
@@ -586,7 +611,8 @@ class Transactions:
         )
         stored_timeout_ms, *later_fields = (entry or b"").split(b" ", 1)  # a later version may append something
         if stored_timeout_ms == b"%d" % timeout_ms:
-            return  # if Redis is full, a new producer must still be able to abort the transaction of the old one
+            # Write nothing. A full Redis would reject it, and a new producer could not abort the old one's transaction.
+            return
 
         async def store(limit: int) -> bool:
             """Store the entry, and return whether it is new."""
@@ -602,8 +628,8 @@ class Transactions:
     async def refresh_list(self) -> dict[str, int]:
         """Read the list: all transactional ids, and the transaction.timeout.ms of each.
 
-        If it has not changed, this returns the same object. The ids that this process knows are added if they are
-        missing but still exist: Redis may have lost the list.
+        If the list has not changed, this returns the same object as before. Redis may have lost the list, so ids that
+        this process has cached are listed again if they are missing but still exist.
         """
         entries = await self._id_list.read()
         if entries is not self._decoded_entries:
@@ -622,7 +648,10 @@ class Transactions:
         return self._timeouts_ms
 
     async def forget(self, name: str) -> None:
-        """Delete a transactional id that its client will not use again, unless its transaction is open."""
+        """Delete a transactional id that its client will not use again, unless its transaction is open.
+
+        The id leaves the list at once, and its key expires after `FORGOTTEN_MS`.
+        """
         cached = self._get_cached(name)
         async with cached.lock:
             await self._load(cached)
@@ -648,7 +677,7 @@ class Transactions:
         }
 
     async def close(self) -> None:
-        """Stop writing markers. Another process writes the missing ones."""
+        """Stop writing markers, and try to store which transactions are complete. Other processes finish the rest."""
         await cancel_and_wait(*self._background_tasks, self._flush_task)
         with contextlib.suppress(TimeoutError):
             async with timeout(CLOSE_S):  # if this is not stored, another process ends them again

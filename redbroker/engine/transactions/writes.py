@@ -44,10 +44,13 @@ class TransactionalWrites:
     async def enter(
         self, name: str, producer: ProducerEpoch, partitions: Sequence[tuple[Topic, int]], *, add: bool
     ) -> bytes:
-        """Make sure that the transaction has these partitions, and return `Append.transaction` for batches to them.
+        """Make sure that the transaction includes these partitions. Return the value of `Append.transaction` for them.
 
-        With `add`, partitions are added to the transaction, and its sequences begin with 0 (KIP-890). Otherwise
-        INVALID_TXN_STATE is raised if one was not added before. Other errors are those of `Transactions.add`.
+        That value names the transaction and its number, which a partition checks before it accepts a batch.
+
+        With `add`, missing partitions are added, and the producer's sequences begin with 0 in each transaction
+        (KIP-890). Otherwise INVALID_TXN_STATE is raised if one was not added before. Other errors are those of
+        `Transactions.add`.
         """
         number = self._transactions.find_open_number(name, producer, partitions)
         if number is None:
@@ -98,7 +101,9 @@ class TransactionalWrites:
             if cached_number is not None:
                 try:
                     return await commit(cached_number, unchecked=True)
-                except KafkaError as error:  # the number can be outdated, and errors of the transaction come first
+                except KafkaError as error:
+                    # Unless the error is a temporary one, ask the coordinator below and try again: the cached number
+                    # may be outdated, and an error of the transaction takes precedence over one of the group.
                     if error.retriable and error.code not in OUTDATED:
                         raise
             number = await self._transactions.add(name, producer, groups=[group], new=add)
@@ -111,16 +116,18 @@ class TransactionalWrites:
                 await self._abandoned.end_offsets(group)  # an older transaction has not ended in this group
                 return await commit(number)
         except KafkaError as error:
-            if error.code is ErrorCode.INVALID_TXN_STATE:  # it has just ended: raise PRODUCER_FENCED if that is why
+            if error.code is ErrorCode.INVALID_TXN_STATE:
+                # The transaction has just ended. If the producer was fenced, this call raises that clearer error.
                 await self._transactions.add(name, producer, groups=[group], new=False)
             raise
 
     async def append_again(
         self, name: str, append: Append, error: KafkaError, timeout_ms: int, *, add: bool
     ) -> Appended | KafkaError:
-        """Append a batch again that its partition has rejected with an error in `OUTDATED`.
+        """Append a batch again, after its partition has rejected the number of its transaction with `error`.
 
-        Later batches of the producer are rejected, too. They all wait for one renewal, so they stay in order.
+        The coordinator is asked for the current number first. Later batches of the producer are rejected in the same
+        way. They all wait for this one request to the coordinator, so that they stay in order.
         """
         key = (append.topic.hex, append.partition, append.transaction)
         renewal = self._renewals.get(key)
@@ -135,10 +142,10 @@ class TransactionalWrites:
         return await result
 
     async def _renew(self, name: str, append: Append, error: KafkaError, add: bool) -> bytes | KafkaError:
-        """Ask the coordinator for the current `Append.transaction` of a rejected batch. Return it, or why there is
-        none.
+        """Ask the coordinator for the open transaction, after a partition has rejected a batch with `error`.
 
-        If an older transaction blocks the partition, it is ended first if it is abandoned.
+        Return the new value for `Append.transaction`, or the error for the producer. If an older transaction blocks the
+        partition because Redis has lost its marker, that one is ended first.
         """
         producer = ProducerEpoch(append.header.producer_id, append.header.producer_epoch)
         try:
@@ -148,6 +155,7 @@ class TransactionalWrites:
         except KafkaError as failure:
             return failure
         transaction = encode_transaction(name, number, add)
+        # If the number is the same as before, it was not outdated: the partition has the end of this transaction.
         has_ended = transaction == append.transaction and error.code is ErrorCode.INVALID_TXN_STATE
         return error if has_ended else transaction
 

@@ -138,7 +138,7 @@ async def test_an_app_says_and_counts_that_its_data_are_gone(
         await mails.send(1)
         topics = app.connection.engine.topics
         await topics.reload()
-        async with topics._reading:  # it looks only after another process has created a topic
+        async with topics._read_lock:  # it looks only after another process has created a topic
             server.command("FLUSHDB")
             if is_used_again:
                 async with Engine.open(Settings(storage_url=server.url)) as other:
