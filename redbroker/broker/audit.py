@@ -92,9 +92,11 @@ class Audit:
         self._omitted_count = 0
 
     def record(self, event: Event, session: Session, **details: str) -> None:
-        """Write an event of a client, or only count it if it is a repetition or the client has caused too many.
+        """Write an event of a client to the audit log. `details` become fields of the line: never pass a secret.
 
-        `details` become fields of the line. Never pass a password or a token.
+        So that clients cannot flood the log, an event is only counted if an equal one was written since the last
+        `flush`, or if the client has caused too many lines. The next `flush`, at most `FOLD_S` later, writes these
+        counts. Changes have their own rules, in `_record_change`.
         """
         if self.omit_if_over_limit(event, session):
             return
@@ -126,7 +128,11 @@ class Audit:
             self._write_event(fields, count=1)
 
     def _write_unless_repeated(self, key: EventKey, fields: dict[str, str]) -> bool:
-        """Write the first event with this key, and return True. Count later ones for `flush`, and return False."""
+        """Write an event and return True, unless one with the same `key` was written since the last `flush`.
+
+        In that case, only count it and return False. The next `flush` writes one line for all these repetitions, with
+        their number and the fields of the last one.
+        """
         if key in self._repetitions:
             count, _ = self._repetitions[key]
             self._repetitions[key] = count + 1, fields
@@ -149,23 +155,28 @@ class Audit:
             await self._stored.finish()
 
     async def log_command_changes(self, engine: Engine) -> None:
-        """Take the changes that commands and apps have noted in Redis, and write them to the audit log. Never returns.
+        """Write the changes that CLI commands and apps have made to the audit log. Never returns.
 
-        All workers do this, and the first one that can takes a change.
+        Commands and apps use Redis directly, so no worker sees their changes. They leave a note in Redis for each
+        change instead. All workers run this loop, and each note is logged by the worker that takes it first.
         """
         while True:
             try:
                 while changes := await engine.security.take_changes():
-                    await self._write_taken(map(parse_security_change, changes), Part.SECURITY)
+                    await self._write_command_changes(map(parse_security_change, changes), Part.SECURITY)
                 while notes := await engine.changes.take():
-                    await self._write_taken(map(parse_note, notes), Part.COMMANDS)
+                    await self._write_command_changes(map(parse_note, notes), Part.COMMANDS)
             except KafkaError:
                 await asyncio.sleep(FOLD_S)
             else:
                 await engine.changes.wait()
 
-    async def _write_taken(self, lines: Iterable[Line], part: Part) -> None:
-        """Write lines for changes taken from Redis, and store them now: the next `take` removes their notes."""
+    async def _write_command_changes(self, lines: Iterable[Line], part: Part) -> None:
+        """Log the changes of commands and apps, and send these lines to the stored audit log without delay.
+
+        The lines were made from notes in Redis, which this worker deletes when it takes the next notes. So the lines
+        must be stored before that, or a crash could lose them.
+        """
         for line in lines:
             self.counts[Event.CHANGED] += 1
             self._write_line(line, part)
@@ -189,9 +200,10 @@ class Audit:
             self._stored.add(part, line)
 
     def omit_if_over_limit(self, event: Event, session: Session) -> bool:
-        """If this client, or all together, have caused too many lines, count the event as omitted and return True.
+        """Return True if an event must be left out of the log, and count it as omitted in that case.
 
-        Changes are never omitted. One request may cause 100,000 events, so call this before you collect the details.
+        An event is left out if its user, or all users together, have caused too many lines since the last `flush`.
+        Changes are never left out. One request may cause 100,000 events, so call this before you collect their details.
         """
         has_room = (
             self._line_count < LINES_MAX and self._line_counts_by_user[session.user_or_machine] < CLIENT_LINES_MAX
@@ -230,7 +242,10 @@ def truncate_values(details: dict[str, str]) -> dict[str, str]:
 
 
 def choose_part(fields: dict[str, str]) -> Part:
-    """Return the part of the stored audit log that the event of a client belongs to."""
+    """Return in which part of the stored audit log the event of a client belongs, by the fields of its line.
+
+    Changes of users, ACLs and quotas have their own part, and so do offsets that were not moved in the console.
+    """
     if fields["event"] != Event.CHANGED:
         return PARTS_BY_EVENT.get(fields["event"], Part.DENIED)
     if not SECURITY_FIELDS.isdisjoint(fields):
@@ -258,11 +273,13 @@ def parse_note(note: bytes) -> Line:
 def parse_security_change(change: list[Any]) -> Line:
     """Return the audit line for a command's change of users, ACLs or quotas, from `Security.take_changes`.
 
-    `change` is `[author, table, field, value, time]`, or `[author, number of omitted fields, time]`.
+    `change` is `[author, table, field, value, time]`. If the command has changed more fields than it has noted, an
+    entry `[author, number of omitted fields, time]` stands for the rest.
     """
     padded_change = [*change, "", "", ""]  # older versions have fewer items, and newer ones may add more
     author, table, field, value, noted_time = padded_change[:5]
-    if isinstance(table, int):
+    is_count_of_omitted_fields = isinstance(table, int)
+    if is_count_of_omitted_fields:
         _, count, noted_time = padded_change[:3]
         details = {"change": "other fields, which are omitted"}
     else:

@@ -50,10 +50,10 @@ class Authorizer:
 
 
 class AclAuthorizer(Authorizer):
-    """Decides with the ACLs in Redis, without a call to it. Super users may do everything.
+    """Decides with this worker's copy of the ACLs, so it never waits for Redis. Super users may do everything.
 
-    It remembers what it has allowed until an ACL changes. Denied requests are decided again, so that a client without
-    permissions cannot fill this memory.
+    It caches what it has allowed until an ACL changes. Denials are not cached, so that a client without permissions
+    cannot fill the cache.
     """
 
     rules: AclRules
@@ -125,7 +125,9 @@ class AclAuthorizer(Authorizer):
         Consumer groups then match their topic patterns again. If no ACL has changed, all of this is skipped.
         """
         security = self._engine.security
-        changed = security.changed_acls  # in the last reload only
+        # Each ACL is packed into a string. `changed_acls` has those that the last reload from Redis has added or
+        # removed. If that does not cover all changes since the last call, compare all ACLs.
+        changed = security.changed_acls
         missed_reload = security.reloads != self._applied_reloads + 1
         if changed is None or missed_reload:
             changed = self._acls.keys() ^ security.acls.keys()
@@ -144,6 +146,7 @@ class AclAuthorizer(Authorizer):
                     "An ACL in Redis is malformed and has no effect: %r. Was it added by a newer version?", packed
                 )
         self._acls.update(added)
+        # `filter` skips the malformed ACLs, which are None.
         self.rules.change(removed=filter(None, removed), added=filter(None, added.values()))
         self.version += 1
         self._describable_cache.clear()

@@ -54,9 +54,11 @@ COORDINATOR_APIS = frozenset(
         "EndTxn",
     }
 )
-"""Clients repeat these at once after NOT_COORDINATOR. Others are served: an OffsetCommit can be the last request of a
-client, and producers without transactions send InitProducerId to any worker. librdkafka repeats a Heartbeat only after
-its interval, so a short session would end."""
+"""The requests that a stopping worker rejects with NOT_COORDINATOR, because clients retry them at once elsewhere.
+
+It still serves the other requests for coordinators: an OffsetCommit can be the last request of a client, and producers
+without transactions send InitProducerId to any worker. librdkafka repeats a Heartbeat only after its interval, so a
+short session would end."""
 
 
 class Request:
@@ -98,10 +100,10 @@ class Request:
 
 
 def read_request(frame: Buffer, control_bytes_max: int = CONTROL_BYTES_MAX) -> Request:
-    """Decode a frame without its size field. Raise `CloseConnection` if no response is possible.
+    """Decode a request from its frame, which lacks the size field. Raise `CloseConnection` if it cannot be answered.
 
-    Only frames with records may exceed `control_bytes_max`: two bytes of another request may become 60 bytes of
-    objects, and block the event loop for 2 µs.
+    Only requests that carry records may be larger than `control_bytes_max`. Other requests are expensive to decode:
+    every two bytes may become 60 bytes of Python objects, and block the event loop for 2 µs.
 
     Byte fields of the request are views into the frame. Therefore the frame must not change while the request exists.
     """
@@ -164,6 +166,7 @@ async def respond(
     )
     ctx.fetch_context = request.fetch_context
     is_super_user = session.user_or_machine in broker.settings.super_users
+    # The engine reads this to count the topics, groups and the like that each user creates.
     CREATOR.set((session.user_or_machine, is_super_user))
     try:
         if request.error is not None:
@@ -204,13 +207,14 @@ async def respond(
 
 
 def redirect_to_other_worker(request: Request) -> None:
-    """Raise the error after which the client asks for the new leader or coordinator, and repeats the request there.
+    """Send a client away from this stopping worker, by raising a not-leader or not-coordinator error.
 
-    This is for a worker that stops. It raises only for Produce and `COORDINATOR_APIS`. All others are served, also
-    Fetch: after an error, consumers pause. So are records with acks=0, and the heartbeat of a member that leaves,
-    because clients do not repeat them.
+    The client then looks up the new leader or coordinator, and retries there. This raises only for Produce and
+    `COORDINATOR_APIS`. For other requests it returns, and they are served as usual. That includes Fetch, because
+    consumers would pause after an error. It also includes Produce with acks=0 and the heartbeat with which a member
+    leaves its group, because clients do not retry these.
     """
-    member_leaves = getattr(request.body, "member_epoch", 0) < 0
+    member_leaves = getattr(request.body, "member_epoch", 0) < 0  # a negative epoch means "leave" (KIP-848)
     if request.api.name in COORDINATOR_APIS and not member_leaves:
         raise KafkaError(ErrorCode.NOT_COORDINATOR, "This worker stops.")
     if request.api.name == "Produce" and request.body.acks != 0:
@@ -220,7 +224,8 @@ def redirect_to_other_worker(request: Request) -> None:
 def find_first_error(response: Any, fields: ErrorFields) -> int:
     """Return the first error code in a response, or in a part of it. Return 0 if there is none.
 
-    `fields` says where to look: each is an error code, or a list whose items have the nested fields.
+    `fields` says where to look, as pairs of a field's name and its nested fields. A field without nested fields is an
+    error code. Any other is a list, such as the topics, whose items are searched in the same way.
     """
     for name, nested_fields in fields:
         value = getattr(response, name, None)
@@ -241,7 +246,7 @@ def encode_response(request: Request, response: Any) -> list[Any] | None:
     """
     if response is None:
         return None
-    segments: list[Any] = [b""]  # for the header, which contains the size of the others
+    segments: list[Any] = [b""]  # a placeholder for the header, which needs the size of the body
     if type(response) is bytes:
         segments.append(response)
     elif type(response) is list:

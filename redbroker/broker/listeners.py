@@ -72,7 +72,7 @@ class Listener:
 
     @property
     def identifies_clients(self) -> bool:
-        """True if clients prove who they are, or can. Then they need permissions."""
+        """True if clients must log in, or may send a certificate. By default, such a listener turns ACLs on."""
         return self.requires_login or self.client_auth != "none"
 
     def shares_port(self, listeners: Iterable[Listener]) -> bool:
@@ -149,9 +149,10 @@ def needs_no_login(settings: Settings) -> bool:
 def choose_console_mode(settings: Settings, *, dev: bool = False) -> str:
     """Return the mode of the console: `off`, `read` or `write`.
 
-    If the setting `console` is unset, there is one only for users of this machine, and only if they can use the Kafka
-    port without a login. So an update of RedBroker never shows messages to others. It then allows changes only with
-    `dev`, which means that the user has started the worker to try something.
+    The setting `console` decides. If it is unset, the console is on only if just this machine can reach it, and its
+    users could read the messages anyway, at a Kafka port without a login. So an update of RedBroker never exposes
+    messages that were protected. Such a default console is read-only, except with `dev`, which means that the user has
+    started the worker to try something.
     """
     if settings.console is not None:
         return settings.console
@@ -172,7 +173,7 @@ def make_http_listener(settings: Settings, first_listener: Listener) -> Listener
         protocol="ssl" if settings.http_tls and settings.http_port is not None else "plaintext",
         host=settings.http_host,
         port=settings.http_port or 0,
-        advertised=(advertised_host, 0),
+        advertised=(advertised_host, 0),  # 0: the port that it listens on
         client_auth="requested" if settings.http_client_subjects else "none",
     )
 

@@ -131,11 +131,12 @@ class Quotas:
     async def respond(self, handler: Handler, request: Any, ctx: Client, *, produces: bool) -> Any:
         """Call the handler of a request, count what it has used, and return its response with the throttle time.
 
-        `produces` is True for a Produce request. That is rejected with a retriable error if the longest pause cannot
-        pay back what its clients have used already.
+        `produces` is True for a Produce request. Usually it is served even if the quota is exceeded, and the client
+        pauses afterwards. But if the client would have to pause for more than `PAUSE_S_MAX`, the request is rejected
+        with a retriable error.
         """
         if ctx.login is not None and not ctx.login.complete:
-            return await handler(request, ctx)  # a part of a login
+            return await handler(request, ctx)  # the requests of a login do not count
         produce_balance = self._find_client_balance(PRODUCER_BYTES, ctx) if produces else None
         if produce_balance is not None and produce_balance.compute_pause_s(monotonic()) > PAUSE_S_MAX:
             self.throttle_if_exceeded(PRODUCER_BYTES, ctx)  # sets the throttle time
@@ -149,7 +150,8 @@ class Quotas:
         finally:  # failed requests count, too
             if timed_call is not None:
                 self.use(REQUEST_TIME, timed_call.seconds * 100, ctx)  # this quota is in percent
-            if produce_balance is not None:  # `use` looks it up again: it may have been replaced since
+            # `use` looks up the balance again, because the quota may have changed while the handler ran.
+            if produce_balance is not None:
                 self.use(PRODUCER_BYTES, sum_batch_bytes(request), ctx)
         if ctx.throttle_ms and hasattr(response, "throttle_time_ms"):
             response.throttle_time_ms = max(response.throttle_time_ms, ctx.throttle_ms)
@@ -176,18 +178,19 @@ class Quotas:
         balance = self._find_client_balance(CONSUMER_BYTES, ctx)
         if balance is None:
             return requested_bytes
+        # `part` is the rate that this worker may use, and a client can save up that rate for `burst_s` seconds.
         burst_bytes = int(balance.part * balance.burst_s)
         return min(requested_bytes, burst_bytes + 1)
 
     def count_partition_changes(self, count: int, ctx: Client, *, rejects: bool) -> None:
         """Count partitions against the client's quota, before they are created or deleted.
 
-        With `rejects`, raise THROTTLING_QUOTA_EXCEEDED if the quota was exceeded before this call. Older clients do not
-        know this error. They only receive a throttle time.
+        `rejects` is True if the client knows the error THROTTLING_QUOTA_EXCEEDED (KIP-599). This raises that error if
+        the quota was exceeded before this call. An older client is never rejected, and only receives a throttle time.
         """
         if not self.active:
             return
-        count = min(count, self._settings.partitions_max)  # more are rejected, and should not count
+        count = min(count, self._settings.partitions_max)  # a request for more fails, so the excess is not counted
         if not rejects:
             self.use(MUTATIONS, count, ctx)
         elif self.throttle_if_exceeded(MUTATIONS, ctx):
@@ -205,7 +208,7 @@ class Quotas:
             return True
         balance = self._ensure_balance(CONNECTIONS, limit)
         now_s = monotonic()
-        if balance.compute_pause_s(now_s):
+        if balance.compute_pause_s(now_s):  # not 0: the quota is used up
             message = "A connection from %s is closed, because its quota is %g new ones per second. fix: %s."
             fix = f"redbroker quota set --ip {ip} --connections NUMBER"
             self._closed_log.add(ip, logging.WARNING, message, ip, limit.rate, fix)
@@ -236,7 +239,12 @@ class Quotas:
                 log.debug("The quotas are not shared anew. The workers keep their parts: %s", error)
 
     async def _share_quotas(self) -> None:
-        """Drop idle balances, exchange the demands with the other workers, and take a fair part of each quota."""
+        """Divide each quota anew among the workers, by how much their clients demand.
+
+        A quota is for the whole cluster, but each worker enforces its part alone, with a token bucket (a balance). So
+        the workers exchange their demands, the rates that their clients use, through Redis. Balances that are not used
+        any more are dropped first.
+        """
         now_s = monotonic()
         if idle_names := [name for name, balance in self._balances.items() if balance.is_idle(now_s)]:
             for name in idle_names:
@@ -251,9 +259,11 @@ class Quotas:
                 balance.set_part(part, worker_count, monotonic())
 
     async def _exchange_demands(self, demands: dict[str, float]) -> dict[str, list[float]]:
-        """Store the large demands of this worker in Redis, and return the demands of the others, by balance.
+        """Store this worker's demands in Redis, and return those of the other workers.
 
-        If there is no large one, and none was stored last time, return nothing without a call to Redis.
+        A demand is the rate at which the clients of a worker use a quota. Both dicts have the names of the balances as
+        keys. Only demands above a small share of their quota are stored. If there are none, and none were stored last
+        time, return an empty dict without a call to Redis.
         """
         share_min = min(SMALL_SHARE, UNREPORTED_SHARE / self._worker_count)
         large_demands = {
@@ -285,7 +295,10 @@ class Quotas:
     # --- balances ---------------------------------------------------------------------------------------------
 
     def _find_client_balance(self, key: str, ctx: Client) -> Allowance | None:
-        """Return the balance of the quota that applies to the client, or None if it has no quota of this type."""
+        """Return the token bucket of the client's quota of the type `key`, or None if it has no such quota.
+
+        The result is cached for each principal and client id.
+        """
         client_id = (ctx.client_id or "")[:CLIENT_ID_MAX]
         cache_key = key, ctx.session.principal, client_id
         try:
@@ -293,14 +306,17 @@ class Quotas:
         except KeyError:
             if len(self._balances_by_client) >= BALANCES_MAX:
                 self._balances_by_client.clear()
-            user = ctx.session.principal.partition(":")[2]
+            user = ctx.session.principal.partition(":")[2]  # "alice" of "User:alice"
             limit = self._table.find_limit(key, user, client_id) if key in self._table.keys else None
             balance = None if limit is None else self._ensure_balance(key, limit)
             self._balances_by_client[cache_key] = balance
             return balance
 
     def _ensure_balance(self, key: str, limit: Limit) -> Allowance:
-        """Return the balance for a quota. Create it if there is none, or if the rate of the quota has changed."""
+        """Return the token bucket for a quota of the type `key`. Create it if it is missing or has another rate.
+
+        A new one allows only this worker's part of the rate, because a quota is for all workers together.
+        """
         name = f"{key}:{limit.entity.pack()}"
         if name not in self._balances and len(self._balances) >= BALANCES_MAX:
             name = f"{key}:{limit.rate}"  # all further clients with this rate share one balance
@@ -315,7 +331,11 @@ class Quotas:
         return balance
 
     def _throttle(self, key: str, pause_s: float, ctx: Client) -> bool:
-        """Raise `ctx.throttle_ms` to this pause, within its limit, and return True. Return False if it is too short."""
+        """Ask the client to pause: increase `ctx.throttle_ms` to `pause_s`, count that in the metrics, and return True.
+
+        The pause is cut to the maximum for this type of quota. If it is below `PAUSE_S_MIN`, do nothing and return
+        False.
+        """
         if pause_s < PAUSE_S_MIN:
             return False
         pause_s_max = SHORTER_PAUSE_S_MAX.get(key, PAUSE_S_MAX)
@@ -367,10 +387,10 @@ def sum_batch_bytes(request: Any) -> int:
 
 
 def make_overdrawn_error(key: str = PRODUCER_BYTES) -> KafkaError:
-    """Return the error for a request whose clients have used more of a quota than the longest pause can pay back.
+    """Return the error for a client that has exceeded a quota so far that even the longest pause is not enough.
 
-    All clients retry after it. Without it, they could evade the quota with many connections, because each may send one
-    request.
+    Throttling alone would let clients evade a quota with many connections, because each connection may send one request
+    before it must pause. The code is KAFKA_STORAGE_ERROR, because all clients retry after it.
     """
     return KafkaError(
         ErrorCode.KAFKA_STORAGE_ERROR,

@@ -103,7 +103,8 @@ class Broker:
         self.failed_log = RateLimitedLog(logging.getLogger("redbroker.broker.dispatch"))
         self.budget = FrameBudget(settings.frame_bytes_in_flight_max, receivers=())  # the server sets its own
         self.reading_fetch_count = 0  # Fetch requests that read from Redis now
-        self.turns = WeakValueDictionary[tuple[str, str], asyncio.Semaphore]()  # see `get_user_semaphore`
+        # The semaphores of `get_user_semaphore`, which limit how many requests of one kind a user runs at once.
+        self.turns = WeakValueDictionary[tuple[str, str], asyncio.Semaphore]()
         self.leaving = False
         self.draining = asyncio.Event()
         self.followers: set[Follower] = set()
@@ -120,7 +121,7 @@ class Broker:
 
         Handlers use `RequestContext.delay`, which also asks for the client's permission again.
         """
-        # The scope has no deadline. To cancel the wait, it gets one that is in the past.
+        # The timeout has no deadline at first. `end_waits` cancels the wait by moving the deadline to 0, in the past.
         scope = timeout(None)
         try:
             async with scope:
@@ -141,11 +142,11 @@ class Broker:
         self.end_waits()
 
     def end_waits(self) -> None:
-        """End the wait of every delayed request now, also of the Fetch requests that wait without a task."""
+        """End the wait of every request that waits for an event, such as new records, so that it is answered now."""
         for scope in self._delay_scopes:
-            scope.reschedule(0)
-        for follower in self.followers:
-            follower.wake(False)
+            scope.reschedule(0)  # a deadline in the past, so `delay` raises `Draining`
+        for follower in self.followers:  # Fetch requests that wait without a task
+            follower.wake(False)  # False: as after a timeout, without new records
 
 
 class RequestContext(Caller):
@@ -211,8 +212,8 @@ class RequestContext(Caller):
     def require_for_request(self, permission: Permission, name: str) -> None:
         """Raise the authorization error if the client lacks the permission that the whole request needs.
 
-        The permission is remembered, so that `delay` can check it again. If the client may not read its group any more,
-        its share sessions end, and others get the records that it has acquired.
+        The permission is remembered, so that `delay` can check it again after a wait. If the client may not read its
+        group any more, this also ends its share sessions, so that other members get the records that it has acquired.
         """
         self._request_permission = permission, name
         try:
@@ -239,7 +240,7 @@ class RequestContext(Caller):
         return result
 
     def slow_down(self) -> None:
-        """Read nothing from this client for a moment after the response: it lacks a permission, and may retry."""
+        """Throttle the client briefly after a denied request, so that it cannot retry in a tight loop."""
         self.throttle_ms = max(self.throttle_ms, DENIED_PAUSE_MS)
 
     def allows(self, permission: Permission, name: str = CLUSTER_NAME, *, quiet: bool = False) -> bool:
@@ -264,7 +265,7 @@ class RequestContext(Caller):
 
     def _record_decision(self, event: Event, permission: Permission, name: str, **details: str) -> None:
         """Write to the audit log that the permission on the resource `name` was allowed or denied."""
-        operation, resource_type = str(permission).split()
+        operation, resource_type = str(permission).split()  # for example "Write Topic"
         self.broker.audit.record(
             event, self.session, api=self.api, operation=operation, resource=f"{resource_type}:{name}", **details
         )
@@ -281,8 +282,9 @@ class RequestContext(Caller):
     def require(self, permission: Permission, name: str = CLUSTER_NAME, *, then: Permission | None = None) -> None:
         """Raise the authorization error of the resource's type if the client does not have the permission.
 
-        If `then` is set, the message names it instead: a permission that includes this one, and that the next request
-        of the client needs. Only the first `EXPLAINED_MAX` errors of a request have a message.
+        The message names the missing permission. Pass `then` if the client's next request will need a wider permission
+        that includes this one: the message names that instead, so that one new ACL is enough. Only the first
+        `EXPLAINED_MAX` errors of a request have a message.
         """
         if self.allows(permission, name):
             return

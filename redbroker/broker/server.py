@@ -159,7 +159,11 @@ class Server:
             self._close()
 
     async def drain(self) -> None:
-        """Stop the worker. Return when all responses are sent or `drain_ms` is over. A second call waits as well."""
+        """Stop the worker gracefully. Return when all responses are sent or `drain_ms` is over.
+
+        The worker deregisters, stops accepting clients, gives connected clients a moment to move to other workers, and
+        then closes each connection after its last response. A second call only waits for the first one to end.
+        """
         if self._stopping:
             await self._drained.wait()
             return
@@ -181,10 +185,11 @@ class Server:
         self._drained.set()
 
     async def _send_clients_away(self, timeout_s: float) -> None:
-        """Let clients connect to the other workers before this one closes their connections.
+        """Redirect clients to the other workers, and wait at most `timeout_s` until all have disconnected.
 
-        They would otherwise pause for up to two seconds. If librdkafka loses its last connection, it forgets all
-        workers, and its transactions can hang for minutes.
+        While `leaving` is set, Produce and coordinator requests get an error that makes clients look for another
+        worker. If their connections were simply closed, clients would pause for up to two seconds. And if librdkafka
+        loses its last connection, it forgets all workers, and its transactions can hang for minutes.
         """
         self.broker.leaving = True
         self.broker.end_waits()
@@ -233,7 +238,7 @@ class Server:
         protocol_factory = create_tls_transport if listener.tls else create_connection
         create_server = functools.partial(loop.create_server, protocol_factory, backlog=BACKLOG, start_serving=False)
         if is_ipv6_wildcard(listener.host) and not listener.shares_port(self.listeners):
-            # One socket for IPv4 and IPv6. That of asyncio would be only for IPv6.
+            # Open a socket that accepts both IPv4 and IPv6. The one that asyncio opens would accept only IPv6.
             socket_server = await create_server(sock=open_port(listener.host, listener.port))
         else:
             socket_server = await create_server(listener.host, listener.port)
@@ -241,15 +246,17 @@ class Server:
         for bound_socket in socket_server.sockets:
             # Accepted sockets inherit this, so half-open connections are closed.
             bound_socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            # Listen already now: a port that is only bound could be bound by another worker, too.
+            # Listen already now: a port that is only bound could be bound by another worker, too. asyncio's wrapper of
+            # the socket has no `listen`, but a duplicate has, and it refers to the same socket.
             with bound_socket.dup() as duplicate:
                 duplicate.listen(BACKLOG)
         self.addresses[listener.name] = listener.get_advertised_address(_get_bound_port(socket_server))
 
     async def _register(self) -> None:
-        """Register the worker in Redis, and publish its own rules for the cluster.
+        """Register the worker in Redis, with its addresses and hashes of the settings that all workers must share.
 
-        If Redis rejects writes, for example because its disk is full, wait.
+        If Redis rejects writes, for example because its disk is full, wait until it accepts them. Afterwards, publish
+        the rules that this worker's settings make for the cluster.
         """
         host, port = self.advertised
         listeners = [(name, *address) for name, address in self.addresses.items()]
@@ -263,7 +270,8 @@ class Server:
     def _open_http_port(self) -> None:
         """Open the HTTP port, if there is one. Raises OSError if it is in use.
 
-        The worker stops then, so this must happen before it registers.
+        That error stops the worker. So call this before the worker registers, or clients would be sent to a worker that
+        is gone.
         """
         if self.settings.http_port is None:
             return
@@ -277,10 +285,11 @@ class Server:
         self.http = HttpServer(self.broker, self.report_health, self.exporter.render, get_tls_context, self._console)
 
     async def _deregister(self) -> bool:
-        """Deregister the worker, and return whether its clients can continue at others.
+        """Remove the worker's registration from Redis. Return True if it has clients that can move to other workers.
 
-        If Redis is unreachable, its registration times out. Without other workers, clients must not be sent away: they
-        would ask for a coordinator again and again, and aiokafka fails if the connection is closed meanwhile.
+        If no other worker remains, clients must not be sent away: they would ask for a coordinator again and again, and
+        aiokafka fails if the connection is closed meanwhile. If Redis is unreachable, return False; the registration
+        then expires by itself.
         """
         workers = self.engine.workers
         is_only_worker = len(workers.live()) < 2
@@ -288,7 +297,7 @@ class Server:
             await workers.deregister()
             if is_only_worker or not self.connections:
                 return False
-            await anyio.sleep(DEREGISTER_WAIT_S)
+            await anyio.sleep(DEREGISTER_WAIT_S)  # workers that are stopped at the same time deregister meanwhile
             await workers.refresh()
         except KafkaError as error:
             log.warning("The worker could not deregister, so its registration will time out: %s", error)
@@ -317,7 +326,7 @@ class Server:
 
     @property
     def accepting(self) -> bool:
-        """True from `ready` until `drain`."""
+        """True if the worker has started and serves clients, and has not begun to send them away or to drain."""
         return self.ready.is_set() and not (self.broker.leaving or self.broker.draining.is_set())
 
     def report_health(self) -> dict[str, Any]:

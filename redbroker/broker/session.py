@@ -23,7 +23,10 @@ class Session:
 
     @property
     def user_or_machine(self) -> str:
-        """The principal, or without a login the client's machine. Limits that all clients share are divided by this."""
+        """The principal, or for an anonymous client its machine: the IPv4 address, or the /64 network of IPv6.
+
+        Limits per user count by this key, so that anonymous clients do not all count as one user.
+        """
         return identify_machine(self.host) if self.principal == ANONYMOUS else self.principal
 
 

@@ -46,7 +46,8 @@ WRITE_BUFFER_BYTES = 262_144
 class RequestSlot:
     """The position of a request in the order of the responses, from its decoding until its response is sent.
 
-    On the fast path, one slot has several Produce requests that repeat an earlier one. Its `request` is None then.
+    One slot can also stand for several Produce requests that the fast path runs together without decoding them, because
+    they differ from an earlier request only in batch and correlation id. Its `request` is None then.
     """
 
     __slots__ = (
@@ -66,15 +67,16 @@ class RequestSlot:
     def __init__(self, request: Request | None, held_bytes: int, request_count: int = 1) -> None:
         self.request = request
         self.request_count = request_count
+        # Only Produce requests are pipelined: they may begin while earlier Produce requests are still running.
         self.pipelined = request is not None and request.api.pipelined
-        self.held_bytes = held_bytes  # what it counts in the `FrameBudget`
+        self.held_bytes = held_bytes  # its memory, as counted in the `FrameBudget`
         self.segments: list[Any] | None = None  # the response
         self.has_begun = False
         self.is_abandoned = False  # the connection ends, so the request must not wait for an event
         self.is_complete = False
         self.closes = False  # the connection ends after the response
         self.task: asyncio.Task[None] | None = None
-        self.repetition: Repetition | None = None  # instead of a task, on the fast path
+        self.repetition: Repetition | None = None  # what runs the request on the fast path, which has no task
 
 
 class ClientConnection(asyncio.BufferedProtocol):
@@ -196,7 +198,7 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._reader.frame_bytes_max = FRAME_BYTES_MAX
         self.session = Session(host, listener=self._listener.name)
         is_accepted = self._admit(self) and self._identify_by_certificate()
-        if is_accepted and self.login is None:  # with a login, it gets its slot afterwards
+        if is_accepted and self.login is None:  # a client that must log in gets its connection slot after the login
             is_accepted = self._assign_slot(self)
         if not is_accepted:
             self.closing = True
@@ -216,10 +218,10 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._received_s = self._loop.time()
         self._broker.metrics.bytes_received += nbytes
         reader = self._reader
-        held_before = reader.held_bytes
+        held_before = reader.held_bytes  # the buffer size of the incomplete frame, or 0 if there is none
         frames = reader.take_frames(nbytes)
         if held_before and reader.held_bytes == held_before and not frames:
-            return  # a part of a large frame
+            return  # the frame is still incomplete, and its buffer has not grown
         if frames or not held_before:  # if a frame is incomplete now, it has begun with these bytes
             self._frame_began_s = self._received_s
         self._waiting_frames += frames
@@ -229,7 +231,7 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._waiting_frames.append(CloseConnection("malformed", reader.broken_reason))
         self._decode_waiting_frames()
         request_count = self._open_request_count + len(self._waiting_frames)
-        if request_count >= self._in_flight_max or self._has_enough_records() or reader.broken_reason:
+        if request_count >= self._in_flight_max or self._is_at_produce_limit() or reader.broken_reason:
             self.update_reading()
 
     def pause_writing(self) -> None:
@@ -245,10 +247,11 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Cancel delayed requests. Others run to their end, so that no change remains incomplete.
+        """Clean up after a disconnect, and cancel the requests that only wait for an event, such as new records.
 
-        Of the frames without a slot, only Produce requests are processed, because a producer with acks=0 may disconnect
-        after its last request. Responses to others would only cost time.
+        Other open requests run to their end, so that no change remains incomplete. Of the frames that are not decoded
+        yet, only Produce requests are processed, because a producer with acks=0 may disconnect right after its last
+        request. Processing the others would only cost time.
         """
         self._forget(self)
         self._state.end()
@@ -280,9 +283,10 @@ class ClientConnection(asyncio.BufferedProtocol):
         return self.session.user_or_machine
 
     def measure_stall_s(self, now_s: float) -> float:
-        """Return for how long the client has stopped inside a frame, or has not read its responses.
+        """Return for how long the client is stuck: it sends no more of an incomplete frame, or reads no responses.
 
-        The transport does not report when the client reads. So this compares with the last call, and stores progress.
+        The transport does not report when the client reads. So each call stores how many bytes were delivered so far,
+        and the next call checks whether that number has changed.
         """
         unread_bytes = self._transport.get_write_buffer_size()
         delivered_bytes = self._written_bytes - unread_bytes
@@ -305,19 +309,20 @@ class ClientConnection(asyncio.BufferedProtocol):
     def update_reading(self) -> None:
         """Pause or resume receiving. No other function decides this.
 
-        During a login, the worker continues to read, to notice if the client disconnects: its login must not wait then.
+        During a login, one more request than usual may be received. So the socket is not paused while the login runs,
+        and the worker notices if the client disconnects, and can cancel the login.
         """
         request_count_max = self._in_flight_max
         if self.login is not None and not self.login.complete:
             request_count_max += 1
         should_read = not (
             self.closing
-            or self._mute_timer is not None
+            or self._mute_timer is not None  # the client is throttled
             or self._write_paused
             or self._broker.draining.is_set()
             or self._reader.broken_reason
             or self._open_request_count + len(self._waiting_frames) >= request_count_max
-            or self._has_enough_records()
+            or self._is_at_produce_limit()
             or not self._budget.may_read(self)
         )
         if should_read == self._is_reading or self._transport.is_closing():
@@ -329,10 +334,11 @@ class ClientConnection(asyncio.BufferedProtocol):
         else:
             self._transport.pause_reading()
 
-    def _has_enough_records(self) -> bool:
+    def _is_at_produce_limit(self) -> bool:
         """Return True if the open Produce requests are so large that the connection should receive no more.
 
-        The limit is `OPEN_BYTES_MAX`. It is an eighth of that while all connections together have twice as much.
+        The limit is `OPEN_BYTES_MAX`. A busy worker allows only an eighth of that. It is busy while the complete
+        requests of all its connections need at least twice `OPEN_BYTES_MAX`.
         """
         if self._open_produce_bytes >= OPEN_BYTES_MAX:
             return True
@@ -365,6 +371,7 @@ class ClientConnection(asyncio.BufferedProtocol):
             and self._open_request_count < self._in_flight_max
             and (self._mute_timer is None or self._is_lost)
         ):
+            # The fast path: Produce requests that are like an earlier one begin without being decoded.
             if self._learned.produces and not self._unstarted_slots and self._begin_repeated_produce():
                 continue
             frame = self._waiting_frames.popleft()
@@ -383,7 +390,7 @@ class ClientConnection(asyncio.BufferedProtocol):
             if self._is_lost and not request.api.pipelined:  # after a disconnect, only Produce requests still run
                 self._budget.add_frame_bytes(complete=-held_bytes)
                 continue
-            if request.is_large:
+            if request.is_large:  # its decoded objects need much more memory than its frame
                 self._budget.add_frame_bytes(complete=held_bytes * (OBJECTS_FACTOR - 1))
                 held_bytes *= OBJECTS_FACTOR
             slot = RequestSlot(request, held_bytes)
@@ -396,14 +403,17 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._begin_ready_requests()
 
     def _begin_ready_requests(self) -> None:
-        """Begin the oldest request. If it is a Produce request, also begin the Produce requests directly behind it.
+        """Begin the requests that need not wait for an earlier response.
 
-        A Fetch request takes the fast path if it can. Every other request gets a task.
+        A request may begin if it is the oldest open one, or if it and all before it are Produce requests. Nothing
+        begins while the client is throttled or does not read its responses. A Fetch request runs without a task if it
+        can (the fast path). Every other request gets a task.
         """
         while self._unstarted_slots and not self._write_paused and (self._mute_timer is None or self._is_lost):
             slot = self._unstarted_slots[0]
             oldest = self._slots[0]
-            if slot is not oldest and not (slot.pipelined and oldest.pipelined):
+            may_begin = slot is oldest or (slot.pipelined and oldest.pipelined)
+            if not may_begin:
                 return
             self._unstarted_slots.popleft()
             request = slot.request
@@ -417,14 +427,15 @@ class ClientConnection(asyncio.BufferedProtocol):
                 slot.task = self._loop.create_task(self._process(slot, request))
 
     def _begin_repeated_produce(self) -> bool:
-        """If the next frames repeat an earlier Produce request, begin them in one slot without a task; return True.
+        """Begin the next waiting frames on the fast path if they repeat an earlier Produce request, and return True.
 
-        Return False if the next frame must be decoded in full.
+        A frame repeats a request if it differs only in its batch and correlation id. Such frames share one slot, and
+        need neither decoding nor a task. Return False if the next frame must be decoded as usual.
         """
         slots = self._slots
         waiting_frames = self._waiting_frames
-        # They must not overtake an earlier request. Several calls of `buffer_updated` can follow each other, so its
-        # task may not have begun yet.
+        # The fast path appends at once, so all open requests must be Produce requests that have begun. Otherwise the
+        # batches could get out of order: if `buffer_updated` is called twice in a row, a task may not have run yet.
         if slots and not (slots[0].pipelined and slots[-1].has_begun):
             return False
         if self._write_paused or isinstance(waiting_frames[0], CloseConnection):
@@ -484,8 +495,8 @@ class ClientConnection(asyncio.BufferedProtocol):
     async def _process(self, slot: RequestSlot, request: Request) -> None:
         """Run one request, and store the response in its slot. The slot is complete then, even after an error.
 
-        If the response has a throttle time, stop reading for so long. Otherwise, remember a Produce request, so that
-        its repetitions can take the fast path.
+        If the response has a throttle time, stop reading for so long. Otherwise, remember the bytes of a Produce
+        request, so that later ones that differ only in batch and correlation id need no decoding and no task.
         """
         slot.has_begun = True
         try:
@@ -518,7 +529,9 @@ class ClientConnection(asyncio.BufferedProtocol):
         slot.repetition = None
         self._released_bytes += slot.held_bytes
         if not self._is_flush_scheduled:
-            if len(self._slots) == 1:  # a single response is sent at once, several together after this iteration
+            # With several open requests, wait for the next iteration of the event loop: more may complete by then, and
+            # their responses share one write.
+            if len(self._slots) == 1:
                 self._flush()
             else:
                 self._is_flush_scheduled = True
@@ -547,12 +560,15 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._learned.forget()
         self._reader.frame_bytes_max = self._settings.frame_bytes_max
         if not self._assign_slot(self):
-            self._transport.abort()  # an error would say that the password is wrong
+            self._transport.abort()  # without a response: clients would take an error for a wrong password
 
     def _mute(self, pause_s: float) -> None:
-        """Stop reading for this time. The client should pause (KIP-219), but some clients do not support this."""
+        """Throttle the client: receive and begin no requests for `pause_s` seconds.
+
+        A client should pause by itself after a response with a throttle time (KIP-219), but some do not.
+        """
         if self._broker.draining.is_set():
-            return  # received requests must not wait
+            return  # the worker stops, so the requests that it has received must be answered now
         if self._mute_timer is not None:
             if self._mute_timer.when() >= self._loop.time() + pause_s:
                 return  # an earlier response has a longer pause
@@ -572,7 +588,8 @@ class ClientConnection(asyncio.BufferedProtocol):
         self.closing = True
         self._drop_waiting_frames()
         self._drop_unfinished_frame()
-        self._cancel_delayed()  # the worker does not read any more, so it would not notice if the client disconnects
+        # End long waits now. The worker does not read any more, so it would not notice if the client disconnects.
+        self._cancel_delayed()
         slot = RequestSlot(request=None, held_bytes=0, request_count=0)  # it only marks where the connection ends
         slot.is_complete = True
         slot.closes = True
@@ -583,13 +600,15 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._loop.call_soon(self._flush)
 
     def _cancel_delayed(self) -> None:
-        """Cancel the requests that wait for an event."""
+        """Cancel the open requests that may wait for an event, such as a Fetch request that waits for records."""
         for slot in list(self._slots):
             if slot.repetition is not None and slot.repetition.cancel():
                 self._complete(slot)
             elif slot.request is not None and slot.request.api.delayable:
                 slot.is_abandoned = True
-                if slot.has_begun and slot.task is not None:  # a task that has not begun would skip its `finally`
+                # A task that is cancelled before it begins would never complete its slot. So such a task is left alone:
+                # it ends by itself when it sees `is_abandoned`.
+                if slot.has_begun and slot.task is not None:
                     slot.task.cancel()
 
     def _drop_waiting_frames(self) -> None:
@@ -660,6 +679,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._budget.add_frame_bytes(complete=-unstarted_bytes)
         self._unstarted_slots.clear()
         if self.login is not None and self.login.failed:
+            # Some clients report the failed login only if the connection stays open for a moment.
             self._loop.call_later(CLOSE_S, self._transport.close)
         else:
             self._transport.close()

@@ -66,7 +66,10 @@ class BrokerConfigs(Protocol):
 
 
 class ConnectionSlots:
-    """The connection slots of one worker. Its limit of open files allows `connections_possible` of them."""
+    """Divides the connections that a worker allows among its users. A slot is the room for one connection.
+
+    `connections_possible` is how many connections the worker's limit of open files allows.
+    """
 
     def __init__(self, settings: Settings, configs: BrokerConfigs, metrics: Metrics, connections_possible: int) -> None:
         self._settings = settings
@@ -79,10 +82,11 @@ class ConnectionSlots:
         self._log = RateLimitedLog(log)
 
     def make_room(self, host: str) -> int:
-        """Return how many more clients may connect that are not identified yet, if the next has this address.
+        """Make room for a new client from the address `host`, and return how many unidentified clients fit in now.
 
-        If the address has reached its own limit, count and log a rejection, and return 0. If unidentified clients have
-        taken all the room, close the oldest one of the machine with most of them, and return 1.
+        A client is unidentified until it has finished its TLS handshake and login. If such clients have taken all the
+        room, close the oldest one of the machine that has most of them, and return 1. If the address has reached its
+        own limit of connections, count and log a rejection, and return 0.
         """
         address = normalize_address(host)
         address_limit = self._get_address_limit(address)
@@ -123,9 +127,11 @@ class ConnectionSlots:
         return True
 
     def _free_slot_for(self, user: str, limit: int, fix: str) -> bool:
-        """Close the longest idle connection of the user with most connections, if `user` deserves its slot more.
+        """Try to free a slot for `user`, by closing the longest idle connection of the user with most connections.
 
-        Return True if a connection was closed. `fix` says, for the log, how to raise the `limit` of slots.
+        A super user may always take a slot from another user. An ordinary user may if the other has at least twice as
+        many connections as `user` would then have, and at least a hundredth of the slots. Return True if a connection
+        was closed. `fix` is advice for the log on how to raise `limit`, the number of slots.
         """
         largest_user, clients = self._with_slot.find_largest_owner()
         largest_count = self._with_slot.count(largest_user)

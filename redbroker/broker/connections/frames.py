@@ -43,6 +43,9 @@ class FrameReader:
 
     If a size is below the smallest request or above `frame_bytes_max`, the rest of the stream cannot be read.
     `broken_reason` then says why. The frames before it are still returned.
+
+    `scratch` is the receive buffer that all connections share. An incomplete frame is moved into a buffer of its own,
+    which grows as more bytes arrive. `held_bytes` is the size of that buffer.
     """
 
     __slots__ = (
@@ -74,7 +77,12 @@ class FrameReader:
         return self._frame is not None or bool(self._partial_size)
 
     def get_buffer(self) -> memoryview:
-        """Return the buffer for the next bytes. It is valid until the next call of `take_frames`."""
+        """Return the buffer for the next bytes. It is valid until the next call of `take_frames`.
+
+        This is the free part of the incomplete frame's own buffer, if there is one, or else the buffer that all
+        connections share. If only a part of a size field has arrived, that part is first copied to the start of the
+        shared buffer.
+        """
         if self._frame is not None:
             return self._frame_view[self._filled_bytes :]
         if self._partial_size:
@@ -84,12 +92,12 @@ class FrameReader:
 
     def take_frames(self, nbytes: int) -> list[Frame]:
         """Process the `nbytes` that the buffer has received. Return the frames that are complete now, without sizes."""
-        if self._frame is None:
+        if self._frame is None:  # the bytes are in the shared buffer
             return self._split_scratch(len(self._partial_size) + nbytes)
         self._filled_bytes += nbytes
-        if self._filled_bytes < self.held_bytes:
+        if self._filled_bytes < self.held_bytes:  # the frame's own buffer still has room
             return []
-        if self._filled_bytes < self._frame_size:
+        if self._filled_bytes < self._frame_size:  # that buffer is full, but the frame is larger
             self._enlarge_buffer(self._frame_view)
             return []
         frame = self._frame
@@ -119,7 +127,7 @@ class FrameReader:
                 self._enlarge_buffer(scratch[position:end])
                 return frames
             received = scratch[position : position + size]
-            # The worker keeps a large batch for consumers, and writes its offset into it.
+            # A large frame must be writable: the worker caches its batch for consumers, and sets the offset in place.
             frames.append(bytearray(received) if size >= LARGE_BYTES else bytes(received))
             position += size
         self._partial_size = bytes(scratch[position:end])
@@ -128,7 +136,8 @@ class FrameReader:
     def _enlarge_buffer(self, received: memoryview) -> None:
         """Create a larger buffer for the incomplete frame, and copy the `received` part into it.
 
-        For one frame, all calls together copy at most a third of it.
+        The buffer grows only with the bytes that have arrived, so a client cannot take memory by declaring a large
+        size. It grows by the factor `GROWTH`, which keeps the copying cheap.
         """
         self.held_bytes = min(self._frame_size, max(FIRST_BYTES, GROWTH * self._filled_bytes))
         self._frame = allocate_buffer(None, self.held_bytes)

@@ -69,7 +69,11 @@ class Client(Protocol):
 
 
 class Handshakes:
-    """The unfinished TLS handshakes. `make_room` returns how many more clients may connect, given the next address."""
+    """Schedules the unfinished TLS handshakes, so that they cannot block the worker, and ends slow ones.
+
+    `make_room` is called with the address of each new client. It returns how many handshakes may be unfinished at the
+    same time, or 0 to reject the client.
+    """
 
     def __init__(self, metrics: Metrics, audit: Audit, make_room: Callable[[str], int]) -> None:
         self._counts_by_result = metrics.tls_handshakes
@@ -77,10 +81,11 @@ class Handshakes:
         self._make_room = make_room
         self._begun_s: dict[Client, float] = {}  # the oldest first
         self._by_machine: ItemsByOwner[Client] = ItemsByOwner()
-        self._ready_by_machine: dict[str, dict[Client, None]] = {}  # by machine, the next one first
+        # The clients whose handshake can continue. Both dicts are queues: the first entry is served next.
+        self._ready_by_machine: dict[str, dict[Client, None]] = {}
         self._is_scheduled = False
-        self._spent_s = 0.0  # since the last pause
-        self._ended_s = 0.0  # when the last handshake stopped or ended
+        self._spent_s = 0.0  # the time spent on handshakes since the last pause
+        self._ended_s = 0.0  # when the last step of any handshake ended
         self._log = RateLimitedLog(log)
 
     def __len__(self) -> int:
@@ -107,7 +112,7 @@ class Handshakes:
     def continue_soon(self, client: Client) -> None:
         """Queue this handshake for its next step, because the client has sent something."""
         ready_clients = self._ready_by_machine.setdefault(identify_machine(client.host), {})
-        ready_clients[client] = None
+        ready_clients[client] = None  # the dict is an ordered set
         self._schedule_next()
 
     def reject_plain_text(self, client: Client) -> None:
@@ -137,7 +142,8 @@ class Handshakes:
     def _schedule_next(self) -> None:
         """Have the event loop continue one of the queued handshakes, unless it is scheduled already.
 
-        If handshakes have taken `TURN_S` since the last pause, first pause for as long as they took.
+        Handshakes block the event loop, so they may use only half of its time: once they have taken `TURN_S` seconds
+        since the last pause, the next one waits for as long as they took.
         """
         if not self._ready_by_machine or self._is_scheduled:
             return
@@ -154,7 +160,10 @@ class Handshakes:
             loop.call_soon(self._continue_next)
 
     def _continue_next(self) -> None:
-        """Do one step of a handshake of the machine whose turn it is. If it is complete, begin to serve the client."""
+        """Do one step of the next queued handshake. If that completes it, begin to serve the client.
+
+        The machines of the clients are served round-robin, so that one with many connections cannot delay the others.
+        """
         self._is_scheduled = False
         if not self._ready_by_machine:
             return
@@ -177,7 +186,7 @@ class Handshakes:
             self._schedule_next()
 
     def _fail(self, client: Client, result: str, error: ssl.SSLError | None = None) -> None:
-        """End a handshake with a result in `ADVICE`, and close the client."""
+        """End a failed handshake, and close the client. `result` is the reason, as a key of `ADVICE`."""
         error_message = ""
         if error is not None:
             error_message = getattr(error, "verify_message", "") or error.reason or str(error)
@@ -185,9 +194,10 @@ class Handshakes:
         client.close()
 
     def _finish(self, client: Client, result: str, error_message: str = "") -> None:
-        """Forget a handshake, and count its result. Log a failure, and audit one of the client's certificate.
+        """Forget a handshake, and count its `result` in the metrics. Do nothing if it has ended before.
 
-        Do nothing if the handshake has ended before.
+        A failure is logged with advice. A missing or wrong client certificate also goes to the audit log, as a failed
+        login.
         """
         if self._begun_s.pop(client, None) is None:
             return

@@ -16,7 +16,8 @@ ASSUMED_FILES_MAX = 10_240
 def raise_open_files_limit() -> int:
     """Raise the limit of open files as far as the system allows, and return how many clients fit into it.
 
-    systemd and shells begin with 1,024, because programs that use select() fail with more. A worker does not use it.
+    systemd and shells set a soft limit of 1,024 to protect programs that use select(). A worker does not use select(),
+    so it can safely raise the limit. The result leaves some files for Redis connections, logs and the like.
     """
     limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit not in (hard_limit, resource.RLIM_INFINITY):

@@ -56,7 +56,7 @@ class Certificates:
         self._key_file = settings.tls_key_file or settings.tls_cert_file
         self._ca_file = settings.tls_client_ca_file if client_auth_listeners else None
         self._changes = FileChanges(self._cert_file, self._key_file, self._ca_file)
-        self._contexts, self.ends_s = self._load()
+        self._contexts, self.ends_s = self._load()  # `ends_s`: when the certificate expires, in Unix time
 
     def get_context(self, listener: Listener) -> ssl.SSLContext:
         """Return the context for the next connection of a listener."""
@@ -112,7 +112,11 @@ class Certificates:
         return contexts, worker_certificate.not_valid_after_utc.timestamp()
 
     def _create_context(self, client_auth: str) -> ssl.SSLContext:
-        """Return a new context. A used one would keep CA certificates that are no longer in the file."""
+        """Return a new TLS context for listeners whose `client_auth` is none, requested or required.
+
+        Each reload of the files needs a new context, because an existing one would keep trusting CA certificates that
+        were removed from the file.
+        """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.set_ciphers(CIPHERS)
@@ -166,7 +170,7 @@ def is_valid_for_host(certificate: Certificate, host: str) -> bool:
         return False
     try:
         return ipaddress.ip_address(host) in names.get_values_for_type(IPAddress)
-    except ValueError:  # it is a name
+    except ValueError:  # `host` is a DNS name, not an IP address
         host = host.lower().rstrip(".")
     dns_names = {name.lower() for name in names.get_values_for_type(DNSName)}
     parent_domain = host.partition(".")[2]

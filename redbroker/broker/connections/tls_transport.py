@@ -26,7 +26,10 @@ HANDSHAKE_RECORD_TYPE = 22
 
 
 class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
-    """The protocol of an accepted socket, and after the handshake the transport of the protocol from `make_client`.
+    """Encrypts one connection. It sits between the socket and the protocol object that serves the client.
+
+    To the socket, it is a protocol. After the handshake, it creates the serving protocol with `make_client`, and acts
+    as its transport.
 
     `Handshakes` decides when the handshake continues, and ends those that take too long. `buffer` receives the bytes of
     all connections, and has `CHUNK_BYTES`.
@@ -91,10 +94,10 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         """Decrypt received bytes for the client connection. During the handshake, keep them for its next step."""
         if self._closing:
             return
-        if self._client is not None:
+        if self._client is not None:  # the handshake is complete
             self._incoming.write(self._buffer[:nbytes])
             self._decrypt_and_deliver()
-        elif self._tls is None and self._buffer[0] != HANDSHAKE_RECORD_TYPE:
+        elif self._tls is None and self._buffer[0] != HANDSHAKE_RECORD_TYPE:  # the very first byte is not TLS
             self._handshakes.reject_plain_text(self)
         else:
             self._handshake_bytes = bytes(self._buffer[:nbytes])
@@ -137,7 +140,7 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
             self._socket.resume_reading()
             return False
         finally:
-            self._send_outgoing()  # after an error, these bytes contain the reason
+            self._send_outgoing()  # also after an error: the client then gets a TLS alert with the reason
         return True
 
     def begin_serving(self) -> None:
@@ -171,7 +174,7 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
                         position += encrypt(segment)
                     else:
                         position += encrypt(segment[position : position + RECORD_BYTES])
-                    if outgoing.pending >= CHUNK_BYTES:
+                    if outgoing.pending >= CHUNK_BYTES:  # empty OpenSSL's buffer early, because it never shrinks
                         encrypted.append(outgoing.read())
         except ssl.SSLError:
             self.abort()
@@ -184,19 +187,19 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         self.writelines((data,))
 
     def pause_reading(self) -> None:
-        """Keep the received bytes, and stop receiving."""
+        """Stop receiving. Bytes that have already arrived stay encrypted until `resume_reading`."""
         self._reading = False
         self._socket.pause_reading()
 
     def resume_reading(self) -> None:
-        """Deliver the bytes that were kept, and receive again."""
+        """Receive again, and soon deliver the bytes that were left over when reading was paused."""
         self._reading = True
         self._socket.resume_reading()
         if self._incoming.pending or self._tls.pending():
             asyncio.get_running_loop().call_soon(self._decrypt_and_deliver)
 
     def close(self) -> None:
-        """Send what is left, and say that it was all (close_notify). Then close the socket."""
+        """Send TLS's closing message (close_notify), and close the socket after all buffered bytes are sent."""
         if self._closing:
             return
         self._closing = True
@@ -258,7 +261,7 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
             self._send_outgoing()
             self.abort()
             return
-        if self._outgoing.pending:  # a response of TLS itself, for example to a new key
+        if self._outgoing.pending:  # while decrypting, OpenSSL may have answered a TLS message, such as a key update
             self._send_outgoing()
 
     def _send_outgoing(self) -> None:

@@ -58,9 +58,10 @@ ANONYMOUS_IDENTITY = Identity(ANONYMOUS, works_at_kafka_port=True)
 
 
 class ConsoleLogin:
-    """ASGI application that calls `console` with the principal of the user in the state of the request.
+    """ASGI middleware that identifies the user of the console, and then calls `console` or rejects the request.
 
-    `kafka_login` there is True if the user can be this principal at the Kafka port, too.
+    It passes the result on in `scope["state"]`: `principal` is the user, and `kafka_login` is True if the same
+    credentials would also give this principal at the Kafka port.
     """
 
     def __init__(self, console: ASGIApp, http: HttpLogin, settings: Settings, security: Security) -> None:
@@ -69,7 +70,7 @@ class ConsoleLogin:
         self._security = security
         self._accepts_anonymous = http.anonymous and needs_no_login(settings)
         self._principal_rules = PrincipalRules(settings.tls_principal_mapping_rules)
-        self._plain = Plain(security)  # not that of the Kafka port, whose clients must not wait for these logins
+        self._plain = Plain(security)  # its own instance, so that Kafka clients never wait for console logins
         listeners = parse_listeners(settings)
         may_send_passwords = settings.http_tls or is_loopback(settings.http_host) or settings.sasl_secrets_without_tls
         self._accepts_kafka_users = may_send_passwords and any(listener.requires_login for listener in listeners)
@@ -89,11 +90,14 @@ class ConsoleLogin:
         """Identify the user, store that in the state of the request, and return what must answer the request.
 
         That is the console, a rejection, or at `LOGIN_PATH` a redirect to the first page after a successful login.
+
+        A request for `LOGIN_PATH` never accepts an anonymous user. With `?not=alice`, it does not accept alice either:
+        this is how a user switches to another account, although the browser keeps sending the old password.
         """
         credentials = Credentials.from_request(scope)
         principal, works_at_kafka_port = await self._identify(credentials, get_client_host(scope))
         scope["state"]["kafka_login"] = works_at_kafka_port
-        if principal is None and credentials.scheme:
+        if principal is None and credentials.scheme:  # credentials were sent, but are wrong
             await self._http.record_failure(credentials, scope)
         responder: ASGIApp = self._console
         if strip_prefix_from_path(scope) == LOGIN_PATH:
@@ -110,7 +114,8 @@ class ConsoleLogin:
     async def _identify(self, credentials: Credentials, host: str) -> Identity:
         """Return who has sent these credentials from the address `host`, or `UNIDENTIFIED` if they are not accepted."""
         if self._accepts_anonymous and not self._has_users:
-            return ANONYMOUS_IDENTITY  # a browser may still send what it knows for another program on this port
+            # Ignore any credentials: a browser may still send those of another program that once used this port.
+            return ANONYMOUS_IDENTITY
         if credentials.scheme == "basic":
             return await self._identify_by_password(credentials, host)
         if credentials.scheme == "certificate" and await self._http.is_valid_user(credentials, host):
@@ -119,15 +124,17 @@ class ConsoleLogin:
             except NoPrincipalError:
                 return UNIDENTIFIED
             return Identity(principal, works_at_kafka_port=self._kafka_accepts_certificates)
-        if self._accepts_anonymous and credentials.scheme in ("", "certificate"):
+        has_no_authorization_header = credentials.scheme in ("", "certificate")
+        if self._accepts_anonymous and has_no_authorization_header:
             return ANONYMOUS_IDENTITY
         return UNIDENTIFIED
 
     async def _identify_by_password(self, credentials: Credentials, host: str) -> Identity:
-        """Return the Kafka user with this name and password, or `UNIDENTIFIED`.
+        """Return the user with this name and password, or `UNIDENTIFIED`.
 
-        A user of `http_users_file` counts only if no Kafka user has its name. But a wrong password is always compared
-        with both kinds of user, so that the time does not show which exist.
+        There are two kinds of user: Kafka users, and those in `http_users_file`. If both have the name, only the Kafka
+        user counts. A wrong password is always checked against both kinds, so that the response time does not reveal
+        which users exist.
         """
         try:
             name = credentials.user.decode()

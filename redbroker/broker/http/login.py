@@ -62,6 +62,7 @@ class HttpLogin:
         self._users_file = watch_file(settings.http_users_file, "http_users_file", parse_password_hashes)
         self._tokens_file = watch_file(settings.http_tokens_file, "http_tokens_file", parse_token_digests)
         self._subjects = settings.http_client_subjects
+        # If a worker neither requires a login nor accepts anonymous clients, it serves only the probes.
         self.required = bool(self._users_file or self._tokens_file or self._subjects)
         self.anonymous = not self.required and (settings.http_allow_anonymous or is_loopback(settings.http_host))
         if self._subjects and not settings.http_tls:
@@ -95,7 +96,11 @@ class HttpLogin:
             await responder(scope, receive, send)
 
     def _check_host(self, scope: Scope) -> PlainTextResponse | None:
-        """Return a rejection if a page of another web site can have sent this request (DNS rebinding), or else None."""
+        """Return a rejection if the header Host has a name that is not this worker's, or else None.
+
+        This protects a port without a login from DNS rebinding: a foreign web site can point its own name at this
+        machine, and so read the port through the browser of a local user.
+        """
         if self._allows_any_host:
             return None
         host_header = dict(scope["headers"]).get(b"host", b"")
@@ -115,14 +120,14 @@ class HttpLogin:
         credentials = Credentials.from_request(scope)
         if await self._is_valid(credentials, get_client_host(scope)):
             return None
-        if credentials.scheme:
+        if credentials.scheme:  # credentials were sent, but are wrong
             await self.record_failure(credentials, scope)
         scheme = "Basic" if self._users_file else "Bearer"
         headers = {"WWW-Authenticate": f'{scheme} realm="redbroker"'}
         return PlainTextResponse("A login is required.\n", status_code=401, headers=headers)
 
     async def record_failure(self, credentials: Credentials, scope: Scope) -> None:
-        """Write a failed login to the audit log, then wait for `FAILURE_S`, as the Kafka port does."""
+        """Write a failed login to the audit log, then wait for `FAILURE_S` to slow down guessing."""
         session = Session(get_client_host(scope), listener="http")
         user = credentials.user.decode(errors="replace")
         self._audit.record(Event.LOGIN_FAILED, session, mechanism=credentials.scheme, user=user)
@@ -146,7 +151,7 @@ class HttpLogin:
 
     @property
     def has_users(self) -> bool:
-        """True if passwords or certificates are set. Only these work for people: a browser cannot send a token."""
+        """True if people can log in, with a password or a certificate. Tokens do not count: browsers send none."""
         return bool(self._users_file or self._subjects)
 
     async def is_valid_user(self, credentials: Credentials, host: str) -> bool:
@@ -174,7 +179,10 @@ class Credentials:
 
     @classmethod
     def from_request(cls, scope: Scope) -> Credentials:
-        """Return the credentials in the header Authorization, or else of the certificate, which TLS has verified."""
+        """Return the credentials in the header Authorization. Without that header, use the client's certificate.
+
+        TLS has already verified the certificate. Its subject becomes the `user`.
+        """
         header = dict(scope["headers"]).get(b"authorization", b"")
         scheme, _, value = header.partition(b" ")
         scheme = scheme.lower()

@@ -64,10 +64,12 @@ def verify_password(hashes: dict[bytes, bytes], user: bytes, password: bytes) ->
 
 
 def parse_token_digests(content: bytes) -> list[bytes]:
-    """Return the SHA-256 of each token, one per line. Raises ValueError if one is too short, or if there is none.
+    """Return the SHA-256 digests that count as valid tokens, from a file with one token per line.
 
-    A line can also have quotes, `Bearer` or a comment. Clients that read the same file may send these, too. So the
-    digest of the whole line is returned as well.
+    A line may also have quotes, the prefix `Bearer` or a comment around its token. A client that reads the same file
+    may send the line as it is. So each line has two digests: of the bare token, and of the whole line.
+
+    Raises ValueError if a token is too short, or if there is none.
     """
     digests = []
     for line_number, line in _split_lines(content):
@@ -126,7 +128,7 @@ class WatchedFile(Generic[T]):
             reason = f"it cannot be read: {error.strerror}."
         except ValueError as error:
             reason = str(error)
-        file_name = format_path_unless_secret(self._setting, self._path)  # empty if it can be a secret
+        file_name = format_path_unless_secret(self._setting, self._path)  # empty if the path looks like a secret
         setting = f"{self._setting} = {file_name!r}" if file_name else self._setting
         raise SettingsError(f"{setting} is wrong: {reason}")
 

@@ -105,13 +105,15 @@ class HttpConnection(H11Protocol):
             self._close_oldest_of_busiest_machine()
         tls = transport.get_extra_info("ssl_object")
         certificate = tls.getpeercert(binary_form=True) if tls else None
-        self._login_scope = self.app_state["scope_class"]()
+        cancel_scope_class = self.app_state["scope_class"]  # set by `HttpServer.startup`
+        self._login_scope = cancel_scope_class()
         self.app_state = {"certificate": certificate, "login": self._login_scope}
 
     def _close_oldest_of_busiest_machine(self) -> None:
         """Close the oldest connection of the machine that has the most connections."""
         connections = cast("set[HttpConnection]", self.connections)
         counts_by_machine = Counter(connection.machine for connection in connections)
+        # All connections have the same time limit, so the oldest one has the earliest deadline.
         oldest = max(
             connections, key=lambda connection: (counts_by_machine[connection.machine], -connection._time_limit.when())
         )
@@ -125,7 +127,7 @@ class HttpConnection(H11Protocol):
 
     @property
     def machine(self) -> str:
-        """The machine of the client."""
+        """The client's IPv4 address, or the /64 network of its IPv6 address."""
         return identify_machine(self.client[0] if self.client else "")
 
     # `TlsTransport` writes into a buffer. Without TLS, the event loop calls `data_received`.
@@ -169,7 +171,7 @@ class Uvicorn(uvicorn.Server):
         """Return True to stop, also after `idle_s` without a request. uvicorn calls this ten times per second."""
         request_count = self.server_state.total_requests
         if request_count == self._request_count:
-            self._quiet_s += 0.1
+            self._quiet_s += 0.1  # one tick without a request
         else:
             self._quiet_s = 0.0
         self._request_count = request_count
@@ -177,10 +179,10 @@ class Uvicorn(uvicorn.Server):
 
 
 class HttpServer(Uvicorn):
-    """uvicorn in the event loop of the worker.
+    """The HTTP server of a worker: uvicorn, running in the worker's own event loop.
 
-    The constructor opens the port and raises OSError if it is in use. uvicorn would end the process. It raises
-    SettingsError if the login cannot work.
+    The constructor opens the port itself, and raises OSError if it is in use; uvicorn would end the process instead. It
+    raises SettingsError if the settings for the login are wrong.
     """
 
     def __init__(
@@ -210,7 +212,8 @@ class HttpServer(Uvicorn):
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         """Start listening, and set `listening`."""
-        # If sniffio is installed, `anyio.CancelScope()` fails outside a task, where connections begin.
+        # Each connection needs a cancel scope, but is created outside a task, where `anyio.CancelScope()` fails if
+        # sniffio is installed. So find the concrete class here, inside a task, and pass it to the connections.
         state = {"scope_class": type(anyio.CancelScope())}
         create_connection = functools.partial(HttpConnection, self.config, self.server_state, state)
         tls_buffer = memoryview(bytearray(CHUNK_BYTES))
@@ -226,7 +229,10 @@ class HttpServer(Uvicorn):
         self.listening.set()
 
     async def on_tick(self, counter: int) -> bool:
-        """Close clients whose handshake takes too long. uvicorn calls this ten times per second."""
+        """Close clients whose TLS handshake takes too long, and return True if the server must stop.
+
+        uvicorn calls this ten times per second.
+        """
         self._handshakes.close_timed_out(asyncio.get_running_loop().time())
         return await super().on_tick(counter)
 

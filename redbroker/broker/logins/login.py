@@ -79,7 +79,11 @@ class Logins:
 
 
 class Login:
-    """The logins of one connection. `on_success` gets the new session."""
+    """The SASL state of one connection: its first login, and later re-authentications (KIP-368).
+
+    `on_success` is called with the new session after each successful login. If `failed` is True, the connection must
+    end.
+    """
 
     def __init__(self, logins: Logins, listener: Listener, host: str, on_success: Callable[[Session], None]) -> None:
         self._settings = logins.settings
@@ -109,9 +113,11 @@ class Login:
             )
 
     def check_session(self, api_key: int) -> None:
-        """Raise `CloseConnection` if the user was changed, or if the session has ended and this is no new login.
+        """Raise `CloseConnection` if the client's login is not valid any more for a request with this API key.
 
-        Requests may have waited after their arrival, for example for a quota. So the user may be deleted meanwhile.
+        That is so if the user was deleted or has another password. It is also so if the session has expired, unless the
+        request is part of a new login. This is checked when a request begins, because it may have waited since its
+        arrival, for example for a quota.
         """
         if self.is_revoked:
             raise CloseConnection("user_changed", "the user was deleted, or has another password")
@@ -174,13 +180,15 @@ class Login:
     async def authenticate(self, message: bytes) -> tuple[bytes, int]:
         """Do one step of the login. Return the response to the client's message, and the lifetime of the session in ms.
 
-        The lifetime is Kafka's 0 if the login needs another step, or if the session does not end. Raises
-        SASL_AUTHENTICATION_FAILED, always after the same time, and ILLEGAL_SASL_STATE if no login has begun.
+        The lifetime is 0, as in Kafka, if the login needs another step or if the session never expires.
+
+        Raises ILLEGAL_SASL_STATE if no login has begun. Raises SASL_AUTHENTICATION_FAILED if the login fails, but only
+        `FAILURE_S` after the message has arrived, so that the response time does not reveal the reason.
         """
         received_s = time.monotonic()
         exchange = self._open_exchange
         if exchange is None:
-            self.failed = self._completed_exchange is None
+            self.failed = self._completed_exchange is None  # a client that has already logged in stays connected
             raise KafkaError(ErrorCode.ILLEGAL_SASL_STATE, "SaslAuthenticate must follow SaslHandshake.")
         try:
             response = await exchange.respond(message)
@@ -202,7 +210,7 @@ class Login:
             principal != previous.principal or self._open_mechanism != self._session_mechanism
         ):
             raise LoginFailed("the client changed the user or the mechanism on an open connection")
-        lifetime_ms = self._settings.connections_max_reauth_ms or math.inf
+        lifetime_ms = self._settings.connections_max_reauth_ms or math.inf  # 0 means no limit
         if exchange.expires_s is not None:
             token_lifetime_ms = (exchange.expires_s - time.time()) * 1_000
             lifetime_ms = min(lifetime_ms, token_lifetime_ms)

@@ -38,13 +38,15 @@ MACHINE_CHECKS_MAX = 2
 class PasswordChecks:
     """Runs password checks in at most `threads` threads, and remembers their results.
 
-    All other checks wait: if some were rejected, a guesser with many connections could lock out a user at its address.
-    After a wrong password, a thread pauses as long as it has worked. So failed logins use at most half of its time.
+    If all threads are busy, further checks wait. They are never rejected, because an attacker with many connections
+    could then lock out a real user at the same address. After a wrong password, a thread pauses for as long as the
+    check took, so failed logins use at most half of its time.
     """
 
     def __init__(self, threads: int) -> None:
         self._threads = anyio.CapacityLimiter(threads)
-        self._turns: WeakValueDictionary[bytes | str, anyio.Semaphore] = WeakValueDictionary()
+        # One semaphore for each machine, and one for each user at a machine. It disappears when no check uses it.
+        self._semaphores: WeakValueDictionary[bytes | str, anyio.Semaphore] = WeakValueDictionary()
         self._key = secrets.token_bytes(hashlib.blake2b.MAX_KEY_SIZE)
         self._correct: OrderedDict[bytes, None] = OrderedDict()
         self._wrong: OrderedDict[bytes, None] = OrderedDict()
@@ -52,9 +54,11 @@ class PasswordChecks:
     async def check(self, stored: bytes, password: bytes, verify: Callable[[], bool], host: str) -> bool:
         """Return True if the password is correct. Unless the result is remembered, `verify` decides that in a thread.
 
-        `stored` is what the password is compared with. It differs for each user, and changes with the password, so a
-        remembered result ends with it. `host` is the address of the client. New passwords of one user from one
-        machine are checked one after another, and after a wrong one, the next must wait for `FAILURE_S`.
+        `stored` identifies the stored credential, for example by its hash. It must differ for each user and change with
+        the password: results are remembered under it, so they become invalid when the password changes.
+
+        `host` is the address of the client. To slow down guessing, new passwords of one user from one machine are
+        checked one after another, and after a wrong one, the next must wait for `FAILURE_S`.
         """
         machine = identify_machine(host)
         password_digest = self._digest(stored, password)
@@ -63,17 +67,17 @@ class PasswordChecks:
             return True
         if recall_digest(self._wrong, attempt_digest):
             return False
-        user_turn = self._turns.setdefault(self._digest(stored, machine), anyio.Semaphore(1))
-        await user_turn.acquire()
+        user_lock = self._semaphores.setdefault(self._digest(stored, machine), anyio.Semaphore(1))
+        await user_lock.acquire()
         release_delay_s = 0.0
         try:
-            if recall_digest(self._wrong, attempt_digest):  # another connection was first
+            if recall_digest(self._wrong, attempt_digest):  # another connection has tried it while this one waited
                 return False
             if not recall_digest(self._correct, password_digest):
                 # Few checks of one machine run, so that it cannot keep out others with many connections.
-                async with self._turns.setdefault(machine, anyio.Semaphore(MACHINE_CHECKS_MAX)), self._threads:
-                    release_delay_s = FAILURE_S  # until the password has proved correct
-                    with anyio.CancelScope(shield=True):  # a client that disconnects uses as much time
+                async with self._semaphores.setdefault(machine, anyio.Semaphore(MACHINE_CHECKS_MAX)), self._threads:
+                    release_delay_s = FAILURE_S  # reset below if the password is correct
+                    with anyio.CancelScope(shield=True):  # disconnecting must not speed up guessing
                         is_correct = await self._verify_in_thread(verify)
                 if not is_correct:
                     remember_digest(self._wrong, attempt_digest)
@@ -83,7 +87,7 @@ class PasswordChecks:
             remember_digest(self._correct, attempt_digest)
             return True
         finally:
-            asyncio.get_running_loop().call_later(release_delay_s, user_turn.release)
+            asyncio.get_running_loop().call_later(release_delay_s, user_lock.release)
 
     async def _verify_in_thread(self, verify: Callable[[], bool]) -> bool:
         """Return the result of `verify`, which runs in a thread. If it is False, first wait as long as it has taken."""

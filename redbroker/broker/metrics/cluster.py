@@ -83,10 +83,13 @@ def write_transactions(text: Text, open_s: Sequence[float]) -> None:
 
 
 def write_backlogs(text: Text, backlogs: Sequence[tuple[str, Backlog]]) -> None:
-    """Append what share groups have to do. Each backlog comes with the formatted labels of its group and partition."""
+    """Append how many records each share group has not finished, how long they wait, and how many it has finished.
+
+    `backlogs` has a pair for each group and partition: its formatted labels, and its backlog.
+    """
     record_counts = []
     for labels, backlog in backlogs:
-        open_labels = labels.removesuffix("}")
+        open_labels = labels.removesuffix("}")  # `{group="a",…}` without its closing brace, to add one more label
         record_counts += [(f'{open_labels},state="{state}"}}', getattr(backlog, state)) for state in BACKLOG_STATES]
     text.gauge("redbroker_share_records", "Records of a share group that are not finished, by state.", record_counts)
     text.gauge(
@@ -112,7 +115,8 @@ def write_groups(text: Text, groups: Mapping[str, GroupLag], *, kafka_names: boo
     lag_sums = Counter[tuple[str, str]]()  # by group and topic
     backlogs: list[tuple[str, Backlog]] = []
     for name, group_lag in groups.items():
-        open_labels = format_labels(group=name).removesuffix("}")  # only the group's name needs to be escaped
+        # Format the group's label once, without the closing brace. Topic and partition are appended without escaping.
+        open_labels = format_labels(group=name).removesuffix("}")
         for partition, lag in group_lag.partitions.items():
             if isinstance(lag, KafkaError):
                 continue

@@ -46,7 +46,7 @@ async def render_cluster_state(
     engine = broker.engine
     settings = broker.settings
     workers = engine.workers
-    if workers.node_id < 0 or not workers.live():
+    if workers.node_id < 0 or not workers.live():  # this worker is not registered
         return b""
     group_names = [name for name in list(engine.groups.group_list.summaries) if workers.owns(name)]
     transactional_ids = list(engine.transactions.maintained)
@@ -73,9 +73,11 @@ async def render_cluster_state(
 
 
 def select_diverse_names(names: list[str], count_max: int) -> list[str]:
-    """Return at most `count_max` names. Those that differ only in numbers take turns with the others.
+    """Choose at most `count_max` names, preferring those that differ in more than their numbers.
 
-    So a program that uses a new name for each run does not leave the others without metrics.
+    Names that are equal without their numbers and UUIDs have the same stem, such as `test-1` and `test-2`. The first
+    name of each stem is chosen first, then the second of each, and so on. So a program that uses a new name for each
+    run cannot leave the others without metrics.
     """
     if len(names) <= count_max:
         return names
@@ -144,7 +146,10 @@ async def _append_totals(text: Text, engine: Engine, memory: RecentMemory) -> No
 
 
 async def _measure_oldest_jobs(engine: Engine, groups: Mapping[str, GroupLag]) -> list[tuple[str, float]]:
-    """Return the labels of each share group, and for how many seconds its oldest job runs, as its members report."""
+    """Return a sample for each share group: its labels, and for how many seconds its oldest job has been running.
+
+    The members of the group report their running jobs in Redis. A group whose reports cannot be read is left out.
+    """
     members_by_group: dict[str, set[str]] = {}
     for name, group in groups.items():
         for lag in group.partitions.values():

@@ -95,7 +95,7 @@ class Exporter:
         text.counter(
             "redbroker_redis_losses_total", "How often Redis has lost all topics.", broker.engine.topics.losses
         )
-        if self._cached_s > 0:
+        if self._cached_s > 0:  # Redis has been read at least once
             age_s = time.monotonic() - self._cached_s
             text.gauge("redbroker_observation_age_seconds", "Age of the Redis metrics.", age_s)
         rebalances = list(broker.engine.groups.rebalances.items())[: broker.settings.metrics_groups_max]
@@ -117,11 +117,11 @@ class Exporter:
         broker.engine.storage.stats.write(text)
         broker.quotas.write(text)
         if expiry_by_worker := broker.engine.workers.certificates():
-            first_worker = min(expiry_by_worker, key=lambda address: expiry_by_worker[address])
+            first_to_expire = min(expiry_by_worker, key=lambda address: expiry_by_worker[address])
             text.gauge(
                 "redbroker_workers_certificate_expiry_timestamp_seconds",
                 "When the first TLS certificate of all workers expires, in Unix time.",
-                [(format_labels(worker=first_worker), expiry_by_worker[first_worker])],
+                [(format_labels(worker=first_to_expire), expiry_by_worker[first_to_expire])],
             )
         write_janitor(text, broker.engine.janitor.stats)
         write_tier(text, broker.engine.tier, kafka_names=broker.settings.metrics_kafka_names)
@@ -161,13 +161,13 @@ class Exporter:
     def _count_restarts(self, masters: Mapping[str, MasterStatus | None]) -> None:
         """Count a restart for each master whose `run_id` has changed. Forget addresses that are no masters any more.
 
-        The uptime would not show this: a server that exits again and again responds in between, and its uptime can
-        be 0 each time.
+        Comparing uptimes would miss restarts: a server that crashes again and again can report an uptime of 0 each
+        time.
         """
         previous_restarts = self._restarts
         self._restarts = {}
         for address, master in masters.items():
-            previous_run_id, count = previous_restarts.get(address, ("", 0))
+            previous_run_id, count = previous_restarts.get(address, ("", 0))  # "": not seen before
             run_id = previous_run_id if master is None else master.info.get("run_id", "")
             if previous_run_id and run_id != previous_run_id:
                 count += 1
@@ -201,13 +201,16 @@ async def render_masters(
         awaited_replicas.append((format_labels(node=address), replica_count))
     text.gauge("redbroker_redis_replicas_counted", "Replicas that acks=all waits for by default.", awaited_replicas)
 
-    owned = [address for address in masters if workers.owns(f"redis:{address}")]
-    write_masters(text, masters, owned, rejections)
-    evictable = [(format_labels(node=address), engine.pressure.evictable.get(address, 0)) for address in owned]
+    # Each master is assigned to one worker, so that its details appear only once in the metrics of all workers.
+    exported_addresses = [address for address in masters if workers.owns(f"redis:{address}")]
+    write_masters(text, masters, exported_addresses, rejections)
+    evictable = [
+        (format_labels(node=address), engine.pressure.evictable.get(address, 0)) for address in exported_addresses
+    ]
     text.gauge("redbroker_redis_memory_evictable_bytes", "What a volatile-… policy can free; an estimate.", evictable)
     free_bytes = await read_free_disk_bytes(broker.settings.storage_url)
     if free_bytes is not None:
-        samples = [(format_labels(node=address), free_bytes) for address in owned]
+        samples = [(format_labels(node=address), free_bytes) for address in exported_addresses]
         text.gauge("redbroker_redis_disk_free_bytes", "Free space on the disk of embedded Valkey.", samples)
     if broker.settings.metrics_kafka_names:
         copy_counts = count_copies(led_partitions, engine, masters, in_sync_by_master)
@@ -232,7 +235,7 @@ def count_copies(
         replicas = list(parse_replica_offsets(master.info))
         if address in in_sync_by_master:
             replicas = [replica for replica in replicas if replica in in_sync_by_master[address]]
-        in_sync_counts[address] = 1 + len(replicas)
+        in_sync_counts[address] = 1 + len(replicas)  # the master is a copy, too
     for topic, partition in partitions:
         log_key = PartitionKeys(engine.settings.key_prefix, TopicPartition(topic.name, partition)).log
         slot = key_slot(log_key)

@@ -28,7 +28,7 @@ class CopyCounts(NamedTuple):
 
 
 def write_quorum(text: Text, report: QuorumReport, *, kafka_names: bool) -> None:
-    """Append the state of the voters and shards."""
+    """Append the state of the voters, which elect the Redis masters, and of the copies of each shard."""
     state = report.state
     leader = NO_LEADER if report.leader is None else report.leader
     text.gauge(
@@ -58,7 +58,7 @@ def write_quorum(text: Text, report: QuorumReport, *, kafka_names: bool) -> None
     text.counter(
         "redbroker_quorum_elections_total",
         "Elections of a master since the cluster was created.",
-        [(labels, shard.epoch - 1) for labels, shard in shards],
+        [(labels, shard.epoch - 1) for labels, shard in shards],  # a shard begins with epoch 1
     )
     if kafka_names:
         raft = "kafka_server_raft_metrics"

@@ -44,9 +44,10 @@ REPLICA = re.compile(r"ip=(?P<ip>[^,]+),port=(?P<port>\d+),.*offset=(?P<offset>\
 def write_masters(
     text: Text, masters: Mapping[str, MasterStatus | None], owned: Collection[str], rejections: Mapping[str, str]
 ) -> None:
-    """Append whether each master responds and accepts writes, and all details of those at the `owned` addresses.
+    """Append for each Redis master whether it responds and accepts writes, and for some the details of INFO.
 
-    A master that has not responded is None. `rejections` has the reason for each master that rejects writes.
+    `owned` has the addresses of the masters whose details this worker exports; other workers export the rest. In
+    `masters`, one that has not responded is None. `rejections` has the reason for each master that rejects writes.
     """
     reachable = {address: master for address, master in masters.items() if master is not None}
     text.gauge(

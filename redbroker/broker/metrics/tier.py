@@ -70,9 +70,10 @@ def write_tiered_partitions(
     *,
     kafka_names: bool,
 ) -> None:
-    """Append what the bucket has of the partitions that this worker leads, and what it should have already.
+    """Append for each tiered partition its bytes in the bucket, and its lag: what is overdue to be copied there.
 
-    Partitions whose state is an error are left out. `kafka_names` adds Kafka's metrics, which are sums by topic.
+    `partitions` are those that this worker leads, and `states` has an entry for each. Partitions whose state is an
+    error are left out. `kafka_names` adds Kafka's metrics, which are sums by topic.
     """
     bucket_bytes = []
     lag_bytes = []

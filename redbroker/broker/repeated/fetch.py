@@ -48,7 +48,11 @@ NO_PREFERRED_REPLICA = -1
 
 
 class Following:
-    """A Fetch request on the fast path (a `Repetition`). It waits for new records as long as it has a `follower`."""
+    """A Fetch request of a consumer that has read everything. It waits for new records without a task.
+
+    It implements `Repetition`, the interface of this fast path. `follower` is the log's object for the wait, and is
+    None when the wait has ended.
+    """
 
     __slots__ = ("_acl_version", "_began_s", "_broker", "_on_done", "_reads", "_request", "follower")
     request_count = 1
@@ -63,15 +67,19 @@ class Following:
         self.follower: Follower | None = None
 
     def begin(self, done: Callable[[list[ReadResult] | None], object]) -> None:
-        """Have `done` called at the end of the wait, and register the wait, so that a worker that drains can end it."""
+        """Remember `done`, which `end` calls with the results when the wait for records is over.
+
+        Also register the wait with the broker, so that a worker that stops can end it early.
+        """
         assert self.follower is not None
         self._broker.followers.add(self.follower)
         self._on_done = done
 
     def end(self, results: list[ReadResult] | None) -> None:
-        """End the wait, and pass its results to the callback of `begin`. None means that the fast path has no results.
+        """End the wait for records, and pass the results to the callback that `begin` has stored.
 
-        The follower calls this, but never before the next iteration of the event loop. So `begin` was called by then.
+        `results` is None if the normal Fetch handler must read the records instead. The log's `Follower` calls this,
+        but never before the next iteration of the event loop. So `begin` has been called by then.
         """
         self._broker.followers.discard(self.follower)
         self.follower = None
@@ -130,13 +138,14 @@ class Following:
 def encode_sessionless_body(results: Iterable[tuple[FetchedPartition, ReadResult]], read_committed: bool) -> list[Any]:
     """Return the body of a Fetch response without a session, from v13 on, as segments.
 
-    It contains every partition, and most have no records. The general encoder would need several objects for each.
-    Lengths are written plus 1, as in all flexible versions, where 0 means null.
+    Such a response lists every requested partition, and most have no records. It is encoded by hand, because the
+    general encoder would need several objects for each partition. As in all flexible versions, a length is written plus
+    1, because 0 means null.
     """
     partitions_by_topic_id: dict[int, list[Any]] = {}
     for partition, result in results:
         partitions_by_topic_id.setdefault(partition.topic_id.int, []).append((partition.partition, result))
-    aborted_transactions = 1 if read_committed else 0  # an empty list, or null
+    aborted_transactions = 1 if read_committed else 0  # the encoded length: 1 is an empty list, 0 is null
     body = [HEAD_WITHOUT_ERROR + to_uvarint(len(partitions_by_topic_id) + 1)]
     for topic_id, partitions in partitions_by_topic_id.items():
         body.append(topic_id.to_bytes(16) + to_uvarint(len(partitions) + 1))
@@ -171,7 +180,7 @@ def try_follow(broker: Broker, request: Request, client: Session) -> Following |
     settings = broker.settings
     min_bytes = min(body.min_bytes, body.max_bytes, settings.fetch_bytes_max)
     wait_ms = min(body.max_wait_ms, settings.fetch_wait_ms_max)
-    if (
+    if (  # the request does not want to wait, or needs something that only the normal handler does
         min_bytes <= 0
         or wait_ms <= 0
         or request.is_large
@@ -183,7 +192,7 @@ def try_follow(broker: Broker, request: Request, client: Session) -> Following |
     request.fetch_context = broker.fetch_sessions.open(body, request.version, client.principal)
     read_committed = body.isolation_level == READ_COMMITTED
     reads = _plan_reads(broker, client, request.fetch_context.partitions, read_committed)
-    if not reads:  # also after an error of the session
+    if not reads:  # None, or empty: after an error of the fetch session, there are no partitions
         return None
     following = Following(broker, request, reads)
     following.follower = broker.engine.log.follow(reads, min_bytes, wait_ms / 1000, following.end)
@@ -193,9 +202,10 @@ def try_follow(broker: Broker, request: Request, client: Session) -> Following |
 def _plan_reads(
     broker: Broker, client: Session, partitions: Iterable[FetchedPartition], read_committed: bool
 ) -> list[Read] | None:
-    """Return a read for each partition, or None if one of them needs the normal handler.
+    """Return a read for each partition, or None if the normal Fetch handler must serve the request.
 
-    It does if it is unknown, if the client may not read it, or if the client's last fetched epoch must be checked.
+    That handler is needed if a partition is unknown, if the client may not read it, or if the client has sent a
+    `last_fetched_epoch`, which must be checked against the log.
     """
     topics = broker.engine.topics
     reads: list[Read] = []

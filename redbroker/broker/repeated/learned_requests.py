@@ -24,26 +24,32 @@ REPEATS_PER_LEARNED_REQUEST = 8
 
 
 class Repetition(Protocol):
-    """Requests that run on the fast path, without a task. If `pipelined`, later Produce requests need not wait."""
+    """Requests that run on the fast path, with callbacks instead of a task: one Fetch, or several Produce requests.
+
+    `pipelined` is True for Produce requests: later Produce requests may begin while these are running.
+    """
 
     request_count: int
     pipelined: bool
 
     def begin(self, done: Callable[[Any], object]) -> None:
-        """Call `done` once, with the result for `respond`."""
+        """Start the requests. When they have ended, call `done` once, with the result to pass to `respond`."""
 
     def respond(self, result: Any) -> list[Any] | None:
         """Return the segments of the responses, or None if the request must go to its normal handler after all."""
 
     def cancel(self) -> bool:
-        """Stop if it only waits for an event, and return True. Then `done` is not called."""
+        """Cancel a request that only waits for records, and return True; `done` is then never called.
+
+        Return False if the requests must run to their end.
+        """
 
 
 class LearnedRequests:
-    """The Produce requests that one connection has sent, so that it can recognise their repetitions.
+    """The recent Produce requests of one connection, so that later ones like them need not be decoded.
 
-    `produces` has them by the bytes that a repetition must share. `repeat_count` counts the requests that were
-    recognised, and so not decoded in full.
+    A request repeats an earlier one if it differs only in its batch and correlation id. The keys of `produces` are the
+    bytes that must be equal. `repeat_count` counts the requests that were recognised as repetitions.
     """
 
     __slots__ = ("_broker", "_learned_count", "produces", "repeat_count")
@@ -55,14 +61,18 @@ class LearnedRequests:
         self.repeat_count = 0
 
     def forget(self) -> None:
-        """Forget all requests: the client has other permissions now."""
+        """Forget all remembered requests after a new login, because the permission for them must be checked again."""
         self.produces.clear()
 
     def find_repetition(self, frames: list[Any], order: AppendOrder) -> Repetition | None:
-        """Return the first frames as a `Repetition` if they repeat a learned request and may begin now, or else None.
+        """Return the leading `frames` that repeat a remembered Produce request, ready to be appended, or else None.
 
-        The caller must call its `begin` at once. They may not begin while an earlier request waits to append. Nor may
-        they in a worker that leaves: it rejects Produce requests, and must not append a later batch that repeats one.
+        A frame repeats a request if it differs only in its batch and correlation id. The caller must call `begin` on
+        the result at once.
+
+        The result is also None while an earlier request waits to append, because the batches must stay in order. And it
+        is None if the worker is stopping: it rejects Produce requests then, and must not append a batch after it has
+        rejected an earlier one.
         """
         if order.reserved or self._broker.leaving:
             return None
@@ -74,11 +84,13 @@ class LearnedRequests:
         return None
 
     def learn(self, request: Request, session: Session) -> None:
-        """Remember a Produce request that has its response, if it can be repeated. Beyond the limit, forget the oldest.
+        """Remember an answered Produce request, so that later ones that differ only in their batch need no decoding.
 
-        Do nothing if the client has repeated too few of the requests that were learned so far.
+        Beyond `PRODUCES_MAX` requests, the oldest is forgotten. Remembering a request costs time, so this does nothing
+        if the client has rarely repeated the requests that were remembered so far.
         """
-        if self._learned_count > PRODUCES_MAX + self.repeat_count // REPEATS_PER_LEARNED_REQUEST:
+        learned_count_max = PRODUCES_MAX + self.repeat_count // REPEATS_PER_LEARNED_REQUEST
+        if self._learned_count > learned_count_max:
             return
         produce = learn_produce(self._broker, request, session)
         if produce is None:

@@ -63,7 +63,10 @@ TRAILING_TAG_BYTES = 3
 
 
 class Repeats:
-    """Requests that repeat a learned Produce request (a `Repetition`), each with its batch and correlation id."""
+    """Produce requests that differ from an earlier one only in their batch and correlation id.
+
+    They are appended together and without a task. The class implements `Repetition`, the interface of this fast path.
+    """
 
     __slots__ = ("_began_s", "_produce", "batches", "correlation_ids", "record_count", "request_count")
     pipelined = True
@@ -122,7 +125,10 @@ class RepeatedProduce:
     )
 
     def __init__(self, broker: Broker, request: Request, topic: Topic, frame: bytes, size_position: int) -> None:
-        """Learn from a request and its frame, in which the size of the batch begins at `size_position`."""
+        """Build the patterns for later requests and their responses from a decoded request and its `frame`.
+
+        `size_position` is where the size field of the batch begins in the frame.
+        """
         self.topic = topic
         self.log = broker.engine.log
         self.acks = request.body.acks
@@ -132,10 +138,11 @@ class RepeatedProduce:
         self._acl_version = broker.authorizer.version
         [self._topic_data] = request.body.topic_data
         [partition_data] = self._topic_data.partition_data
-        partition_data.records = None  # the frame is not needed any more
+        partition_data.records = None  # this view would keep the whole frame in memory
         self.partition = partition_data.index
         self.repeated_bytes = bytes(frame[REQUEST_START.size : size_position])
 
+        # A bit mask, with one bit for each compression codec that the topic stores unchanged.
         allowed_codecs = ALL_CODECS if topic.codec is None else 1 << topic.codec
         if request.version < ZSTD_SINCE:
             allowed_codecs &= ~(1 << ZSTD)
@@ -152,15 +159,17 @@ class RepeatedProduce:
             crc32c,
         )
 
-        # Encode one response with placeholders. Later responses reuse the bytes around them.
+        # Encode one response with placeholders as its offsets, and split it there. Later responses are these two parts
+        # with their real offsets in between.
         [response] = self._encode_result(PartitionResult(self.partition, ErrorCode.NONE, *PLACEHOLDER_OFFSETS)) or [b""]
         body = response[RESPONSE_HEAD_BYTES:]
         self._bytes_before_offsets, _, self._bytes_after_offsets = body.partition(OFFSETS.pack(*PLACEHOLDER_OFFSETS))
 
     def read_repeats(self, frames: list[Any]) -> Repeats | None:
-        """Return the first of the frames, as many as repeat this request, or None if the first must be decoded in full.
+        """Return the leading `frames` that differ from this request only in their batch and correlation id.
 
-        That is also necessary if ACLs or the topic have changed, or if memory, quotas or timestamps must be checked.
+        Return None if the first frame needs the normal Produce handler: if it differs in more, if the ACLs or the topic
+        have changed since this request, or if memory, quotas or timestamps must be checked.
         """
         if not frames[0].startswith(self.repeated_bytes, REQUEST_START.size):
             return None
@@ -228,15 +237,17 @@ class RepeatedProduce:
 
 
 def learn_produce(broker: Broker, request: Request, session: Session) -> RepeatedProduce | None:
-    """Return the pattern of an answered Produce request, or None if its repetitions cannot take the fast path.
+    """Return a pattern that recognises later requests like this answered Produce request, or None if it is unfit.
 
-    That needs a request for a single partition, with a response and without a transaction, and a topic that stores
-    batches unchanged. The permission is checked again: the request may have been rejected, or the ACLs may have changed
-    since it began.
+    Requests that match the pattern are appended without being decoded. That works only for a single partition, with
+    acks other than 0, without a transaction, and for a topic that stores batches unchanged.
+
+    Matching requests get no permission check of their own, so the permission is checked here. The handler's check is
+    not enough: it may have rejected the request, or the ACLs may have changed since then.
     """
     body = request.body
     if (
-        compiled is None
+        compiled is None  # the C extension is not available
         or request.api is not PRODUCE
         or request.version < LOG_START_SINCE
         or body.acks == 0
@@ -259,7 +270,7 @@ def learn_produce(broker: Broker, request: Request, session: Session) -> Repeate
         or not 0 <= partition_data.index < topic.partitions
     ):
         return None
-    frame = records.obj  # `records` is a view into it
+    frame = records.obj  # `records` is a memoryview of a part of the frame
     size_position = _find_size_position(len(frame), len(records), flexible=request.codec.flexible)
     if size_position > HEADER_BYTES_MAX or not broker.authorizer.allows(session, WRITE_TOPIC, topic.name):
         return None

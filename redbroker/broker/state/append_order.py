@@ -18,7 +18,10 @@ Turn = asyncio.Future[None]
 
 
 class AppendOrder:
-    """The reserved turns of one connection, in order."""
+    """Makes the Produce requests of one connection append in their order of arrival, even if some must wait first.
+
+    A request that must wait reserves a turn: a future that is done when all earlier requests have appended.
+    """
 
     __slots__ = ("_turns",)
 
@@ -27,11 +30,14 @@ class AppendOrder:
 
     @property
     def reserved(self) -> bool:
-        """True if an earlier request has not appended yet, so that the next one must reserve a turn."""
+        """True if an earlier request still waits to append. A new request must then queue behind it, with `reserve`."""
         return bool(self._turns)
 
     def reserve(self) -> Turn:
-        """Return a turn after all others. Await it before the append, and always release it afterwards."""
+        """Queue a request, and return a future that is done when all earlier requests have appended.
+
+        Await the future before the append, and always pass it to `release` afterwards.
+        """
         turn: Turn = asyncio.get_running_loop().create_future()
         if not self._turns:
             turn.set_result(None)
@@ -39,7 +45,7 @@ class AppendOrder:
         return turn
 
     def release(self, turn: Turn) -> None:
-        """Remove a turn, and let the first of the others append."""
+        """Remove a request's future, from `reserve`, from the queue, and let the oldest remaining request append."""
         self._turns.remove(turn)
         if self._turns and not self._turns[0].done():
             self._turns[0].set_result(None)

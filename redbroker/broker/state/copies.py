@@ -45,7 +45,11 @@ class Replicas(NamedTuple):
 
 
 class Copies:
-    """Returns the replicas of partitions, by the state of the voters and the reports of the masters."""
+    """Presents the Redis servers that store a partition as its Kafka replicas, with made-up node ids.
+
+    A copy is one such server, master or replica. The voters, which elect the masters, know which copies are in sync,
+    and each master knows which are connected. Without voters, a partition's only replica is its leader.
+    """
 
     __slots__ = (
         "_asked_s",
@@ -82,7 +86,7 @@ class Copies:
             self._asked_s = now_s
             self._read_task = asyncio.create_task(self._read_connected())
         remaining_s = self._asked_s + READ_TIMEOUT_S - now_s
-        if remaining_s > 0:  # otherwise a master hangs
+        if remaining_s > 0:  # otherwise the read is overdue, and the last known replicas must do
             await asyncio.wait([self._read_task], timeout=remaining_s)
 
     def get_replicas(self, topic: Topic, partition: int, leader: int) -> Replicas:
@@ -98,12 +102,16 @@ class Copies:
         return Replicas(all=[leader, *others.all], in_sync=[leader, *others.in_sync], eligible=others.eligible)
 
     def get_version_token(self) -> object:
-        """Return a token for caches: the same object as long as the replicas of all partitions stay the same."""
+        """Return an object that shows a cache whether replicas have changed: compare it by identity.
+
+        It stays the same object as long as the replicas of all partitions stay the same. Without voters, it is always
+        None.
+        """
         quorum = self._engine.storage.quorum
         if quorum is None:
             return None
         if quorum.redis_cluster:
-            return object()  # a slot may move at any time
+            return object()  # always a new one, because a hash slot may move to another shard at any time
         if quorum is not self._state:
             self._apply_state(quorum)
         return self._version
@@ -115,14 +123,15 @@ class Copies:
             self._connected_by_master = {
                 address: set(parse_connected_replicas(master.info)) for address, master in masters.items() if master
             }
-            self._state = None
+            self._state = None  # so that the next use calls `_apply_state`
         finally:
             self._read_task = None
 
     def _apply_state(self, state: QuorumState) -> None:
-        """Give the copies of all shards their node ids, and replace the version token if anything has changed.
+        """Compute the Kafka replicas of each shard from the voters' state. If they have changed, replace `_version`.
 
-        Every address of a shard leads to its replicas. So after a failover, that of the former master still does.
+        The replicas are stored under the address of every Redis server in the shard, not only of its master. So they
+        are also found if this worker still uses the former master after a failover.
         """
         previous_replicas = self._replicas_by_address
         self._state = state
@@ -139,9 +148,10 @@ class Copies:
             self._version = object()
 
     def _number_copies(self, shard: Shard, first_node_id: int) -> Replicas:
-        """Return the node ids of a shard's copies, without its master.
+        """Give the Redis servers of a shard consecutive node ids, and return those of the replicas, without the master.
 
-        A copy that the voters keep in sync, but that is not connected to the master, is only eligible.
+        A replica is in sync if the voters list it as in sync and it is connected to the master. If they list it but it
+        is not connected, it is only eligible: it may still become the master (KIP-966).
         """
         connected_addresses = self._connected_by_master.get(shard.master)  # None if the master has not answered
         replicas = Replicas(all=[], in_sync=[], eligible=[])

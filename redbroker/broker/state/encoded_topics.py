@@ -27,7 +27,11 @@ class EncodedTopics:
         self._nbytes_max = nbytes_max
 
     def get(self, key: Hashable, state: State) -> bytes | None:
-        """Return the encoded topic if it was stored with the very same objects in `state`, or else None."""
+        """Return a topic's cached bytes for a Metadata response, or None if they are missing or outdated.
+
+        `state` has the objects that the topic would be encoded from now. Such objects are replaced when they change,
+        and never modified, so it is enough to compare them by identity.
+        """
         entry = self._entries.get(key)
         if entry is None:
             return None

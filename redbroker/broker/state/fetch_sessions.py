@@ -78,9 +78,10 @@ class FetchedPartition:
         )
 
     def remember_sent(self, result: Any) -> bool:
-        """Remember what the client knows after this result. Return True if the result contains something new.
+        """Store the offsets of a result as sent to the client. Return True if the result has anything new for it.
 
-        The result after an error is always new.
+        An incremental fetch leaves out partitions with nothing new. After an error, the stored high watermark is
+        `NOT_SENT`, so that the next result counts as new, too.
         """
         changed = bool(
             result.records
@@ -115,9 +116,10 @@ class FetchSession:
 
 
 class FetchContext:
-    """The session of one Fetch request. This class is for a request without a session.
+    """Says which partitions one Fetch request reads, and which results its response contains.
 
-    `partitions` are the partitions to read, in order. `filter` may still change `error` and `session_id`.
+    This base class is for requests without a fetch session, and for errors. `partitions` are in the order in which to
+    read them. In subclasses, `filter` may still change `error` and `session_id`.
     """
 
     __slots__ = ("error", "partitions", "session_id")
@@ -128,7 +130,7 @@ class FetchContext:
         self.session_id = NO_SESSION
 
     def filter(self, results: Results) -> Results:
-        """Return the results that the response must contain."""
+        """Return the results that the response must contain. Without a fetch session, these are all of them."""
         return results
 
 
@@ -262,7 +264,7 @@ class FetchSessions:
         previous_count = len(session.partitions)
         for key, requested in read_partitions(request, session.uses_topic_ids).items():
             existing = session.partitions.setdefault(key, requested)
-            if existing is not requested:
+            if existing is not requested:  # the session already had this partition, and keeps what was sent for it
                 existing.fetch_offset = requested.fetch_offset
                 existing.max_bytes = requested.max_bytes
                 existing.current_leader_epoch = requested.current_leader_epoch
@@ -294,7 +296,7 @@ class FetchSessions:
 
     def _close(self, session: FetchSession) -> None:
         del self._sessions[session.id]
-        session.epoch = NO_SESSION  # so that `filter` of an open request returns an error
+        session.epoch = NO_SESSION  # no valid epoch, so `filter` fails for a request that is still running
         self.partitions -= len(session.partitions)
 
 

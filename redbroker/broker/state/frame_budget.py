@@ -33,7 +33,7 @@ class Receiver(Protocol):
         ...
 
     def measure_stall_s(self, now_s: float) -> float:
-        """Return for how long the client has not read its responses."""
+        """Return for how long the client has not read its responses, or not continued an incomplete frame."""
         ...
 
     def close(self, reason: str) -> None:
@@ -80,7 +80,12 @@ class FrameBudget:
         return self.unfinished_bytes + self.complete_bytes
 
     def may_read(self, receiver: Receiver) -> bool:
-        """Return True if this connection may receive in the budget's present state. The preferred one always may."""
+        """Return True if the memory for request frames allows this connection to receive more.
+
+        If the budget is `full`, no connection may. If it is `crowded` with incomplete frames, connections that have one
+        may not. Nor may those of `heavy_user`, who has most of the memory while it is short. The `preferred` connection
+        always may, so that at least one frame gets complete.
+        """
         if receiver is self.preferred:
             return True
         if self.full or (self.crowded and receiver.unfinished_bytes):
@@ -99,12 +104,15 @@ class FrameBudget:
         if held_bytes * 2 <= bytes_max and not (self.short or self.crowded):
             return  # no state begins or ends, as for almost all requests
 
-        # Each state ends at a lower level than it begins, so that it does not change with every frame.
+        # There are three states: `crowded` if incomplete frames need too much, `short` if all frames near the limit,
+        # and `full` if they exceed it. Each ends at a lower level than it begins, so that it does not flip with every
+        # frame.
         crowded_above = bytes_max * 3 // 8 if self.crowded else bytes_max // 2
         full_above = bytes_max * 3 // 4 if self.full else bytes_max
         short_above = bytes_max // 2 if self.short else bytes_max * 3 // 4
         short = held_bytes > short_above
 
+        # Searching for the user with most of the memory is slow, so repeat it only after a sixteenth of the budget.
         heavy_user = self.heavy_user
         self._arrived_bytes += max(0, unfinished + complete)
         if short != self.short or self._arrived_bytes * 16 > bytes_max:
@@ -118,11 +126,11 @@ class FrameBudget:
         )
 
     def set_unread_bytes(self, receiver: Receiver, nbytes: int, now_s: float) -> None:
-        """Set the size of the responses that a client has not read yet. 0 means that it has read enough.
+        """Set how many bytes of responses wait for a slow client to read them. 0 means that it has caught up.
 
-        Fetch responses become smaller when all clients together reach `bytes_max`. If they reach twice as much, the
-        user with most of them loses the connection whose client has read nothing for the longest time. Otherwise,
-        clients could use up the memory, because a request of 100 bytes can have a response of 50 MB.
+        A request of 100 bytes can have a response of 50 MB, so clients that do not read could use up the memory.
+        Therefore Fetch responses become smaller when the unread bytes of all clients reach `bytes_max`. Above twice as
+        much, this closes connections: first the longest stalled one of the user with the most unread bytes.
         """
         self.unread_bytes += nbytes - self._unread_by_receiver.pop(receiver, 0)
         if nbytes:
@@ -143,7 +151,10 @@ class FrameBudget:
         slowest.close("unread")
 
     def _set_state(self, *, crowded: bool, full: bool, short: bool, heavy_user: str | None) -> None:
-        """Set the states, choose the preferred connection, and let the affected connections pause or resume."""
+        """Store how scarce the memory is, and have the connections that this affects pause or resume receiving.
+
+        This also chooses the `preferred` connection, which may go on receiving so that its frame gets complete.
+        """
         affects_all = (crowded, full, heavy_user) != (self.crowded, self.full, self.heavy_user)
         self.crowded = crowded
         self.full = full
@@ -167,13 +178,17 @@ class FrameBudget:
         return None
 
     def _choose_preferred(self) -> Receiver | None:
-        """Return the connection that may always receive, or None if open requests will release enough memory.
+        """Choose the one connection that may go on receiving while others are paused, or None if that is not needed.
 
-        It is the paused one with the largest incomplete frame, and it stays preferred until that frame is complete.
+        An incomplete frame frees its memory only after it is complete and answered. So if such frames have most of the
+        memory, pausing all their connections would be a deadlock. The paused connection with the largest incomplete
+        frame is chosen then, and it stays chosen until that frame is complete.
         """
         only_heavy_user_is_paused = self.heavy_user is not None and not (self.crowded or self.full)
         requests_release_too_little = self.complete_bytes * 4 < self.bytes_max
-        is_stuck = requests_release_too_little if self.full or only_heavy_user_is_paused else self.crowded
+        # Answering the complete requests can end these two pauses. But only completing a frame ends `crowded`.
+        responses_can_end_pause = self.full or only_heavy_user_is_paused
+        is_stuck = requests_release_too_little if responses_can_end_pause else self.crowded
         if not self.unfinished_bytes or not is_stuck:
             return None
         if self.preferred is not None and self.preferred.unfinished_bytes:

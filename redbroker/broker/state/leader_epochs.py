@@ -62,7 +62,7 @@ class CachedEpochs:
             epochs += [UNKNOWN] * (partition + 1 - len(epochs))
         if epoch > epochs[partition]:
             epochs[partition] = epoch
-            self._snapshot = ()
+            self._snapshot = ()  # so that `get_snapshot` builds a new one
 
     def get_snapshot(self, partition_count: int) -> tuple[int, ...]:
         """Return the epochs of so many partitions, padded with `UNKNOWN`. It is the same object until one changes."""
@@ -100,9 +100,11 @@ class LeaderEpochs:
         return cached.get_snapshot(topic.partitions) if cached else (UNKNOWN,) * topic.partitions
 
     def update(self, topic: Topic, partition: int, epoch: int) -> None:
-        """Store an epoch that the log has returned. If it is new, the other epochs of the topic are read again.
+        """Store a leader epoch that the log has returned, if it is newer than the cached one.
 
-        A client that was fenced asks for metadata at once. With the old epoch, it would be fenced again.
+        The cached epochs of the topic then count as outdated, and the next `load` reads them again. This cannot wait
+        until the cache expires: a client that was fenced asks for metadata at once, and with the old epoch, it would be
+        fenced again.
         """
         cached = self._cache.get(topic.id)
         if cached is not None and partition < len(cached.epochs) and cached.epochs[partition] < epoch:
@@ -112,9 +114,9 @@ class LeaderEpochs:
     def _start_reads(self, topics: Sequence[Topic]) -> set[asyncio.Task[None]]:
         """Start a read for the topics whose epochs are outdated, unless one runs. Return all reads of these topics."""
         max_age_s = MAX_AGE_S
-        if (
-            not self._engine.storage.mixes_slots
-        ):  # each partition then costs a call, so large requests accept older epochs
+        if not self._engine.storage.mixes_slots:
+            # One call to Redis cannot read keys of different hash slots here, so each partition costs a call. Therefore
+            # a request for more than 2,000 partitions accepts older epochs.
             partition_count = sum(topic.partitions for topic in topics)
             max_age_s *= max(1, partition_count / 2_000)
         oldest_fresh_s = monotonic() - max_age_s
@@ -166,7 +168,7 @@ class LeaderEpochs:
                 cached.raise_to(partition, UNKNOWN if isinstance(epoch, KafkaError) else epoch)
 
     def _drop_deleted(self) -> None:
-        """Drop the epochs of deleted topics if there are many."""
+        """Drop the cached epochs of deleted topics, but only if the cache has far more topics than exist."""
         topics = self._engine.topics.all()
         if len(self._cache) > 2 * len(topics) + 100:
             existing = {topic.id for topic in topics.values()}

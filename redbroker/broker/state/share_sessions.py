@@ -57,10 +57,10 @@ class ShareSession:
         self.epoch = 1
 
         async def group_exists() -> bool:
-            await engine.topics.reload()  # its newest configs say where it begins
+            await engine.topics.reload()  # also loads the group's newest configs, which set its start offset
             return isinstance(await engine.groups.get(group), ShareGroup)
 
-        self.partitions: dict[Partition, None] = {}
+        self.partitions: dict[Partition, None] = {}  # an ordered set
         self.holding: set[Partition] = set()
         self.reader = ShareReader(
             engine.shares,
@@ -95,7 +95,8 @@ class ShareSession:
 class ShareSessions:
     """All share sessions of one worker, at most `sessions_max`. One client has at most a quarter of them.
 
-    If one user has them all, others still have the reserve of `limit_for`.
+    Beyond `sessions_max`, there is a small reserve for users with few sessions (`limit_for`), so that one user cannot
+    keep all others out.
     """
 
     def __init__(self, engine: Engine, sessions_max: int) -> None:
@@ -113,11 +114,12 @@ class ShareSessions:
         Raises SHARE_SESSION_LIMIT_REACHED if the worker, the user or this connection has too many.
         """
         self._sessions.pop((group, member), None)
-        user, super_user = CREATOR.get()
+        user, super_user = CREATOR.get()  # the user whose request is being handled
         connection_count = sum(session.connection is connection for session in self._sessions.values())
         user_count = sum(session.user == user for session in self._sessions.values())
         limit = limit_for(self.sessions_max, user_count, super_user=super_user)
-        if len(self._sessions) >= limit or connection_count * 4 > self.sessions_max:
+        connection_has_over_a_quarter = connection_count * 4 > self.sessions_max
+        if len(self._sessions) >= limit or connection_has_over_a_quarter:
             message = (
                 f"This worker has {len(self._sessions)} share sessions, {user_count} of {user}"
                 f" and {connection_count} of this client. fix: increase share_sessions_max."

@@ -19,10 +19,10 @@ class LoginFailed(Exception):
 
 
 class Exchange(ABC):
-    """One login. It is complete when `principal` is set.
+    """The messages of one SASL login. The login is complete when `principal` is set.
 
-    `name` is the name that the client claims, for the log, and `host` its address. `expires_s` is the Unix time at
-    which the proof ends, for example the end of a token.
+    `name` is the user name that the client claims, for the log, and `host` is the client's address. `expires_s` is the
+    Unix time at which the client's token expires, or None if its credentials do not expire.
     """
 
     name = ""
@@ -35,7 +35,7 @@ class Exchange(ABC):
         """Return the response to the client's next message. Raise `LoginFailed` if the login has failed."""
 
     def is_valid(self) -> bool:
-        """Return False if the proof of a complete login is not valid any more: the user is deleted or changed."""
+        """Return False if the user who has logged in was deleted since then, or has got another password."""
         return True
 
 
@@ -53,7 +53,7 @@ class SaslMechanism(ABC):
         """Prepare for logins. The worker accepts clients afterwards, or stops if this raises `SettingsError`."""
 
     async def run(self) -> None:  # noqa: B027
-        """Do what remains after `start`, while clients log in."""
+        """Do background work while the worker serves clients, such as retrying what `start` could not load."""
 
     @abstractmethod
     def begin(self) -> Exchange:

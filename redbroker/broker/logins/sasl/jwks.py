@@ -84,9 +84,10 @@ class KeySet:
         return bool(self._keys)
 
     async def find(self, key_id: str | None) -> AllowedPublicKeys | None:
-        """Return the key with this id, or None. If the id is None, return the only key, if there is one.
+        """Return the key with this id, or None. For a token without a key id, return the key if there is exactly one.
 
-        The keys are first loaded again if they are old, or if the id is unknown; for that reason at most once a minute.
+        The keys are first loaded again if they are old. An unknown id also causes a reload, because the issuer may have
+        a new key. But such an early reload happens at most once a minute, since any client can send unknown ids.
         """
         now_s = self._clock()
         is_unknown = key_id is not None and key_id not in self._keys
@@ -101,9 +102,9 @@ class KeySet:
         return self._keys.get(key_id)
 
     async def _refresh(self) -> None:
-        """Load the keys once for all logins that wait, and return after `TIMEOUT_S` at the latest."""
+        """Reload the keys, or join a reload that is running. Wait for it at most `TIMEOUT_S`."""
         if self._loading is None:
-            self._refresh_at_s = self._clock() + EARLY_REFRESH_S  # after an error; a success sets a later time
+            self._refresh_at_s = self._clock() + EARLY_REFRESH_S  # for a retry; a success sets a later time
             self._loading = asyncio.create_task(self._replace_keys())
         await asyncio.wait([self._loading], timeout=TIMEOUT_S)
 
@@ -153,7 +154,7 @@ def is_fault_of_server(error: Exception) -> bool:
 async def run_in_daemon_thread(work: Callable[[], T]) -> T:
     """Run `work` in a new daemon thread, and return its result.
 
-    A worker can stop meanwhile. It would have to wait for a thread of `asyncio.to_thread`.
+    Unlike a thread of `asyncio.to_thread`, a daemon thread does not delay the exit of a worker that is stopped.
     """
     result: Future[T] = Future()
 
@@ -202,7 +203,7 @@ def download(url: str, ca_file: Path | None) -> bytes:
     """
     tls = urllib.request.HTTPSHandler(context=create_client_context("oauth_tls_ca_file", ca_file))
     handlers = [tls, _NoRedirects()]
-    if url.startswith("http:"):  # on loopback, where no proxy is needed
+    if url.startswith("http:"):  # plain HTTP is only allowed to this machine, so ignore any configured proxy
         handlers.append(urllib.request.ProxyHandler({}))
     opener = urllib.request.build_opener(*handlers)
     deadline_s = time.monotonic() + TIMEOUT_S

@@ -49,7 +49,7 @@ class OAuthBearer(SaslMechanism):
 
     def __init__(self, settings: Settings) -> None:
         major, minor = jwt.__version__.split(".")[:2]
-        if (int(major), int(minor)) < (2, 15):  # earlier ones check less, without an error
+        if (int(major), int(minor)) < (2, 15):  # earlier versions silently skip some checks
             raise SettingsError(
                 f"OAUTHBEARER needs pyjwt 2.15, not {jwt.__version__}. fix: {format_install_advice('oauth')}"
             )
@@ -60,7 +60,11 @@ class OAuthBearer(SaslMechanism):
         self.keys = KeySet(_choose_key_loader(settings))
 
     async def start(self) -> None:
-        """Load the keys of the issuer. If its server is unavailable, `run` does it later: passwords do not need it."""
+        """Load the keys of the token issuer. Raises `SettingsError` if the settings are wrong.
+
+        If the issuer's server is only unavailable, log a warning and let `run` retry. The worker can start anyway,
+        because logins with a password need no keys.
+        """
         try:
             await self.keys.start()
         except ServerUnavailable as reason:
@@ -119,7 +123,8 @@ class _TokenExchange(Exchange):
     async def respond(self, message: bytes) -> bytes:
         """Verify the token in the message, set the principal, and return an empty response.
 
-        A wrong token raises `LoginFailed` at once, because aiokafka takes the error message of RFC 7628 for success.
+        A wrong token raises `LoginFailed` at once. RFC 7628 would first send the client a message with the error, but
+        aiokafka mistakes that message for a successful login.
         """
         requested_name, token = parse_message(message)
         name, expires_s = await self._mechanism.verify(token)
@@ -144,6 +149,7 @@ def parse_message(message: bytes) -> tuple[str, str]:
         escaped_name = (match["name"] or b"").decode()
     except UnicodeDecodeError:
         raise LoginFailed("the requested name is not valid UTF-8") from None
+    # SASL escapes the characters "," and "=" in a name.
     return escaped_name.replace("=2C", ",").replace("=3D", "="), token
 
 
@@ -166,7 +172,7 @@ def _choose_key_loader(settings: Settings) -> Callable[[], bytes]:
         parts = urlsplit(url)
     except ValueError:
         raise SettingsError("oauth_jwks_url is not a valid URL.") from None
-    if "@" in parts.netloc:  # errors could contain it
+    if "@" in parts.netloc:  # a password in the URL could appear in error messages
         raise SettingsError("oauth_jwks_url must not contain a user name or password.")
     if parts.scheme == "file" and not parts.netloc:
         return partial(read_file, Path(unquote(parts.path)))

@@ -32,13 +32,15 @@ class Plain(SaslMechanism):
         return PlainExchange(self)
 
     async def verify_password(self, mechanism: Mechanism | None, name: str, password: str, host: str = "") -> bool:
-        """Return True if the user exists and has this password. `mechanism` is that of its credential, or None.
+        """Return True if the user exists and has this password.
 
-        An unknown user is checked against a decoy, which costs the same work. Many logins at once would otherwise show
-        the difference, because they wait for the threads.
+        `mechanism` is the SCRAM mechanism of the user's stored credential, or None for an unknown user. An unknown user
+        is checked against a made-up credential (a decoy), which costs the same work. A fixed delay would not be enough:
+        with many logins at once, the wait for the threads would reveal which users exist.
         """
         users = self.security.users
         secret = self.security.secret
+        # The form is the mechanism, iterations and kind of salt. A decoy imitates the form of real credentials.
         decoy_form = choose_decoy_form(self._form_counter.count(users), secret, name)
         checked_mechanism = mechanism or decoy_form.mechanism
         real_credential = find_credential(users, checked_mechanism, name)
@@ -76,6 +78,7 @@ class PlainExchange(Exchange):
             raise LoginFailed("the client requests the permissions of another user")
         users = self._plain.security.users
         mechanism = find_first_mechanism(users, self.name)
+        # Remember the stored credential, so that `is_valid` can notice when it changes.
         self._credential_field = make_user_field(mechanism or Mechanism.SCRAM_SHA_256, self.name)
         self._credential_at_login = users.get(self._credential_field)
         if not await self._plain.verify_password(mechanism, self.name, password, self.host):

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class Scram(SaslMechanism):
-    """One of the two mechanisms."""
+    """The SASL mechanism SCRAM-SHA-256 or SCRAM-SHA-512. The client proves its password without sending it."""
 
     sends_secrets = False
 
@@ -32,7 +32,11 @@ class Scram(SaslMechanism):
 
 
 class ScramExchange(Exchange):
-    """One login in two steps."""
+    """One SCRAM login, which has two steps.
+
+    `forms` counts the stored credentials by their iterations and kind of salt. An unknown user gets a made-up
+    credential that looks like these, so that clients cannot find out which users exist.
+    """
 
     def __init__(self, mechanism: Mechanism, security: Security, forms: Mapping[CredentialForm, int]) -> None:
         self._mechanism = mechanism
