@@ -35,7 +35,11 @@ HANG_S = 20
 
 
 async def main() -> None:
-    """Serve until the worker ends, or until no request has come for an hour."""
+    """Serve until the worker ends, or until no request has come for an hour.
+
+    The worker passes the file descriptor of the listening socket as the first argument, and the settings as one line of
+    JSON on standard input.
+    """
     start_message = orjson.loads(sys.stdin.buffer.readline() or b"null")
     if start_message is None:  # the worker has ended already
         return
@@ -67,7 +71,8 @@ async def _cancel_after_input(scope: anyio.CancelScope) -> None:
 async def _end_if_busy() -> None:
     """End the process with a traceback if the event loop is blocked for `HANG_S`.
 
-    The timer runs outside the event loop, and this task restarts it for as long as the loop turns.
+    The timer of `faulthandler` runs in a thread of its own. This task keeps restarting it, so it expires only if the
+    event loop no longer runs this task.
     """
     while True:
         faulthandler.dump_traceback_later(HANG_S, exit=True)
@@ -77,9 +82,9 @@ async def _end_if_busy() -> None:
 def yield_to_worker() -> None:
     """Lower the CPU priority of this process, limit its memory, and make it the first that the kernel kills."""
     os.nice(NICENESS)
-    threading.stack_size(1 << 20)  # the limit includes the unused part of stacks
+    threading.stack_size(1 << 20)  # the memory limit below also counts the unused part of each thread's stack
     resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
-    with contextlib.suppress(OSError):  # only Linux has it
+    with contextlib.suppress(OSError):  # only Linux has this file; 1000 is the highest score
         Path("/proc/self/oom_score_adj").write_text("1000")
 
 

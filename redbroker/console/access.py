@@ -71,7 +71,7 @@ class ConsoleUser(Caller):
 
     @property
     def may_log_in(self) -> bool:
-        """True if a login can give this user more permissions."""
+        """True if the user is anonymous and ACLs are checked, so that a login can give them more permissions."""
         return not self.name and self.authorizer.rules is not None
 
     def allows(self, permission: Permission, name: str) -> bool:
@@ -129,7 +129,7 @@ class ConsoleUser(Caller):
         return not self.managing_refusal and self.may_change(permission, CLUSTER_NAME)
 
     def require(self, permission: Permission, name: str) -> None:
-        """Raise the error that Kafka clients get without this permission."""
+        """Check that the user has a permission. If not, audit the denial, and raise the error of Kafka's API."""
         if not self.allows(permission, name):
             rule = self.authorizer.explain_denial(self.session, permission, name)
             self.deny(permission, name, rule, permission.format_missing(self.session.principal, name))
@@ -153,7 +153,7 @@ class ConsoleUser(Caller):
         """Raise unless the user may change users, ACLs or quotas here, with this permission on the cluster."""
         self.require_change(permission, CLUSTER_NAME)
         if self.managing_refusal == NEEDS_WORKER:
-            # As in a read-only console, this applies to all users, so it is no event for the audit log.
+            # This console has no login and refuses all users alike, so no denial is written to the audit log.
             raise KafkaError(permission.error_code, self.managing_refusal)
         if self.managing_refusal:
             self.deny(permission, CLUSTER_NAME, "the user has no login of the Kafka port", self.managing_refusal)
@@ -167,11 +167,13 @@ class ConsoleUser(Caller):
 
 
 class Access:
-    """Finds the user of a request.
+    """Identifies the user of each request, and knows how this console is exposed.
 
-    With a `secret`, all requests come from a worker, which names the user. Without one, each client that can connect
-    has all permissions.
-    `of_worker`: a worker has started this console, so the settings are those of its Kafka port.
+    With a `secret`, a worker forwards all requests. It sends the secret and the name of the logged-in user in headers.
+    Without a secret, there is no login, and each client that can connect has all permissions.
+
+    `of_worker` is True if a worker has started this console. The settings are then those of that worker, so they show
+    whether its Kafka port checks ACLs.
     """
 
     def __init__(
@@ -193,17 +195,19 @@ class Access:
         """True if only this machine can connect."""
         settings = engine.settings
         self.acls_off = (of_worker or bool(secret)) and not checks_acls(settings, parse_listeners(settings))
-        """True if the worker checks no ACLs. Without a worker, this is unknown."""
+        """True if the worker is known to check no ACLs. It is False for a console that no worker has started."""
         self.through_worker = bool(secret)
-        """True if a worker has passed on each request, so at least that one runs."""
+        """True if a worker forwards all requests. A request then proves that at least one worker runs."""
         self.takes_passwords = self.only_here or settings.http_tls or settings.sasl_secrets_without_tls
-        """True if a form may send a password. The rule is that for the login of a Kafka user."""
+        """True if a form may send a password: it stays on this machine, is encrypted, or a setting allows it."""
 
     def identify_user(self, request: Request) -> ConsoleUser | None:
         """Return who sent the request, or None if it lacks the worker's secret although one is required."""
         host = request.client.host if request.client else ""
         session = Session(host, ANONYMOUS, "http")
-        managing_refusal = "" if self.acls_off else NEEDS_WORKER  # `redbroker dev` allows each client the same
+        # `managing_refusal` says why the user cannot change users, ACLs and quotas, and is empty if they can. With ACLs
+        # off, as in `redbroker dev`, each Kafka client can change them, so the console allows it, too.
+        managing_refusal = "" if self.acls_off else NEEDS_WORKER
         if self._secret:
             headers = dict(request.scope["headers"])
             if not compare_digest(headers.get(SECRET_HEADER, b""), self._secret):
@@ -212,13 +216,18 @@ class Access:
             principal = unquote(headers[PRINCIPAL_HEADER].decode())
             session = Session(host, principal, "http")
             managing_refusal = "" if headers.get(KAFKA_LOGIN_HEADER) == b"1" else NEEDS_KAFKA_LOGIN
+        # An anonymous user behind a reverse proxy may be unable to reach the Kafka port, so they must log in first.
         if session.principal == ANONYMOUS and any(name in request.headers for name in FORWARDING_HEADERS):
             managing_refusal = managing_refusal or NEEDS_KAFKA_LOGIN
         return ConsoleUser(session, self._authorizer, self._audit, self._may_change, managing_refusal)
 
 
 def build_user_headers(secret: str, principal: str, host: str, kafka_login: bool = False) -> list[tuple[bytes, bytes]]:
-    """Return the headers with which a worker names the user of a request to the console."""
+    """Return the headers with which a worker names the user of a request to the console.
+
+    `secret` proves that the headers come from the worker. `host` is the address of the client. `kafka_login` is True if
+    the Kafka port would accept the login of this user, too.
+    """
     values = {
         SECRET_HEADER: secret,
         PRINCIPAL_HEADER: quote(principal),

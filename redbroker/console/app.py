@@ -93,9 +93,9 @@ def build_application(console: Console) -> ASGIApp:
         middleware=[Middleware(Entrance, access=console.access)],
     )
     app.state.console = console
-    return SafeHeaders(
-        PrefixMiddleware(app)
-    )  # outside, because Starlette handles unexpected errors after all middleware
+    # These two wrap the whole application. As Starlette middleware, they would miss the page for an unexpected error,
+    # which Starlette sends from outside all its middleware.
+    return SafeHeaders(PrefixMiddleware(app))
 
 
 class SafeHeaders:
@@ -129,10 +129,10 @@ async def _show_http_error(request: Request, error: Exception) -> Response:
     """Return the page for an `HTTPException`. For status 404, a browser gets links to similar names."""
     assert isinstance(error, HTTPException)
     has_no_route = error.detail == HTTPException(404).detail  # Starlette's own message
-    sentence = "There is no such page." if has_no_route else error.detail
+    error_message = "There is no such page." if has_no_route else error.detail
     if error.status_code == 404 and is_browser(request):
-        return await find.show_not_found(request, sentence)
-    return render_page(request, "error.html", error.status_code, sentence=sentence, code="")
+        return await find.show_not_found(request, error_message)
+    return render_page(request, "error.html", error.status_code, sentence=error_message, code="")
 
 
 def _show_memory_error(request: Request, error: Exception) -> Response:

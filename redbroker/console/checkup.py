@@ -33,7 +33,10 @@ INTERVAL_MIN_S = 1.0
 
 
 class Checkup:
-    """The newest findings. `run` reads them after a page has asked for them."""
+    """Runs the checks of `redbroker doctor` in the background, and keeps their newest findings.
+
+    A page calls `wait_for_findings`, which requests new checks if necessary. The task `run` performs them.
+    """
 
     def __init__(self, settings: Settings, now_s: Callable[[], float] = time.monotonic) -> None:
         self._settings = settings
@@ -46,10 +49,12 @@ class Checkup:
         self._checked_s = -math.inf
 
     async def wait_for_findings(self, state: object, wait_s: float) -> list[Finding] | str | None:
-        """Return the findings for this state of the cluster, risks first; or why the checks have failed.
+        """Return the findings of the checks, risks first. If the checks have failed, return an error message.
 
-        Request new checks if the findings are old, or belong to another state. Return None if there are no valid
-        findings within `wait_s`. `state` can be any value that changes when the cluster does.
+        `state` is any value that changes when the cluster does. Findings count only for the state for which they were
+        requested, so a page never shows those from before a fault or a repair. After `RENEW_S`, new checks are
+        requested, but the old findings are still returned until `VALID_S`. Return None if there are no valid findings
+        within `wait_s`.
         """
         if not self._has_findings_for(state, RENEW_S):
             self._requested_state = state
@@ -61,16 +66,17 @@ class Checkup:
         return self._findings if self._has_findings_for(state, VALID_S) else None
 
     async def run(self) -> None:
-        """Check whenever a page needs it. Never returns."""
+        """Run the checks whenever `wait_for_findings` requests them, and store the findings. Never returns."""
         while True:
             await self._check_requested.wait()
             self._check_requested.clear()
             state = self._requested_state
-            if self._has_findings_for(state, RENEW_S):  # a page has asked while the last checks ran
+            if self._has_findings_for(state, RENEW_S):  # the checks that ran meanwhile have served this request
                 continue
             self._findings = await self._check()
             self._checked_state = state
             self._checked_s = self._now_s()
+            # Wake the pages that wait now. Later ones wait on a new event, for the next checks.
             self._check_ended.set()
             self._check_ended = asyncio.Event()
             await asyncio.sleep(INTERVAL_MIN_S)
@@ -82,7 +88,7 @@ class Checkup:
     async def _check(self) -> list[Finding] | str:
         """Run the checks, and return their findings with the risks first, or a sentence about why they failed."""
         try:
-            # Without this setting, the console usually has no credentials for the bucket either.
+            # Check the bucket only if `tier_url` is set. Otherwise, the console usually has no credentials for it.
             _, findings = await examine(self._settings, uses_bucket=bool(self._settings.tier_url))
             return sorted([*findings, *check_settings(self._settings)], key=lambda finding: finding.level != "risk")
         except KafkaError as error:

@@ -73,7 +73,11 @@ class Console:
 
     @property
     def cluster(self) -> OverRedis:
-        """The cluster with all permissions, only for reading. Changes must name their user: `get_cluster`."""
+        """The cluster without permission checks, only for reading.
+
+        For a change, use `get_cluster(request)`, which checks the permissions of the user and names them in the audit
+        log.
+        """
         return OverRedis(self.engine)
 
     @property
@@ -100,10 +104,12 @@ def get_cluster(request: Request) -> OverRedis:
 
 
 def is_from_console(request: Request) -> bool:
-    """Return True if a page of the console has opened this one.
+    """Return True if the request comes from a link, form or redirect of the console itself.
 
-    Only then may the URL say what has happened, for example that a topic is deleted. Anyone can send a link to others.
-    Browsers send Sec-Fetch-Site only to HTTPS and to this machine, and to others the header Referer.
+    Some URL parameters make a page report an outcome, such as that a topic was deleted. Anyone could send a user such a
+    link, so pages believe these parameters only if this returns True.
+
+    Browsers send the header Sec-Fetch-Site only over HTTPS or to localhost. Without it, the header Referer decides.
     """
     if site := request.headers.get("sec-fetch-site"):
         return site == "same-origin"

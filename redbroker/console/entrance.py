@@ -63,6 +63,8 @@ class Entrance:
             return PlainTextResponse("Only the worker can send requests to this port.\n", 403)
         host_header = request.headers.get("host", "")
         rejected_host = find_foreign_host(host_header, self._access.hosts, only_here=self._access.only_here)
+        # An unknown host name can mean DNS rebinding: another site has pointed its name at this machine. A user who has
+        # logged in may use any name, because a browser does not send their password to that site.
         if rejected_host and not user.name:
             return PlainTextResponse(FOREIGN_HOST.format(rejected_host), 403)
         request.state.user = user
@@ -74,16 +76,18 @@ class Entrance:
 
 
 def is_foreign_sender(method: str, headers: Headers) -> bool:
-    """Return True if a page of another site, or an unknown sender, causes this request and may not.
+    """Return True if the request must be rejected, because another web site may have made the browser send it.
 
-    Links from other sites may open pages. Browsers send Sec-Fetch-Site only to HTTPS and to this machine, so other
-    changes need the header Origin.
+    Another site may link to a page here, but it may not embed anything or submit a form. The header Sec-Fetch-Site says
+    who caused a request, but browsers send it only over HTTPS or to localhost. Without it, reading is allowed, and a
+    change needs a header Origin that names this host.
     """
     site = headers.get("sec-fetch-site")
     is_own_site = site in ("same-origin", "none")  # none: the user typed the address
     if method in SAFE_METHODS:
         opens_page = headers.get("sec-fetch-dest") == "document"
-        return not (site is None or is_own_site or opens_page)
+        is_other_site = site is not None and not is_own_site
+        return is_other_site and not opens_page
     if site is not None:
         return not is_own_site
     _, _, origin_host = headers.get("origin", "").partition("://")

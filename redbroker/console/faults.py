@@ -18,9 +18,9 @@ STATUS_BY_ERROR_CODE = {
 
 
 def get_http_status(error: Exception | None) -> int:
-    """Return the status of a page with this error, or 200 without one.
+    """Return the HTTP status for a page that shows this error, or 200 if `error` is None.
 
-    It is 503 if a retry can help.
+    A `KafkaError` whose code has no status of its own gets 503 if it is retriable. All other errors get 400.
     """
     if error is None:
         return 200

@@ -28,7 +28,11 @@ def build_static_url(file: str) -> str:
 
 
 class Files(StaticFiles):
-    """Serves the files. During an upgrade, a request for the next version gets this one, and browsers ask again."""
+    """Serves the static files, which browsers may cache for a year if the URL has the current version in `?v=`.
+
+    During an upgrade, a page of a newer console can request its files from this older one. Such a response must not
+    stay cached under the URL of the newer version, so it gets `no-cache`.
+    """
 
     def __init__(self) -> None:
         super().__init__(directory=FOLDER)

@@ -19,12 +19,16 @@ STEPS_MAX = 200
 
 @dataclass(eq=False)
 class Step:
-    """A row. `kind` is `source`, `internal`, `sink` or `late` for topics, and `operation` or `state` for others.
+    """A topic or an operation of a stream application, drawn as one row of its graph.
 
-    name      that of the operation, as its counts have it
+    kind      `source`, `internal`, `sink` or `late` (for late records) for a topic; `state` for an operation with
+              state stores, and `operation` for one without
+    name      the name of the operation, under which its counters are reported
     part      the number of its subtopology
-    column    where its mark and its line are drawn, from 0 at the left
-    passing   the steps above whose lines continue below
+    parents   the steps that it reads from
+    readers   the steps that read from it
+    column    where its symbol and the line down to its readers are drawn, from 0 at the left
+    passing   the steps in higher rows whose lines pass this row on their way to readers further down
     """
 
     kind: str
@@ -40,9 +44,10 @@ class Step:
 
 
 def arrange_steps(application: Application) -> list[Step]:
-    """Return the rows of the graph from top to bottom, with their columns. Each one is below all that it reads.
+    """Return the rows of the graph from top to bottom, and set `column` and `passing` of each.
 
-    The list is empty if there are more than `STEPS_MAX` steps.
+    The drawing is like that of `git log --graph`: each step is below the steps that it reads from, and a vertical line
+    runs from it down to its last reader. The list is empty if there are more than `STEPS_MAX` steps.
     """
     steps = _build_steps(application)
     if len(steps) > STEPS_MAX:
@@ -52,6 +57,7 @@ def arrange_steps(application: Application) -> list[Step]:
     for index, step in enumerate(rows):
         rows_from_here = set(rows[index:])
         rows_below = rows_from_here - {step}
+        # Free the columns of the lines whose readers are all above this row.
         lines = {column: source for column, source in lines.items() if rows_from_here.intersection(source.readers)}
         step.passing = [source for source in lines.values() if rows_below.intersection(source.readers)]
         # Continue the line of a parent that ends here. Otherwise, take the first free column.
@@ -72,6 +78,7 @@ def _build_steps(application: Application) -> list[Step]:
     steps_by_store = dict[str | None, Step]()
     late_topic_steps = []
     operations = []
+    # First create a step for each operation.
     for part_index, part in enumerate(application.parts):
         for operation in part.operations:
             operations.append(operation)
@@ -95,9 +102,11 @@ def _build_steps(application: Application) -> list[Step]:
             if kind == "source" and operation.topic in internal_topics:
                 step.kind = "internal"
                 steps_by_internal_topic[operation.topic] = step
-            elif operation.topic and kind != operation.operation:  # the topic for its late records
+            elif operation.topic and kind != operation.operation:
+                # This is neither a source nor a sink, so its topic is the one that receives its late records.
                 late_topic_steps.append(Step("late", name="", part=part_index, parents=[step], topic=operation.topic))
 
+    # Then connect each step to its parents. An operation that reads a table also depends on the step that stores it.
     for operation in operations:
         parents = [steps_by_name[name] for name in operation.parents]
         if operation.table in steps_by_store:
@@ -121,8 +130,9 @@ def _build_steps(application: Application) -> list[Step]:
 def _order_steps(steps: list[Step]) -> list[Step]:
     """Return the steps in the order of their rows, each after its parents.
 
-    Each chain stays together. Of the readers of a step, those whose chains end soon come first, so that few lines pass
-    others.
+    This is a depth-first walk that begins at the step with the most steps downstream, so a chain of steps gets
+    consecutive rows. At a branch, the reader with the fewest steps downstream comes first, so that few lines run side
+    by side.
     """
     rows = list[Step]()
     added = set[Step]()
@@ -136,7 +146,7 @@ def _order_steps(steps: list[Step]) -> list[Step]:
 
     downstream_counts = {step: _count_downstream(step) for step in steps}
     stack = sorted(steps, key=lambda step: downstream_counts[step])
-    followed = set[Step]()
+    followed = set[Step]()  # the steps whose readers were pushed on the stack
     while stack:
         step = stack.pop()
         add_after_parents(step)

@@ -96,6 +96,7 @@ class Series:
 
     def add(self, time_s: float, values: Mapping[str, Sequence[float]]) -> None:
         """Add one sample. Each name has the same number of values."""
+        # To save memory, share the mapping from names to positions with the last sample if the names are the same.
         indexes = self._samples[-1].indexes if self._samples else {}
         if indexes.keys() != values.keys():
             indexes = {name: index for index, name in enumerate(values)}
@@ -110,8 +111,9 @@ class Series:
             if index is None:
                 points.append((time_s, None))
             else:
-                width = len(numbers) // len(indexes)
-                points.append((time_s, numbers[index * width : (index + 1) * width]))
+                # `numbers` is flat: the values of the first name, then those of the second, and so on.
+                values_per_name = len(numbers) // len(indexes)
+                points.append((time_s, numbers[index * values_per_name : (index + 1) * values_per_name]))
         return points
 
 
@@ -122,7 +124,10 @@ def create_steady_clock() -> Callable[[], float]:
 
 
 class History:
-    """Samples the cluster while `run` runs. All other methods only read what it has stored."""
+    """Samples the logs of all topics and the lag of all groups, and keeps the last hour for lists and charts.
+
+    `run` takes samples regularly, and `refresh` takes one for a page. The other public methods do not call Redis.
+    """
 
     def __init__(
         self,
@@ -176,7 +181,10 @@ class History:
         return self.topics.get(topic, TopicState()).rate
 
     def get_partition_rates(self, topic: str) -> list[float | None]:
-        """Return the current records per second of each partition: None where that is unknown, none of a new topic."""
+        """Return the records per second of each partition between the last two samples, or None where unknown.
+
+        The list is empty for a topic that is not in both samples, such as a new one.
+        """
         previous_logs = self._previous.logs.get(topic, ())
         newest_logs = self._newest.logs.get(topic, ())
         return compute_rates(previous_logs, newest_logs, self._newest.time_s - self._previous.time_s)
@@ -184,7 +192,8 @@ class History:
     def get_traffic(self, topic: str = ALL_TOPICS) -> list[tuple[float, float | None]]:
         """Return the time of each sample in seconds since 1970, and the records per second since the one before.
 
-        The rate is None next to a gap, and if the offsets went back. Without a topic, it is that of all topics.
+        The rate is None if this sample or the one before lacks the topic, or if the end offsets have decreased. Without
+        a topic, return the rate of all topics together.
         """
         points: list[tuple[float, float | None]] = []
         previous_s = 0.0
@@ -197,10 +206,13 @@ class History:
             points.append((time_s, rate))
             previous_s = time_s
             previous_end = end
-        return points[1:]
+        return points[1:]  # the first sample has no predecessor, and so no rate
 
     def get_lag(self, group: str) -> list[tuple[float, float | None, float | None]]:
-        """Return the time of each sample in seconds since 1970, and the lag in records and seconds; None in a gap."""
+        """Return (time in seconds since 1970, lag in records, lag in seconds) of a group for each sample.
+
+        Both lags are None if the group could not be read for that sample.
+        """
         points: list[tuple[float, float | None, float | None]] = []
         for time_s, values in self._lags.get_points(group):
             lag, lag_s = values or (None, None)
@@ -260,11 +272,14 @@ class History:
             if None not in sizes:
                 state = state._replace(memory=sum(size or 0 for size in sizes))
             topics[name] = state
+            # A partition is None if Redis has not replied for it.
             if not all(partitions):
                 is_complete = False
         lag_rows = sorted(chain.from_iterable(lags.values()), key=rank_by_lag)
         self._previous = previous
         self._newest = Sample(time_s, logs, topics, lag_rows, is_complete)
+        # Pages cause extra samples, but charts get only about one point per `INTERVAL_S`. The factor is a tolerance for
+        # a sample that comes slightly early.
         if time_s - self._charted_s >= INTERVAL_S * 0.9:
             self._add_to_charts(time_s, logs, lags)
         self._cost_s = self._cpu_s() - began_s
@@ -277,7 +292,7 @@ class History:
         await self._engine.topics.reload()
         partitions: list[tuple[Topic, int]] = []
         for _, topic in sorted(self._engine.topics.all().items()):
-            if len(partitions) + topic.partitions <= PARTITIONS_MAX:  # sums of a part would be wrong
+            if len(partitions) + topic.partitions <= PARTITIONS_MAX:  # whole topics only, for correct sums
                 partitions += [(topic, partition) for partition in range(topic.partitions)]
         logs: dict[str, list[PartitionStatus | None]] = {}
         memory: dict[str, list[int | None]] = {}
@@ -298,7 +313,7 @@ class History:
         for names in split_into_chunks(all_names[: self._engine.settings.metrics_groups_max], GROUPS_AT_ONCE):
             lags = await self._engine.lags.read(names, partitions_max=partitions_left)
             partitions_left -= sum(len(lag.partitions) for lag in lags if not isinstance(lag, KafkaError))
-            if partitions_left <= 0:  # the last groups may lack partitions
+            if partitions_left <= 0:  # the limit may have cut off partitions of these groups, so omit them
                 break
             for name, lag in zip(names, lags, strict=True):
                 if isinstance(lag, KafkaError):
@@ -336,7 +351,11 @@ class History:
 def compute_rates(
     before: Sequence[PartitionStatus | None], now: Sequence[PartitionStatus | None], elapsed_s: float
 ) -> list[float | None]:
-    """Return the records per second of each partition. A topic that was created again has none at first."""
+    """Return the records per second of each partition between two samples that are `elapsed_s` apart.
+
+    A rate is None if a sample lacks the status, or if the end offset has decreased, as when the topic was created
+    again.
+    """
     partition_rates: list[float | None] = []
     for old, new in zip(before, now, strict=False):
         if old and new and elapsed_s > 0 and new.log_end_offset >= old.log_end_offset:
@@ -349,7 +368,11 @@ def compute_rates(
 def summarize_partitions(
     before: Sequence[PartitionStatus | None], now: Sequence[PartitionStatus | None], elapsed_s: float
 ) -> TopicState:
-    """Return the state of a topic. If a partition is unknown, so are the sums."""
+    """Return the totals of a topic from the statuses of its partitions in the newest sample, `now`.
+
+    `before` is the sample `elapsed_s` earlier, for the rate. If a status in `now` is None, the totals would be too
+    small, so return an empty `TopicState`.
+    """
     statuses = [status for status in now if status]
     if not statuses or len(statuses) < len(now):
         return TopicState()
@@ -358,7 +381,7 @@ def summarize_partitions(
     return TopicState(
         messages=sum(status.log_end_offset - status.log_start_offset for status in statuses),
         nbytes=sum(status.nbytes for status in statuses),
-        newest_ms=None if newest_ms < 0 else newest_ms,
+        newest_ms=None if newest_ms < 0 else newest_ms,  # negative if no partition has a timestamp
         rate=sum(known_rates) if known_rates else None,
         bucket_bytes=sum(status.bucket_bytes for status in statuses),
     )

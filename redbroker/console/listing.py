@@ -16,9 +16,11 @@ Row = TypeVar("Row")
 
 
 class Listing:
-    """What the URL of a list asks for. Templates use it for the heads of columns, and for links to other pages.
+    """Filters, sorts and paginates a table as the URL asks: `?q=PART_OF_A_NAME&sort=-lag&page=2`.
 
-    `columns` has a sort key for each column, first that of the name. `sort` is the order if the URL has none.
+    Templates use it for the column headers, and for links to other pages. `rows_max` is the size of a page. `columns`
+    maps each sortable column to its sort key; the first one must be the name, which breaks ties. `sort` is the default
+    order.
     """
 
     def __init__(
@@ -26,7 +28,7 @@ class Listing:
     ) -> None:
         self._path = request.url.path
         self._query = dict(request.query_params)
-        self._query.pop("result", None)  # of a change before this page
+        self._query.pop("result", None)  # links must not repeat the message about the last change
         self._rows_max = rows_max
         self._columns = columns or {}
         self.name_filter = self._query.get("q", "").strip()
@@ -51,7 +53,7 @@ class Listing:
         sorted_rows = list(rows)
         if self._columns:
             name_key = next(iter(self._columns.values()))
-            sorted_rows.sort(key=name_key)  # the order of rows that are equal in the chosen column
+            sorted_rows.sort(key=name_key)  # the next sort is stable, so rows that are equal in it stay sorted by name
             sorted_rows.sort(key=self._columns[self.sort.removeprefix("-")], reverse=self.sort.startswith("-"))
         self.total = len(sorted_rows)
         self.page_count = max(1, math.ceil(self.total / self._rows_max))

@@ -28,7 +28,11 @@ APPLICATIONS_MAX = 100
 
 
 class Measurement(NamedTuple):
-    """The rows of `measure_stores` by store; None if Redis has refused. The times are seconds since 1970."""
+    """The sizes of the state stores of a stream application, measured at `time_s`.
+
+    `rows` has the size of each store by its name, and is None if Redis has refused the measurement. Both times are
+    seconds since 1970.
+    """
 
     application: Application
     rows: dict[str, StoreRow] | None
@@ -37,7 +41,7 @@ class Measurement(NamedTuple):
 
 
 class StoreSizes:
-    """The newest sizes of each application."""
+    """Measures the state stores of stream applications in the background, and caches the newest result of each."""
 
     def __init__(self) -> None:
         self._newest: dict[str, Measurement] = {}
@@ -52,6 +56,7 @@ class StoreSizes:
         name = application.id
         newest = self._newest.get(name)
         if newest is None or newest.application != application or newest.valid_until_s < time.time():
+            # The task of a running measurement is named after its application.
             measuring = next((task for task in self._running if task.get_name() == name), None)
             if measuring is None:
                 measuring = self._running.start(self._measure(engine, application))
@@ -70,6 +75,7 @@ class StoreSizes:
                 rows = {row["store"]: row for row in all_rows if row["store"] != OUTBOX}
             except KafkaError as error:  # some managed services forbid MEMORY USAGE
                 log.info("The stores of %s could not be measured: %s", application.id, error)
+            # The longer a measurement takes, the longer it is kept, so that measuring causes little load.
             valid_until_s = began_s + (time.time() - began_s) * VALIDITY_FACTOR
             self._newest[application.id] = Measurement(application, rows, began_s, valid_until_s)
             if len(self._newest) > APPLICATIONS_MAX:

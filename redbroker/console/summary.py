@@ -23,7 +23,7 @@ class Summary(NamedTuple):
 
     state: TopicState
     retention: Sequence[str]
-    """What ends the life of messages, the most important first. Empty without the permission to see configs."""
+    """The retention limits in words, such as "7 d" or "compacted". Empty without the permission to see configs."""
     groups: Sequence[LagRow]
     """Rows of `redbroker lag`, the largest lag first."""
 

@@ -76,11 +76,11 @@ class DisplayedBytes:
         """The beginning in one line: as text, or for binary data, as hex digits and ASCII."""
         if not self.data:
             return self.kind
-        head = self.data[: 4 * PREVIEW_CHARS]
+        head = self.data[: 4 * PREVIEW_CHARS]  # a character has up to 4 bytes in UTF-8
         try:
             text = head.decode()
         except UnicodeDecodeError as error:
-            # A cut in the middle of a character is no error.
+            # If `head` merely ends in the middle of a character, drop that one. Any other error means binary data.
             is_cut_character = len(head) < len(self.data) and error.start > len(head) - 4
             text = head[: error.start].decode() if is_cut_character else ""
         if not text or CONTROL_BYTES.search(head):
@@ -92,11 +92,14 @@ class DisplayedBytes:
         return line if is_complete else line[:PREVIEW_CHARS] + "…"
 
     def preview_at(self, position: int) -> str:
-        """Return one line that begins shortly before a byte position, or at the start if the position is near it."""
+        """Return a one-line preview that includes the byte at `position`, such as the match of a search.
+
+        It begins shortly before that byte. If the position is near the start, or -1, this is the normal `preview`.
+        """
         if position < PREVIEW_CHARS // 2 or not self.data:
             return self.preview
         start = position - PREVIEW_CHARS // 4
-        while start < position and self.data[start] & 0xC0 == 0x80:  # inside a character of UTF-8
+        while start < position and self.data[start] & 0xC0 == 0x80:  # skip UTF-8 continuation bytes (10xxxxxx)
             start += 1
         return "…" + DisplayedBytes(self.data[start : start + 5 * PREVIEW_CHARS]).preview
 
@@ -117,7 +120,7 @@ class DisplayedBytes:
 
     @cached_property
     def _uncut_text(self) -> str:
-        """The content, complete or a little longer than TEXT_CHARS."""
+        """The content formatted for display. Formatting stops a little after TEXT_CHARS, which `is_cut` detects."""
         if not self.data:
             return self.kind
         if self.kind == "binary":
@@ -146,7 +149,11 @@ def _escape_character(match: re.Match[str]) -> str:
 
 
 def indent_json(text: str) -> str:
-    """Return valid JSON with one member per line. It stops a little after TEXT_CHARS."""
+    """Indent valid JSON, with one member per line. Stop as soon as the output is longer than TEXT_CHARS.
+
+    It works on tokens, without parsing, so the digits of numbers, the order of keys, and repeated keys stay as they
+    are.
+    """
     parts: list[str] = []
     depth = 0
     length = 0
@@ -176,6 +183,7 @@ def indent_json(text: str) -> str:
 def format_hex_dump(data: bytes) -> str:
     """Return rows of offset, 16 bytes in hex, and the same bytes as ASCII. It stops a little after TEXT_CHARS."""
     rows = []
+    # A row has more than 4 characters per byte, so this many bytes are enough to exceed TEXT_CHARS.
     for start in range(0, min(len(data), TEXT_CHARS // 4), DUMP_ROW_BYTES):
         row = data[start : start + DUMP_ROW_BYTES]
         rows.append(f"{start:08x}  {row[:8].hex(' '):23}  {row[8:].hex(' '):23}  {_format_as_ascii(row)}")

@@ -18,7 +18,11 @@ PORT = 9644
 
 
 def host_behind_http_port(settings: Settings, *, may_change: bool) -> tuple[ConsoleProcess, Proxy]:
-    """Return the console's process, and the application that the HTTP port passes its requests to."""
+    """Return the console's process, and the application that the HTTP port passes its requests to.
+
+    The console listens on a free local port. A random secret, which only the proxy sends, keeps other programs on this
+    machine from using that port. The process is not started yet.
+    """
     from redbroker.console.hosting.proxy import Proxy  # a slow import, which `redbroker dev` does not need
 
     listener = socket.create_server((HOST, 0))

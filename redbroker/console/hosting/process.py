@@ -38,7 +38,7 @@ UNAVAILABLE_RESPONSE = (
 
 
 class ConsoleProcess:
-    """The console on a listening socket. `run` never returns."""
+    """Runs the console as a child process, which is started when a connection arrives at the listening socket."""
 
     def __init__(self, listener: socket.socket, settings: Settings, *, may_change: bool, secret: str = "") -> None:
         self._listener = listener
@@ -54,7 +54,8 @@ class ConsoleProcess:
             except OSError as error:  # the machine has no memory or process left, but the worker must continue
                 log.error("The console cannot start: %s", error)
                 exit_code = 1
-            if exit_code in (0, -signal.SIGTERM):  # systemd sends it to all processes of the worker
+            # SIGTERM is a normal end, too: systemd sends it to all child processes when it stops the worker.
+            if exit_code in (0, -signal.SIGTERM):
                 continue
             log.error("The console has ended with code %d. It starts again for the next user.", exit_code)
             self._reject_waiting()
@@ -79,11 +80,15 @@ class ConsoleProcess:
             loop.remove_reader(self._listener)
 
     def _reject_waiting(self) -> None:
-        """Answer the connections that wait. Otherwise they would start a broken console again and again."""
+        """Accept all waiting connections, and respond to each with status 503.
+
+        If they kept waiting, `run` would start a console that has just failed again and again.
+        """
         self._listener.setblocking(False)
-        with contextlib.suppress(BlockingIOError):
+        with contextlib.suppress(BlockingIOError):  # `accept` raises it when no connection is left, which ends the loop
             while True:
-                with self._listener.accept()[0] as connection, contextlib.suppress(OSError):
+                connection, _ = self._listener.accept()
+                with connection, contextlib.suppress(OSError):
                     connection.setblocking(False)
                     connection.sendall(UNAVAILABLE_RESPONSE)
                     connection.recv(1 << 16)  # closing with unread data would discard the response

@@ -34,9 +34,9 @@ if TYPE_CHECKING:
 READ_BYTES = 65_536
 BODY_BYTES_MAX = 4 << 20
 REQUESTS_MAX = 100
-"""So many requests are open at the same time."""
+"""The most requests that may be open at the same time."""
 USER_REQUESTS_MAX = 50
-"""So many come from one user, or without a login from one machine, so that others can use the console, too."""
+"""The most open requests of one user, or without a login of one machine, so that others can use the console, too."""
 SILENCE_S = 25.0
 """How long a request waits for the next bytes. The console may have to start. The HTTP port closes after 30 s."""
 RETRY_S = 3
@@ -73,7 +73,7 @@ class Proxy:
             await self._pass_on(scope, receive, send)
         finally:
             self._open_requests[user] -= 1
-            self._open_requests += Counter()  # forgets users without a request
+            self._open_requests += Counter()  # adding to a Counter removes its entries with a count of 0
 
     async def _pass_on(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send the request to the console, and stream its response to the client.
@@ -90,14 +90,15 @@ class Proxy:
                     too_large = PlainTextResponse(f"The request has more than {BODY_BYTES_MAX} bytes.\n", 413)
                     await too_large(scope, receive, send)
                     return
+                # If the client disconnects, close the connection to the console, which ends the loop below.
                 disconnect_watcher = asyncio.create_task(wait_for_disconnect(receive))
-                disconnect_watcher.add_done_callback(lambda _: writer.close())  # then the next read ends
+                disconnect_watcher.add_done_callback(lambda _: writer.close())
                 try:
                     has_more = True
                     while has_more:
                         message = await read_response_message(http, reader)
                         has_response_started = True
-                        has_more = message.get("more_body", message["type"] == "http.response.start")
+                        has_more = message["type"] == "http.response.start" or message.get("more_body", False)
                         await send(message)
                 finally:
                     disconnect_watcher.cancel()
@@ -110,7 +111,10 @@ class Proxy:
 
 
 async def send_body(http: h11.Connection, writer: asyncio.StreamWriter, receive: Receive) -> bool:
-    """Send the body of the request. Return False if it is too large."""
+    """Forward the request body from the client (`receive`) to the console (`writer`), and return True.
+
+    Return False as soon as it exceeds `BODY_BYTES_MAX`. Raise `ConnectionResetError` if the client disconnects.
+    """
     nbytes = 0
     while True:
         message = await receive()
@@ -130,7 +134,11 @@ async def send_body(http: h11.Connection, writer: asyncio.StreamWriter, receive:
 
 
 async def read_response_message(http: h11.Connection, reader: asyncio.StreamReader) -> Message:
-    """Return the next part of the response as ASGI sends it. Only the last one is without `more_body`."""
+    """Read the next part of the console's response, and return it as an ASGI message.
+
+    First come the status and headers, then the chunks of the body, and last an empty chunk without `more_body`. Raise
+    `ConnectionResetError` if the console has closed the connection instead.
+    """
     while (event := http.next_event()) is h11.NEED_DATA:
         async with timeout(SILENCE_S):
             http.receive_data(await reader.read(READ_BYTES))
@@ -159,12 +167,12 @@ def build_unavailable_response(scope: Scope, reason: str) -> Response:
 
 
 def build_request(scope: Scope, secret: str) -> h11.Request:
-    """Return the request without its credentials, and with the name of the user."""
+    """Build the request that is forwarded to the console: without credentials, but with headers that name the user."""
     target = scope["raw_path"]
     if scope["query_string"]:
         target += b"?" + scope["query_string"]
     headers = [(name, value) for name, value in scope["headers"] if name not in REMOVED_REQUEST_HEADERS]
-    if all(name != b"host" for name, _ in headers):  # HTTP/1.0 does not need it
+    if all(name != b"host" for name, _ in headers):  # an HTTP/1.0 client may omit Host, but h11 requires it
         headers.append((b"host", b""))
     host = normalize_address(get_client_host(scope))
     state = scope["state"]

@@ -48,7 +48,8 @@ STORAGE_NOT_OPEN = (
 class WaitingApplication:
     """Lets requests wait until the storage is open, and then passes them to `app`.
 
-    Until then, no user has permissions, so the error response names no server.
+    If it is not open within `OPEN_S`, the response is a 503. That page does not name the Redis server, because the ACLs
+    are not loaded yet, so it is unknown whether the user may know it.
     """
 
     def __init__(self) -> None:
@@ -74,10 +75,12 @@ async def serve(
 ) -> None:
     """Serve the console until it is cancelled, or has had no request for `idle_s`.
 
-    A worker proves with `secret` that it is the one who names the users. With a secret, the console listens at once,
-    and retries until it can use the storage. Without one, it raises `StorageError` if it cannot.
+    With a `secret`, the console runs behind a worker, which sends the secret with each request. It then accepts
+    requests at once, and retries until it can open the storage. Without a secret, it opens the storage first, and
+    raises `StorageError` if that fails. `of_worker` is True if a worker has started this process.
     """
-    if settings.tls_cert_file:  # else, these imports of the first checkup would block pages that wait for Redis
+    # The first checkup needs these slow imports. Done then, they would block the event loop while pages wait for Redis.
+    if settings.tls_cert_file:
         import cryptography.x509  # noqa: F401
     if settings.tier_url:
         with contextlib.suppress(ImportError):
@@ -92,7 +95,8 @@ async def serve(
     try:
         while not server_task.done():
             try:
-                async with open_application(settings, may_change=may_change, secret=secret) as waiting_application.app:
+                async with open_application(settings, may_change=may_change, secret=secret) as app:
+                    waiting_application.app = app
                     waiting_application.opened.set()
                     await asyncio.wait((server_task,))
             except KafkaError as error:
@@ -119,7 +123,8 @@ async def open_application(
     connection.api = "console"
     async with connection:
         engine = require_redis(connection.engine)
-        engine.changes.author = ""  # the console names the user in its own audit log
+        # Without an author, the engine does not audit changes. The console does that itself, with the name of the user.
+        engine.changes.author = ""
         audit = Audit(engine.stored_audit)
         access = Access(engine, may_change=may_change, secret=secret, audit=audit, of_worker=of_worker)
         history = History(engine)

@@ -63,6 +63,7 @@ async def show_acls(request: Request) -> Response:
     query = request.query_params
     kind = query.get("kind", "")
     name = query.get("name", "").strip()
+    # Pages show a prefix ACL as `orders*`, but it is stored without the star. A star alone is the wildcard name.
     resource_name = name if name == ANY_NAME else name.removesuffix("*")
     resource_filter = AclFilter(RESOURCE_TYPES.get(kind, ResourceType.ANY), PatternType.MATCH, resource_name or None)
     matching_acls = (
@@ -79,7 +80,7 @@ async def show_acls(request: Request) -> Response:
 def build_acl_rows(acls_by_row: Iterable[list[AclBinding]]) -> list[dict[str, object]]:
     """Return a table row for each list of ACLs that differ only in the operation.
 
-    The field `without_operation` of a row identifies its ACLs in a URL.
+    The field `like` of a row is its ACL without the operation, packed into a string. It identifies the row in a URL.
     """
     rows: list[dict[str, object]] = []
     for row_acls in acls_by_row:
@@ -115,8 +116,10 @@ def parse_requested_acls(request: Request) -> tuple[list[AclBinding], list[str]]
     if not user_name:
         raise UsageError("name a user, or * for all")
     check_typable(user_name, format_field_label("user"), user=True)
+    # A name that is neither `*`, ANONYMOUS, nor a user with a password may be a typing error.
     if user_name not in RESERVED and not list_user_fields(get_console(request).engine.security.users, user_name):
         check_single_name(user_name, format_field_label("user"))
+        # A name with `=`, such as CN=app, is the subject of a certificate, and needs no password.
         if "=" not in user_name and get_user(request).sees_cluster:
             warnings.append(f"there is no password for {user_name} yet. Users with tokens need none")
     resources = parse_resources(
@@ -162,6 +165,7 @@ async def show_add_form(request: Request) -> Response:
         try:
             new_acls, warnings = parse_requested_acls(request)
             existing_acls = set(new_acls).intersection(all_acls)
+            # Only a user who may list the ACLs may learn which ones exist already.
             if existing_acls and get_user(request).sees_cluster:
                 new_acls = [acl for acl in new_acls if acl not in existing_acls]
                 if not new_acls:
@@ -187,6 +191,7 @@ async def add_acls(request: Request) -> Response:
     """Add the ACLs that the preview with the same URL has shown: `POST /access/acls/add?user=…`."""
     all_acls = set(await load_acls_to_change(request))
     requested_acls, _ = parse_requested_acls(request)
+    # An ACL is stored as the name of a field in a Redis hash, with an empty value.
     new_fields = {acl.pack(): "" for acl in requested_acls if acl not in all_acls}
     if new_fields:
         await get_cluster(request).security.change(acls=new_fields)
@@ -211,7 +216,7 @@ async def show_remove_form(request: Request) -> Response:
 
 def find_acls_of_row(all_acls: Iterable[AclBinding], row_id: str) -> list[AclBinding]:
     """Return the ACLs of a table row. `row_id` is their packed form without the operation. Raise if there are none."""
-    row_acl = unpack_acls([row_id])[row_id]
+    row_acl = unpack_acls([row_id])[row_id]  # None if the id cannot be parsed
     row_acls = sorted(
         acl for acl in all_acls if row_acl and acl.name == row_acl.name and without_operation(acl) == row_acl
     )
@@ -227,6 +232,7 @@ async def remove_acls(request: Request) -> Response:
     chosen_acls = [acl for acl in row_acls if format_as_word(acl.operation) in form]
     if not chosen_acls:
         raise UsageError("Nothing was removed; fix: go back, and select an operation.")
+    # The value None removes a stored ACL.
     await get_cluster(request).security.change(acls={acl.pack(): None for acl in chosen_acls})
     query = urlencode({"q": parse_user_name(chosen_acls[0].principal), "result": len(chosen_acls)})
     return RedirectResponse(f"/access/acls?{query}", 303)

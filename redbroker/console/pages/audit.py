@@ -60,7 +60,7 @@ PARTS_FOR_TEAMS = (Part.CLIENTS, Part.COMMANDS, Part.OFFSETS)
 NAME_FILTERS = {"user": get_user_names, "topic": get_topic_names, "group": get_group_names}
 """The parameters that select events by a name."""
 LINES_AT_ONCE = 1_000
-"""After so many, other pages have a turn."""
+"""After this many lines, the page yields to the event loop, so that other requests are served."""
 
 
 @dataclass
@@ -76,10 +76,11 @@ class AuditLog:
 
 
 async def load_audit_log(engine: Engine, parts: Iterable[Part]) -> AuditLog:
-    """Return the lines of these parts of the audit log, and the notes that no worker has stored yet.
+    """Load these parts of the audit log, together with the changes that are not stored in it yet.
 
-    A note is the record of a change by a command or an app. The notes are read first, so that one that a worker stores
-    meanwhile is not missed.
+    A command or an app does not write to the audit log. It leaves a note about its change in Redis, which a worker
+    moves into the log later. The waiting notes are read before the log, so that a note that is moved meanwhile is not
+    missed.
     """
     audit_log = AuditLog()
     parts = list(parts)
@@ -90,15 +91,16 @@ async def load_audit_log(engine: Engine, parts: Iterable[Part]) -> AuditLog:
                 parse_security_change(change).truncate() for change in await engine.security.waiting_changes()
             ]
         for part in parts:
-            lines, removed = await engine.stored_audit.read(part)
+            lines, has_lost_oldest = await engine.stored_audit.read(part)
             audit_log.lines += lines
-            if removed and lines:
+            if has_lost_oldest and lines:
                 audit_log.begins[PART_DESCRIPTIONS[part]] = lines[0].time_ms
     except KafkaError as error:
         if error.code is not ErrorCode.CLUSTER_AUTHORIZATION_FAILED:
             raise
         audit_log.forbidden = True
-    # A note can also be stored twice, if the first worker that has taken it was killed.
+    # Remove duplicate notes: one can be read both as waiting and as stored, or be stored twice if a worker was killed
+    # while it moved the note. All other lines are kept, because their index makes them unique.
     unique_lines: dict[object, Line] = {}
     for index, line in enumerate([*audit_log.lines, *waiting_lines]):
         is_note = "author" in line.fields
@@ -122,7 +124,8 @@ def parse_time_parameter(parameters: Mapping[str, str], name: str, default: floa
 async def show_audit_log(request: Request) -> Response:
     """Show the events that the user may see, newest first: `/audit?user=…&topic=…&group=…&event=…&from=…&until=…`.
 
-    Links to further pages have `newest`, the time of the first row. So new events do not move the rows.
+    Links to further pages have the parameter `newest`: the time of the first row on page 1. Later events are left out
+    there, so that they do not shift rows from one page to the next.
     """
     engine = get_console(request).engine
     user = get_user(request)
@@ -143,7 +146,8 @@ async def show_audit_log(request: Request) -> Response:
     for line_count, line in enumerate(reversed(audit_log.lines), 1):
         if line_count % LINES_AT_ONCE == 0:
             await asyncio.sleep(0)
-        if line.fields.get("event") == DROPPED:  # its time is after the events that it counts
+        if line.fields.get("event") == DROPPED:
+            # This line counts events that were lost. They happened before its own time, so `last_ms` does not apply.
             if line.time_ms >= first_ms:
                 dropped.append(line)
         elif first_ms <= line.time_ms <= last_ms and filters["event"] in ("", line.fields.get("event")):

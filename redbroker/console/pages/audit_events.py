@@ -114,9 +114,10 @@ def expand_resource(fields: Fields) -> dict[str, str]:
 
 
 def split_list_field(field: str, field_value: str) -> Iterator[tuple[str, str]]:
-    """Yield the topic and the text of each item in a list field, such as `("orders", "orders:0=5")`.
+    """Split a field of an audit event that lists topics or partitions, and yield (topic, item) for each item.
 
-    The topic is empty if the item is a number of partitions.
+    For example, `orders:0=5 returns:0=7` first yields `("orders", "orders:0=5")`. The field `partitions` can also hold
+    a partition count, whose topic is an empty string.
     """
     words = field_value.replace(",", " ").split()
     if len(field_value) >= VALUE_CHARACTERS_MAX:
@@ -172,10 +173,11 @@ def get_user_names(fields: Fields) -> set[str]:
 
 
 def restrict_for_operator(fields: Fields, allows: Callable[[Permission, str], bool]) -> dict[str, str] | None:
-    """Return an event as a user with Describe on the cluster may see it.
+    """Return the fields of an audit event that an operator may see: a user with Describe on the cluster.
 
-    Quotas and configs need DescribeConfigs, and offsets Describe on their group and topic. Without that, configs and
-    offsets are left out, and for a change of quotas the result is None.
+    Offsets are removed unless the user may describe their group and topic. Configs are removed unless the user has
+    DescribeConfigs on their resource. A change of quotas needs DescribeConfigs on the cluster; without it, return None
+    to hide the whole event.
     """
     fields = hide_forbidden_offsets(fields, allows)
     permission = Permission.DESCRIBE_CONFIGS_CLUSTER
@@ -196,7 +198,7 @@ def restrict_for_operator(fields: Fields, allows: Callable[[Permission, str], bo
 def hide_forbidden_offsets(fields: Fields, allows: Callable[[Permission, str], bool]) -> dict[str, str]:
     """Return a copy of an event with only the offsets of groups and topics that the user may describe.
 
-    A hidden item of a list keeps its partition: `orders:0=5` becomes `orders:0`.
+    In a list of offsets, only the offset itself is removed: `orders:0=5` becomes `orders:0`.
     """
     may_describe = all(
         allows(permission, fields[field]) for field, permission in PERMISSIONS.items() if field in fields
@@ -219,6 +221,7 @@ def restrict_for_team(fields: Fields, allows: Callable[[Permission, str], bool])
     """
     if fields.get("event") != Event.CHANGED:
         return None
+    # The topics, groups and transactional ids that the event names, each with the permission that is needed to see it.
     subjects = [(permission, fields[field]) for field, permission in PERMISSIONS.items() if field in fields]
     if not all(allows(permission, name) for permission, name in subjects):
         return None
@@ -228,10 +231,14 @@ def restrict_for_team(fields: Fields, allows: Callable[[Permission, str], bool])
         words = [word for topic, word in list_items if not topic or allows(Permission.DESCRIBE_TOPIC, topic)]
         if words:
             visible_fields[field] = " ".join(words)
-    if any(field in fields and allows(permission, fields[field]) for field, permission in CONFIG_PERMISSIONS.items()):
+    may_see_configs = any(
+        field in fields and allows(permission, fields[field]) for field, permission in CONFIG_PERMISSIONS.items()
+    )
+    if may_see_configs:
         visible_fields |= {field: fields[field] for field in CONFIG_FIELDS if field in fields}
     if "error" in fields:
         visible_fields["error"] = ""
+    # An event that names nothing that the user may see, such as a change of the cluster, is hidden.
     return visible_fields if subjects or get_topic_names(visible_fields) else None
 
 
@@ -241,20 +248,25 @@ class Sentence(NamedTuple):
     who: str
     """A user, or the author of a command. Empty without a login, and for events of the worker itself."""
     words: list[tuple[str, str]]
-    """The parts of the sentence after `who`, each after its kind: `text`, `topic`, `group`, or `name` for others."""
+    """The sentence after `who`, as (kind, string) pairs. Kinds are `text`, `topic`, `group`, and `name` for others."""
     details: dict[str, str]
     """The fields that the sentence does not have."""
 
 
 def build_sentence(fields: Fields) -> Sentence:
-    """Return an event in words. The values of its fields are never read as a part of the sentence."""
+    """Describe an audit event as a sentence, such as: alice created the topic orders.
+
+    The first template for whose placeholders the event has all fields is used. The values stay separate from the fixed
+    text, so that a name can never be mistaken for a part of the sentence. The remaining fields become the details.
+    """
     unused_fields = {field: value for field, value in expand_resource(fields).items() if value}
     event = unused_fields.get("event", "")
     change = unused_fields.get("change", "")
     if change.startswith("set quota to "):
-        change, _, unused_fields["value"] = change.partition(" to ")
+        change, _, amount = change.partition(" to ")
+        unused_fields["value"] = amount
         with suppress(ValueError):
-            unused_fields["value"] = f"{float(unused_fields['value']):,.15g}"  # not 1e+06
+            unused_fields["value"] = f"{float(amount):,.15g}"  # 1,000,000 instead of 1e+06
     templates = (
         *SENTENCES_BY_CHANGE.get(change, ()),
         *SENTENCES_BY_EVENT.get(event, ()),

@@ -23,6 +23,7 @@ PARTITIONS_MAX = 1_000
 async def correct_message_counts(console: Console, rows: Sequence[dict[str, Any]], topic_field: str) -> None:
     """Subtract transaction markers and aborted messages from `messages` in each row, in place.
 
+    The rows come with `messages` as the number of offsets, which includes records that no consumer receives.
     `topic_field` is the key under which a row has the name of its topic. If Redis does not reply within `WAIT_S`, the
     rows stay as they are.
     """

@@ -53,11 +53,11 @@ async def show_dead_letter_topics(request: Request) -> Response:
     user = get_user(request)
     topics, unchecked_count = await _find_readable_dead_letter_topics(console, user)
     rows: list[dict[str, Any]] = []
-    deadline_s = time.monotonic() + RECENT_S  # later rows have no newest dead letter
+    deadline_s = time.monotonic() + RECENT_S  # limits the search for the newest dead letter of all topics together
     for topic in topics[:TOPICS_MAX]:
         waiting_count, resent_count = await count_dead_letters(console.cluster, topic)
-        _, ends = await resolve_span(console.cluster, topic, ())
-        recent = await read_recent(console.cluster, topic, ends, 1, deadline_s - time.monotonic())
+        _, ends = await resolve_span(console.cluster, topic, positions=())
+        recent = await read_recent(console.cluster, topic, ends, count=1, seconds_max=deadline_s - time.monotonic())
         newest = recent.letters[0] if recent.letters else None
         rows.append({"topic": topic.name, "waiting": waiting_count, "resent": resent_count, "newest": newest})
     rows.sort(key=lambda row: -row["newest"].record.timestamp if row["newest"] else 0)
@@ -113,7 +113,7 @@ async def show_dead_letters(request: Request) -> Response:
     chosen_cause = request.query_params.get("cause", "")
     includes_resent = request.query_params.get("all") == "1"
     before = request.query_params.get("before", "")
-    _, ends = await resolve_span(console.cluster, topic, ())
+    _, ends = await resolve_span(console.cluster, topic, positions=())
     recent = await read_recent(console.cluster, topic, parse_offsets(before, ends), RECENT_MAX, RECENT_S)
     resent_offsets = await load_resent_offsets(console.cluster, topic)
 
@@ -167,12 +167,14 @@ async def render_dead_letter(
 ) -> Response:
     """Return the page of a dead letter. Raise `KafkaError` if there is none at this offset.
 
-    After a corrected value was rejected, `fault` is the reason, and the form shows the `typed` value again.
+    The page has a form to resend the dead letter with a corrected value. If such a value was just rejected, `fault` is
+    the error message, and `typed` is what the user has entered, which the form shows again.
     """
     console = get_console(request)
     user = get_user(request)
     dead_letter = None
     if partition < topic.partitions:
+        # The span covers only this one offset, so the loop runs at most once.
         span = await resolve_span(console.cluster, topic, [(partition, offset)])
         async for candidate in read_dead_letters(console.cluster, topic, span):
             dead_letter = candidate
@@ -208,6 +210,7 @@ def _format_for_editing(value: bytes | None) -> str | None:
         return text
     indented_text = indent_json(text)
     is_cut = len(indented_text) > TEXT_CHARS
+    # `indent_json` cuts long output. An incomplete value must not be edited and sent, so keep the original then.
     return text if is_cut else indented_text
 
 

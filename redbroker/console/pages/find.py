@@ -52,7 +52,10 @@ async def show_matches(request: Request) -> Response:
 
 
 async def show_not_found(request: Request, sentence: str) -> Response:
-    """Return the page for an address that leads nowhere, with links to what the user may have meant."""
+    """Return the page for an address that leads nowhere, with links to what the user may have meant.
+
+    `sentence` is the error message. Its hints for the command line are removed, because the links replace them.
+    """
     segments = request.url.path.strip("/").split("/")
     section = segments[0]
     name_in_path = segments[1] if len(segments) > 1 else section
@@ -63,7 +66,9 @@ async def show_not_found(request: Request, sentence: str) -> Response:
     with contextlib.suppress(KafkaError, TimeoutError):
         async with timeout(WAIT_S):
             suggestions = await find_links(request, name, select_similar) + suggestions
-    if not section.startswith("transaction"):  # the links have no transactional ids
+    # Remove a suggestion from the message if a link repeats it. On the pages of transactions, the message suggests a
+    # transactional id, and a link to a topic or group of the same name does not replace that.
+    if not section.startswith("transaction"):
         for link in suggestions:
             sentence = sentence.removesuffix(f"; did you mean {link.name}?")
     sentence = COMMAND_HINT.sub("", sentence).removesuffix(".")
@@ -84,6 +89,7 @@ async def find_links(request: Request, search_term: str, select: Callable[[str, 
     all_groups = sorted(await engine.groups.list())
     groups = [group for group in all_groups if user.sees_group(group.name)]
     share_group_names = {group.name for group in groups if group.type == "share"}
+    # A queue is a topic together with a share group of the same name.
     queue_names = sorted(share_group_names.intersection(topic_names))
     application_names = list(await load_visible_applications(request))
     group_names = [group.name for group in groups]
@@ -106,7 +112,10 @@ def select_similar(name: str, candidates: list[str]) -> list[str]:
 
 
 def select_containing(name: str, candidates: list[str]) -> list[str]:
-    """Return the names that contain this one, without regard to case. Those that begin with it come first."""
+    """Return the candidates that contain `name`, ignoring case.
+
+    An exact match comes first, then those that begin with `name`, then the others, each in alphabetical order.
+    """
     folded_name = name.casefold()
     matches = [candidate for candidate in candidates if folded_name in candidate.casefold()]
     return sorted(

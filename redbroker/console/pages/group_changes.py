@@ -54,6 +54,9 @@ async def show_seek(request: Request, refused: str = "") -> Response:
 
     The URL is `/group/seek?name=G&topic=T&partitions=0,3-5&to=offset&value=120`. `refused` is the reason why the last
     move was rejected.
+
+    In the template values, `blocked` is the reason why the offsets cannot be moved at all now: the group has members,
+    or belongs to a stream application.
     """
     cluster = get_cluster(request)
     user = get_user(request)
@@ -113,6 +116,7 @@ async def _build_preview(
     for topic_name in partitions:
         user.require(Permission.READ_TOPIC, topic_name)
     rows = await plan_seek(cluster, group_name, position, partitions)
+    # How far each offset moves: backwards (negative) to read messages again, or forwards to skip them.
     changes = [row["change"] or 0 for row in rows]
     offsets = get_target_offsets(rows)
     return {
@@ -132,7 +136,8 @@ async def _build_preview(
 def parse_position(kind: str, value: str) -> Position:
     """Return the position that the fields `to` and `value` of the form name. Raise `UsageError` if it is invalid.
 
-    Browsers add the time zone to a time. Without scripts, it is UTC.
+    `kind` is `start`, `end`, `time`, `offset`, or `shift` for a relative move. Any other kind means the last `value`
+    messages. The console's script adds the user's time zone to a time; a time without a zone is UTC.
     """
     if kind in ("start", "end"):
         return Position.parse(kind)
@@ -141,7 +146,7 @@ def parse_position(kind: str, value: str) -> Position:
             return Position("time", parse_time_ms(value, UTC))
         except ValueError:
             return Position.parse(f"@{value}")
-    number = value.replace(",", "").replace("−", "-")
+    number = value.replace(",", "").replace("−", "-")  # accept thousands separators, and the typographic minus sign
     if not re.fullmatch(r"[+-]?\d{1,18}" if kind == "shift" else r"\d{1,18}", number):
         raise UsageError(f"{value!r} is not a number of messages." if value else "Enter a number.")
     if kind == "offset":
@@ -237,7 +242,7 @@ async def delete_group(request: Request) -> Response:
     try:
         await delete_groups(get_cluster(request), [name])
     except KafkaError as error:
-        if error.code != ErrorCode.GROUP_ID_NOT_FOUND:  # a second click
+        if error.code != ErrorCode.GROUP_ID_NOT_FOUND:  # a second click finds the group deleted already
             raise
     return RedirectResponse(f"/groups?{urlencode({'result': name})}", 303)
 

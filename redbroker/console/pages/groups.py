@@ -55,6 +55,7 @@ async def show_groups(request: Request) -> Response:
     lags = await _load_lag_rows(console, [name for name in names if listing.matches(name)])
     rows = listing.select_page(_build_group_row(name, states[name], lag_rows, user) for name, lag_rows in lags.items())
     stored_groups = await gather_results(console.engine.groups.get(row["group"]) for row in rows)
+    # The member count is None if the group could not be read, and 0 if it no longer exists.
     for row, group in zip(rows, stored_groups, strict=True):
         if isinstance(group, KafkaError):
             row["members"] = None
@@ -102,7 +103,10 @@ def _build_group_row(name: str, state: str, lags: Sequence[LagRow] | None, user:
 
 
 def format_trend_line(samples: Sequence[tuple[float, float | None, float | None]]) -> str:
-    """Return the lag in records as the points of an SVG line, or an empty string with fewer than two samples."""
+    """Return the lag in records as the points of an SVG line, or an empty string with fewer than two samples.
+
+    Each sample is (time in seconds, lag in records, lag in seconds). Those with an unknown lag are skipped.
+    """
     lags = [(time_s, records) for time_s, records, _ in samples if records is not None]
     if len(lags) < 2:
         return ""
@@ -114,7 +118,7 @@ def format_trend_line(samples: Sequence[tuple[float, float | None, float | None]
     points = []
     for time_s, records in drawn_lags:
         x = (time_s - first_s) / (last_s - first_s) * TREND_WIDTH
-        y = (1 - records / largest_lag) * TREND_HEIGHT
+        y = (1 - records / largest_lag) * TREND_HEIGHT  # in SVG, y grows downwards
         points.append(f"{x:.1f},{y:.1f}")
     return " ".join(points)
 
@@ -132,6 +136,7 @@ async def show_group(request: Request) -> Response:
     if snapshot is None:
         raise await build_not_found_error(get_cluster(request), name)
     partitions = snapshot["partitions"]
+    # Copy the members, and format their partitions as ranges for display.
     members = [dict(member) for member in snapshot["members"][:MEMBERS_MAX]]
     for row, member in zip(members, snapshot["members"], strict=False):
         for role in ("assigned", "standby"):

@@ -44,6 +44,7 @@ async def show_keys(request: Request) -> Response:
     newest_page = await scan.read_page(MESSAGES, READ_S)
     messages = newest_page.matches
     counts = Counter((record.key, partition) for partition, record in messages)
+    # Only keys are shown, so do not load the schemas of the values.
     await console.load_schemas(record._replace(value=None) for _, record in messages)
     record_by_key = {record.key: record for _, record in messages}
     rows = [

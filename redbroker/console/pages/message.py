@@ -54,7 +54,10 @@ def get_partition_and_offset(request: Request) -> tuple[int, int]:
 
 
 async def read_message(engine: Engine, topic: Topic, partition: int, offset: int) -> Message | str:
-    """Return a message, or a sentence that says why there is none."""
+    """Return the message at an offset, or as a string the reason why it cannot be shown.
+
+    Only committed messages are read. Raise `UsageError` if the partition does not exist.
+    """
     if not 0 <= partition < topic.partitions:
         raise UsageError(topic.partition_error(partition))
     [bound_or_error] = await engine.log.bounds([(topic, partition)])
@@ -65,7 +68,7 @@ async def read_message(engine: Engine, topic: Topic, partition: int, offset: int
         return f"There is no message at offset {offset} yet. The next one gets offset {bound.log_end_offset}."
     if offset >= bound.last_stable_offset:
         return f"The message at offset {offset} cannot be read until open transactions end."
-    read = Read(topic, partition, offset, max_bytes=1, committed=True)  # the first batch is returned in any case
+    read = Read(topic, partition, offset, max_bytes=1, committed=True)  # exactly one batch, whatever its size
     [result_or_error] = await engine.log.read([read], max_bytes=1)
     result = value_or_raise(result_or_error)
     for stored in hide_aborted(result.batches, result.aborted):
@@ -118,6 +121,7 @@ async def _find_neighbour_offset(
     """Return the offset of the first message from `offset` on in this direction, or None if none is found in time."""
     [bound_or_error] = await engine.log.bounds([(topic, partition)])
     bound = value_or_raise(bound_or_error)
+    # A scan backwards begins below its position, so add 1 to include `offset` itself.
     positions = {partition: offset + 1 if backwards else offset}
     scan = Scan(engine, topic, positions, {partition: bound}, EVERYTHING, backwards=backwards)
     first_page = await scan.read_page(count=1, seconds=FIND_S)
@@ -138,6 +142,7 @@ async def download(request: Request) -> Response:
     record = message_or_reason.record
     part = request.path_params["part"]
     index = request.path_params.get("number", 0)
+    # Key and value are lists of one element, so that `index`, which is 0 for them, works as it does for headers.
     parts = {"key": [record.key], "value": [record.value], "header": [value for _, value in record.headers]}
     candidates = parts.get(part, [])
     data = candidates[index] if index < len(candidates) else None

@@ -43,7 +43,7 @@ PARTITIONS_MAX = 500
 LIVE_WAIT_S = 1.5
 """How long a request for new messages waits for the first one."""
 LIVE_COLLECT_S = 0.5
-"""For so long, it collects further ones. So a busy topic does not change faster than people can read."""
+"""How long it then waits for further messages, so that the page does not change faster than people can read."""
 
 
 class ListPart(NamedTuple):
@@ -61,17 +61,21 @@ class ListPart(NamedTuple):
     new_only: bool
     """True if a live view has asked for the messages since its last request."""
     unread_count: int
+    """The offsets that are left for later requests."""
     aborted_count: int
+    """The records of aborted transactions that this request has skipped."""
     note: str | None
+    """A warning if the list begins at a time in the future."""
     unstable_count: int
     """The messages at the end that cannot be read until open transactions end."""
     faults: list[str]
+    """Error messages about partitions and batches that cannot be read."""
     read_count: int
     """The offsets that this request and the earlier ones have read."""
     match_count: int
-    """The messages that they have found."""
+    """The messages that this request and the earlier ones have found."""
     seconds: float
-    """How long they took."""
+    """How long this request and the earlier ones took."""
 
 
 async def show_messages(request: Request) -> Response:
@@ -81,13 +85,13 @@ async def show_messages(request: Request) -> Response:
     topic = await load_topic(request)
     query = Query.parse(request.query_params)
     if not is_from_console(request):
-        query = replace(
-            query, read_count=0, match_count=0, elapsed_ms=0
-        )  # a link could say that a search has found nothing
+        # Ignore the progress counters in a foreign link. It could pretend that a search has read all and found nothing.
+        query = replace(query, read_count=0, match_count=0, elapsed_ms=0)
+    # The URL has an offset for each partition, so a topic with very many shows only one partition at a time.
     if topic.partitions > PARTITIONS_MAX and query.partition is None:
         query = replace(query, partition=0)
-    if not query.next_offsets:
-        await console.history.refresh()  # for the summary
+    if not query.next_offsets:  # the first request of a list
+        await console.history.refresh()  # the top of the page shows the size, rate and groups of the topic
     part = None
     query_error = ""
     try:
@@ -110,7 +114,12 @@ async def show_messages(request: Request) -> Response:
 
 
 async def _read_part(console: Console, topic: Topic, query: Query) -> ListPart:
-    """Read the next messages of a list, for at most about `SEARCH_S`. Raise `UsageError` if the query is wrong."""
+    """Read the next messages of a list, for at most about `SEARCH_S`. Raise `UsageError` if the query is wrong.
+
+    A list is built by a series of requests. The console keeps no state between them: the URL has the next offset of
+    each partition and the counts so far, and the result has the URL of the next request. A live view uses its later
+    requests to poll for the messages that have arrived since the one before.
+    """
     began_s = time.monotonic()
     search_pattern = _build_search_pattern(console, query)
     if query.partition is not None and not 0 <= query.partition < topic.partitions:
@@ -125,15 +134,17 @@ async def _read_part(console: Console, topic: Topic, query: Query) -> ListPart:
     bounds, faults = await _load_bounds(console, topic, partitions)
     ends = {partition: bound.last_stable_offset for partition, bound in bounds.items()}
     backwards = query.start == "end"
+    # A partition without an offset in the URL starts at its end, or in a list that runs forwards, at `query.start`.
     starts = dict(ends)
     if not backwards:
         unstarted = bounds.keys() - url_positions.keys()
         starts |= await resolve_position(console.cluster, topic, Position.parse(query.start), unstarted, committed=True)
     if not new_only:
         starts |= {partition: offset for partition, offset in url_positions.items() if partition in bounds}
-    floors = ends | url_positions if new_only else None
+    floors = ends | url_positions if new_only else None  # the offsets at which the scan backwards stops
     scan_bounds = await _limit_to_end_time(console, topic, query, bounds) if query.until else bounds
     scan = Scan(console.engine, topic, starts, scan_bounds, search_pattern, backwards=backwards, floors=floors)
+    # Earlier requests may have filled a part of the current page of `ROWS` messages.
     free_rows = ROWS if query.live else ROWS - query.match_count % ROWS
     scanned = await scan.read_page(free_rows, SEARCH_S)
 
@@ -141,6 +152,7 @@ async def _read_part(console: Console, topic: Topic, query: Query) -> ListPart:
     match_count = query.match_count + len(scanned.matches)
     elapsed_ms = query.elapsed_ms + round((time.monotonic() - began_s) * 1_000)
     reached_positions = ends if query.live else scanned.positions
+    # A partition that could not be read keeps its offset from the URL, or else gets `UNKNOWN_OFFSET`.
     next_positions = dict.fromkeys(partitions, UNKNOWN_OFFSET) | url_positions | reached_positions
     next_query = replace(query, next_offsets=tuple(next_positions.values()))
     if not query.live:
@@ -148,6 +160,7 @@ async def _read_part(console: Console, topic: Topic, query: Query) -> ListPart:
     is_page_full = scanned.matches and match_count % ROWS == 0
     registry_problem = await console.load_schemas(record for _, record in scanned.matches)
     note = Position.parse(query.start).future_warning
+    # The messages between the last stable offset and the high watermark wait for open transactions.
     unstable_ranges = [(partition, ends[partition], bound.high_watermark) for partition, bound in bounds.items()]
     unstable_counts = await count_records_in_ranges(console.engine, topic, unstable_ranges, COUNT_CALLS_MAX)
 
@@ -212,11 +225,12 @@ async def _load_bounds(
 async def _wait_for_new_messages(console: Console, topic: Topic, positions: dict[int, int]) -> None:
     """Wait up to `LIVE_WAIT_S` for a message after these positions, and then `LIVE_COLLECT_S` for further ones."""
     log = console.engine.log
+    # The records do not matter here: the reads return the last stable offsets, and `log.wait` needs their results.
     reads = [Read(topic, partition, offset, max_bytes=0, committed=True) for partition, offset in positions.items()]
     results = zip(reads, await log.read(reads, max_bytes=0), strict=True)
     successful_reads = [(read, result) for read, result in results if isinstance(result, ReadResult)]
     if not any(result.last_stable_offset > read.offset for read, result in successful_reads):
-        await log.wait(successful_reads, 1, LIVE_WAIT_S)
+        await log.wait(successful_reads, missing_bytes=1, timeout_s=LIVE_WAIT_S)
     await asyncio.sleep(LIVE_COLLECT_S)
 
 

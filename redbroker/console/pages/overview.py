@@ -52,7 +52,7 @@ ROWS = 8
 """Topics, groups and workers that the page lists. The other pages have all."""
 WAIT_S = 1.0
 NEW_DEAD_LETTERS_S = 600
-"""Older dead letters are no problem of now."""
+"""The overview reports a dead-letter topic only if its newest message is at most this old."""
 NO_VOTER = Health(STOPPED, "no voter replies, so no other master can be selected")
 
 
@@ -79,6 +79,7 @@ async def show_overview(request: Request) -> Response:
     )
     findings: list[Finding] | str | None = []
     if sees_cluster:
+        # When this value changes, the checks of `redbroker doctor` run again.
         cluster_state = ([problem.sentence for problem in cluster_problems], [master.rejects for master in masters])
         wait_s = 0 if cluster_problems else WAIT_S  # a page with problems to show does not wait for the checks
         findings = await console.checkup.wait_for_findings(cluster_state, wait_s)
@@ -158,7 +159,7 @@ async def count_new_dead_letters(console: Console, user: ConsoleUser) -> dict[st
 
 
 async def read_masters(engine: Engine) -> list[Master]:
-    """Read the state of each Redis master. Those that do not reply within `WAIT_S` have none."""
+    """Read the state of each Redis master. One that does not reply within `WAIT_S` has `replies=False`."""
     slots = engine.storage.slots()
     masters, rejections = await asyncio.gather(engine.status.load_masters(WAIT_S), engine.storage.rejections(WAIT_S))
     return [
@@ -168,12 +169,15 @@ async def read_masters(engine: Engine) -> list[Master]:
 
 
 def build_master(engine: Engine, address: str, slot: int | None, status: MasterStatus | None) -> Master:
-    """Return a master with its memory and replicas."""
+    """Build what the overview shows of a Redis master from its INFO reply. `status` is None if it did not reply.
+
+    `slot` is one of the hash slots that it serves, with which its expected number of replicas is looked up.
+    """
     if status is None:
         return Master(address, replies=False)
     info = status.info
     pressure = engine.pressure
-    loses_records = info.get("maxmemory_policy", "").startswith("allkeys")
+    may_evict_records = info.get("maxmemory_policy", "").startswith("allkeys")
     return Master(
         address,
         replies=True,
@@ -181,15 +185,19 @@ def build_master(engine: Engine, address: str, slot: int | None, status: MasterS
         used=int(info.get("used_memory", 0)),
         limit=int(info.get("maxmemory", 0)),
         share=pressure.shares.get(address, 0.0),
-        evicted=int(info.get("evicted_keys", 0)) if loses_records else 0,
+        evicted=int(info.get("evicted_keys", 0)) if may_evict_records else 0,
         replicas=int(info.get("connected_slaves", 0)),
+        # With voters (RedBroker's own failover), missing replicas are reported by `assess_voters` instead.
         expected=0 if slot is None or engine.storage.quorum else engine.durability.replicas(slot),
         memory_level=pressure.levels.get(address, 0),
     )
 
 
 async def read_voters(engine: Engine) -> Overview | None:
-    """Return the state of the voters and of all copies; None without voters, or if none replies."""
+    """Return the state of the voters, which elect the Redis masters, and of the Redis servers that they manage.
+
+    Return None if the cluster has no voters, or if they do not reply in time.
+    """
     if engine.storage.quorum is None:
         return None
     with contextlib.suppress(KafkaError, TimeoutError):
@@ -199,7 +207,11 @@ async def read_voters(engine: Engine) -> Overview | None:
 
 
 def assess_voters(shards: Overview | None, *, expected: bool) -> Health | None:
-    """Return whether the voters and copies are well; None if there should be no voters."""
+    """Return the health of the voters, which elect the Redis masters, and of the Redis servers that they manage.
+
+    `shards` is the result of `read_voters`, and `expected` is True if the cluster is configured with voters. If it is,
+    but `shards` is None, no voter has replied. For a cluster without voters, return None.
+    """
     if shards is not None:
         return assess_health(shards)
     return NO_VOTER if expected else None
@@ -214,6 +226,8 @@ async def refresh_workers(console: Console) -> dict[str, int] | None:
     with contextlib.suppress(KafkaError, TimeoutError):
         async with timeout(WAIT_S):
             await workers.refresh()
+            # `silent` means that no worker has a recent heartbeat. That does not prove that they have ended if a worker
+            # has just forwarded this request, or if Redis could not store heartbeats.
             lacks_heartbeats = workers.silent and (
                 console.access.through_worker or await workers.are_heartbeats_hindered()
             )

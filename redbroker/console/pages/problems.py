@@ -31,7 +31,7 @@ The alert GroupLagsBehind has the same limit.
 """
 
 Level = Literal["bad", "warn", "unknown", "note"]
-"""Something fails now; it may soon; it could not be read; a check has a remark."""
+"""bad: something fails now. warn: it may fail soon. unknown: it could not be read. note: a check has a remark."""
 Part = Literal["redis", "voters", "workers", "checks", "groups", "dead_letters"]
 
 
@@ -43,8 +43,9 @@ class Problem(NamedTuple):
     name: str
     """The server, group or topic that it is about; empty for the whole part."""
     sentence: str
+    """The headline, such as "Redis was emptied"."""
     effect: str
-    """What it means."""
+    """The consequences for clients and data."""
     fix: str = ""
     """The command that helps."""
 
@@ -70,7 +71,9 @@ class Master(NamedTuple):
     address: str
     replies: bool
     seconds: float = 0.0
+    """How long its reply took."""
     used: int = 0
+    """used_memory in bytes."""
     limit: int = 0
     """maxmemory in bytes; 0: none."""
     share: float = 0.0
@@ -79,7 +82,7 @@ class Master(NamedTuple):
     """Keys that Redis has deleted for lack of memory, if its policy allows that for records."""
     replicas: int = 0
     expected: int = 0
-    """How many replicas it should have. 0 with voters, because `Health` covers the copies then."""
+    """How many replicas it should have. It is 0 in a cluster with voters, whose own check reports missing replicas."""
     memory_level: int = 0
     """0: normal. 1: producers are slowed down. 2: their records are rejected."""
     rejects: str = ""
@@ -97,12 +100,15 @@ def find_cluster_problems(
     emptied: bool = False,
     any_topic: bool = True,
 ) -> list[Problem]:
-    """Return what is wrong with Redis, its voters, and the workers.
+    """Return what is wrong with Redis, with the voters that elect its masters, and with the workers.
 
-    `lost`: whether Redis is empty, although the bucket has records. `live`: how many workers run. `missing`: the
-    addresses of those that were killed; None if that could not be read.
-    `certificates`: when the certificate of each worker ends, in words, if that is soon. `emptied`: whether a process
-    that still runs has seen Redis lose all topics. `any_topic`: whether a topic exists now.
+    voters        the health of the voters; None if the cluster has none
+    lost          True if Redis is empty, although the bucket of the tiered storage has records
+    live          how many workers run
+    missing       the addresses of the workers that were killed; None if that could not be read
+    certificates  for each worker whose certificate expires soon, a phrase that says when, such as "has expired"
+    emptied       True if a process that still runs has seen Redis lose all topics
+    any_topic     True if a topic exists now
     """
     problems: list[Problem] = []
     for master in masters:
@@ -161,13 +167,14 @@ def find_cluster_problems(
 
 
 def hide_cluster_details(cluster_problems: Iterable[Problem]) -> list[Problem]:
-    """Return one general problem if something in the cluster fails, and otherwise none.
+    """Return one general problem if something in the cluster has_failure, and otherwise none.
 
-    It is for users who may not see the cluster: they learn no more than their clients do.
+    This replaces the detailed problems for users without Describe on the cluster. They learn only that something
+    fails, which their Kafka clients would notice anyway.
     """
     effect = "Your clients may get errors, and numbers below may be old. The operator of the cluster can see why."
-    fails = any(problem.level == "bad" for problem in cluster_problems)
-    return [Problem("bad", "redis", name="", sentence="The cluster has a fault", effect=effect)] if fails else []
+    has_failure = any(problem.level == "bad" for problem in cluster_problems)
+    return [Problem("bad", "redis", name="", sentence="The cluster has a fault", effect=effect)] if has_failure else []
 
 
 def _find_master_problems(master: Master) -> Iterator[Problem]:
@@ -195,6 +202,7 @@ def _find_master_problems(master: Master) -> Iterator[Problem]:
         effect = f"It was full, and has deleted {format_count(master.evicted, 'key')}."
         yield build_problem("bad", "has lost data", effect, fix=f"set maxmemory-policy noeviction {IN_SETTINGS}")
     reason = f"because {master.share:.0%} of its memory is used. Raise maxmemory, or {FREE_MEMORY_FIX}."
+    # At level 1, producers are slowed down. At level 2, their records are rejected.
     if master.memory_level > 1:
         yield build_problem("bad", "is full", f"New messages are rejected, {reason}")
     elif master.memory_level:
@@ -270,7 +278,10 @@ def find_checkup_problems(
 
 
 def find_group_problems(rows: Sequence[LagRow], *, current: bool) -> Iterator[Problem]:
-    """Return the problems in rows of `redbroker lag`. `current`: False if rows may be old, or missing."""
+    """Yield a problem for each lag row that cannot be read, or whose oldest unread record has waited too long.
+
+    `current` is False if the rows may be outdated or incomplete, which is reported as a problem, too.
+    """
     if not current:
         effect = "Redis is slow, or returns errors. Numbers below may be old, or missing."
         yield Problem("unknown", "groups", name="", sentence="Topics and groups could not be read", effect=effect)

@@ -90,7 +90,7 @@ def _parse_partition(topic: Topic, field_value: str) -> int | None:
     """Return the partition in a field, or None if it is empty. Raise `UsageError` if the topic has no such one."""
     if not field_value:
         return None
-    partition = int(field_value) if re.fullmatch(r"\d{1,9}", field_value, re.ASCII) else -1
+    partition = int(field_value) if re.fullmatch(r"\d{1,9}", field_value, re.ASCII) else -1  # -1 is rejected below
     if not 0 <= partition < topic.partitions:
         raise UsageError(topic.partition_error(partition))
     return partition
@@ -100,7 +100,10 @@ def _parse_partition(topic: Topic, field_value: str) -> int | None:
 
 
 def parse_record(fields: dict[str, str]) -> Record:
-    """Return the record that the fields describe. Raises `UsageError` if one is wrong."""
+    """Return the record that the fields of the form describe. Raise `UsageError` if a field is invalid.
+
+    `key_as` and `value_as` name the input formats. An empty key in the format `text` means that there is no key.
+    """
     key: bytes | None = parse_bytes(fields["key"], fields["key_as"], "key")
     if not fields["key"] and fields["key_as"] == "text":
         key = None
@@ -125,7 +128,10 @@ def parse_bytes(field_value: str, input_format: str, field_name: str) -> bytes:
 
 
 def parse_headers(field_value: str) -> list[tuple[str, bytes | None]]:
-    """Return the headers of lines: `name: text`, `name:: Base64`, or only `name` for null."""
+    """Parse record headers from a form field with one header per line. Raise `UsageError` if a line is invalid.
+
+    `name: text` has a text value, `name:: dGV4dA==` a Base64 value, and `name` alone a null value.
+    """
     lines = [line for line in field_value.splitlines() if line.strip()]
     if len(lines) > HEADERS_MAX:
         raise UsageError(f"The message has more than {HEADERS_MAX:,} headers.")
@@ -155,10 +161,11 @@ async def _load_initial_fields(request: Request, topic: Topic) -> dict[str, Any]
     key, key_as = _format_for_editing(record.key, one_line=True)
     value, value_as = _format_for_editing(record.value)
     if display_bytes(record.value).kind == "json" and value_as == "text":
-        value_as = "json"  # a typing error must not stop the apps that read it
+        value_as = "json"  # the edited value is then validated, so a typing error cannot break its consumers
     lines = []
     for name, data in record.headers:
         text, input_format = _format_for_editing(data, one_line=True)
+        # Write the line as `parse_headers` reads it.
         colons = {"null": "", "base64": ":: "}.get(input_format, ": ")
         lines.append(f"{name}{colons}{text}")
     return {
@@ -180,6 +187,7 @@ def _format_for_editing(data: bytes | None, *, one_line: bool = False) -> tuple[
         return "", "null"
     try:
         text = data.decode()
+        # Browsers change line breaks in forms, so a string whose bytes would not come back unchanged becomes Base64.
         survives_form = text.splitlines() == [text] if one_line else "\r" not in text
         if data and survives_form and not CONTROL_BYTES.search(data):
             return text, "text"

@@ -76,6 +76,7 @@ async def show_queue(request: Request, refused: str = "") -> Response:
     snapshot = await load_snapshot(engine, _build_report_request(request, name))
     if snapshot is None:
         raise await admin.build_not_found_error(get_cluster(request), name)
+    # For each kind of change (cancel, run, pause, resume), whether the page offers its button to this user.
     is_allowed = {}
     for change_name in RESULT_MESSAGES:
         needed_permissions = admin.list_required_permissions(change_name, name, topics)

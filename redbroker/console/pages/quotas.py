@@ -47,6 +47,7 @@ async def show_quotas(
     listing = Listing(request, ROWS_MAX)
     matching_entities = []
     for entity in quotas_by_entity:
+        # An entity has a user, a client id and an IP address. Each is None if unused, and empty for the default, `*`.
         names = [name or DEFAULT_ENTITY for name in entity if name is not None]
         if any(listing.matches(name) for name in names):
             matching_entities.append(entity)
@@ -65,12 +66,15 @@ async def show_quotas(
 
 
 def format_quotas(values: Mapping[str, float]) -> dict[str, str]:
-    """Return amounts as forms accept them, by the name of the field."""
+    """Format the quotas of an entity for a form: return the amount of each, such as `10 MB/s`, by its field name."""
     return {name: format_quota(key, values[key]) or "" for key, name in QUOTA_NAMES.items() if key in values}
 
 
 def get_quota_fields(entity: QuotaEntity) -> dict[str, str]:
-    """Return the quotas that an entity can have, with the names of their fields."""
+    """Return the name of the form field for each quota key that this entity can have.
+
+    IP addresses have other quotas than users and client ids.
+    """
     possible_keys = CLIENT_KEYS if entity.ip is None else IP_KEYS
     return {key: name for key, name in QUOTA_NAMES.items() if key in possible_keys}
 
@@ -101,7 +105,10 @@ def compute_user_limits(fields: Mapping[str, bytes], user: str) -> list[tuple[st
 
 
 def parse_quota_field(entity: QuotaEntity, key: str, field_value: str) -> float:
-    """Return the amount in a field. Raises `UsageError` if the entity cannot have it."""
+    """Parse the amount that was typed for the quota `key`, such as `10 MB/s`.
+
+    Raise `UsageError` if the amount is invalid, or if this kind of entity cannot have this quota.
+    """
     value = parse_quota(field_value, key, format_field_label)
     if key not in get_quota_fields(entity):
         whom = "an address" if key in IP_KEYS else "a user or a client id"
@@ -157,7 +164,8 @@ async def show_quota_form(
 ) -> Response:
     """Show the form for the quotas of one entity: `/access/quota?of=…`.
 
-    Hidden fields `was-…` keep the values that it began with, so that only changed ones are stored.
+    For each quota, a hidden field `was-NAME` keeps the stored amount, so that `change_quotas` can store only what the
+    user has edited. After a rejected change, the `form` appears again with its `error`.
     """
     entity, values = await load_entity_to_change(request)
     await load_security(request, Permission.DESCRIBE_CONFIGS_CLUSTER)
@@ -174,9 +182,11 @@ async def show_quota_form(
 
 
 async def change_quotas(request: Request) -> Response:
-    """Change the quotas of an entity: `POST /access/quota?of=…`. An empty field removes one, and `remove` all.
+    """Change the quotas of an entity: `POST /access/quota?of=…`.
 
-    Only fields that differ from `was-…` are stored, so a change that another person has made meanwhile stays.
+    An emptied field removes that quota, and the button `remove` removes all of them. A hidden field `was-NAME` has the
+    amount with which the form was opened. Only amounts that differ from it are stored, so that a change that another
+    person has made meanwhile is not overwritten.
     """
     form = await read_form(request)
     entity, stored = await load_entity_to_change(request)

@@ -46,7 +46,7 @@ async def show_resend_preview(request: Request) -> Response:
     console = get_console(request)
     topic = await load_topic(request, Permission.READ_TOPIC, change=True)
     cause = request.query_params.get("cause", "")
-    starts, ends = await resolve_span(console.cluster, topic, ())
+    starts, ends = await resolve_span(console.cluster, topic, positions=())
     recent = await read_recent(console.cluster, topic, ends, RECENT_MAX, RECENT_S)
     resent_offsets = await load_resent_offsets(console.cluster, topic)
     count_by_topic = Counter[str]()
@@ -63,6 +63,7 @@ async def show_resend_preview(request: Request) -> Response:
         cause=cause,
         targets=count_by_topic.most_common(),
         waiting=waiting_count,
+        # True if no older dead letters are left unread, so that the counts by topic are exact.
         complete=recent.find_ends_after(len(recent.letters)) is None,
         next=format_offsets(starts),
         ends=format_offsets(ends),
@@ -72,10 +73,17 @@ async def show_resend_preview(request: Request) -> Response:
 async def resend_dead_letters(request: Request) -> Response:
     """Resend dead letters for up to `REQUEST_S`, and return a page that continues with the rest.
 
-    The form of `POST /dead-letters/NAME/resend` has fields `letter-PARTITION:OFFSET`, or `next` and `ends` for all dead
-    letters between these offsets. `cause` selects those with this kind of cause. `value` replaces the value of a single
-    one, and `value_as=json` checks it first: apps without a dead-letter topic stop at a value that they cannot read.
-    `first`, `sent` and `left` carry the progress of the earlier requests.
+    The returned page posts the next request by itself, so the form of `POST /dead-letters/NAME/resend` carries all
+    state. Its fields are:
+
+    letter-PARTITION:OFFSET  selects one dead letter
+    next, ends               select all dead letters between these offsets instead
+    cause                    limits the selection to this kind of cause
+    value                    replaces the value of a single dead letter
+    value_as                 `json` validates that value, because an app without a dead-letter topic stops at a value
+                             that it cannot read
+    first                    the offsets at which the first request began, for the progress bar
+    sent, left               how many the earlier requests have sent (by topic) and skipped (by reason)
     """
     console = get_console(request)
     user = get_user(request)
@@ -103,6 +111,7 @@ async def resend_dead_letters(request: Request) -> Response:
     skipped_by_reason = _parse_counts(form.get("left", ""))
 
     def explain_refusal(topic_name: str) -> str:
+        """Return why the user may not write to a topic, or an empty string if they may."""
         allowed = user.allows(Permission.WRITE_TOPIC, topic_name)
         return "" if allowed else Permission.WRITE_TOPIC.format_missing(user.session.principal, topic_name)
 
@@ -119,6 +128,7 @@ async def resend_dead_letters(request: Request) -> Response:
         skipped_by_reason = skipped_by_reason + outcome.skipped
         next_offsets = outcome.next_offsets
     is_done = not busy_reason and all(next_offsets[partition] >= end for partition, end in ends.items())
+    # Selected dead letters that were neither sent nor skipped by the end must have been deleted from the topic.
     deleted_count = len(selected_offsets) - sent_by_topic.total() - skipped_by_reason.total()
     if is_done and deleted_count > 0:
         skipped_by_reason["no longer in the topic"] += deleted_count

@@ -43,10 +43,11 @@ async def load_security(request: Request, permission: Permission, *, change: boo
 def get_stored_acls(request: Request) -> Collection[AclBinding]:
     """Return the ACLs that `load_security` has loaded. If they are off, there are none, as at the Kafka port."""
     console = get_console(request)
+    # If this console checks ACLs itself, its authorizer has them parsed already.
     rules = get_user(request).authorizer.rules
     if rules is not None:
         return rules.acls
     if console.access.acls_off:
         return ()
     unpacked_acls = unpack_acls(console.engine.security.acls).values()
-    return [acl for acl in unpacked_acls if acl is not None]  # without those of a newer version
+    return [acl for acl in unpacked_acls if acl is not None]  # None: not parsable, perhaps from a newer version

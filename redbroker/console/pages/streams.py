@@ -42,9 +42,13 @@ COLUMNS: Mapping[str, Callable[[TaskRow], Any]] = {
 
 
 async def load_visible_applications(request: Request, topic: str = "") -> dict[str, bytes]:
-    """Return the descriptions that the user may know, by name. With a topic, only of those that use it."""
+    """Return the JSON description of each stream application whose group the user may describe, by name.
+
+    With a `topic`, return only the applications that use this topic.
+    """
     descriptions = await get_application_store(get_console(request).engine).all()
     sees_group = get_user(request).sees_group
+    # Search the JSON without parsing it. The empty marker is contained in every description.
     topic_marker = f'"topic":"{topic}"'.encode() if topic else b""
     return {
         name: description
@@ -74,6 +78,7 @@ async def show_applications(request: Request) -> Response:
         report = None
         error = ""
         try:
+            # A report reads each task from Redis. Beyond this limit, applications are listed without one.
             if task_count < LISTED_TASKS_MAX:
                 application = read_application(name, descriptions[name])
                 if _sees_all_topics(request, application):

@@ -63,7 +63,10 @@ async def show_partitions(request: Request) -> Response:
 
 
 async def show_groups(request: Request) -> Response:
-    """Show the groups that read a topic: `/topics/NAME/groups`. Its other pages renew their summary from here."""
+    """Show the groups that read a topic: `/topics/NAME/groups`.
+
+    The other pages of the topic also request this URL, to update the summary at their top.
+    """
     topic = await load_topic(request)
     await get_console(request).history.refresh()
     applications = list(await load_visible_applications(request, topic.name))
@@ -95,8 +98,9 @@ async def show_configs(request: Request) -> Response:
 async def change_config(request: Request) -> Response:
     """Set a config of a topic, or use its default again: `POST /topics/NAME/configs`.
 
-    If that harms jobs or streams, the form first returns with the warnings, and with the change in its field `seen`.
-    A form whose `seen` equals the change has confirmed it. One without this field needs no confirmation.
+    A change that would harm jobs or stream applications must be confirmed. The form is then shown again with the
+    warnings, and its hidden field `seen` records the change that they are about. If the form comes back with the same
+    change as in `seen`, the change is applied. A form without the field `seen` needs no confirmation.
     """
     topic = await load_topic(request, Permission.ALTER_CONFIGS_TOPIC, change=True)
     form = await read_form(request)

@@ -57,14 +57,16 @@ async def show_change_forms(request: Request) -> Response:
     except (KafkaError, UsageError) as error:
         return await render_change_forms(request, failed="messages", error=error)
     offsets = {TopicPartition(topic.name, partition): offset for partition, offset in targets.items()}
-    empties = position.kind == "end"
-    warnings = await describe_effects(cluster, "trim", topic.name, offsets, emptied=offsets if empties else ())
+    deletes_all = position.kind == "end"
+    warnings = await describe_effects(cluster, "trim", topic.name, offsets, emptied=offsets if deletes_all else ())
+    # Deleting all messages also removes the delayed jobs of a queue, which the warnings describe. So partitions that
+    # lose no message are listed then, too.
     preview = [
         TrimRow(partition, offset, lost_counts[partition])
         for partition, offset in targets.items()
-        if lost_counts[partition] or (empties and warnings)
+        if lost_counts[partition] or (deletes_all and warnings)
     ]
-    return await render_change_forms(request, preview=preview, effects=warnings, empties=empties)
+    return await render_change_forms(request, preview=preview, effects=warnings, empties=deletes_all)
 
 
 async def render_change_forms(
@@ -75,7 +77,11 @@ async def render_change_forms(
     preview: list[TrimRow] | None = None,
     **page_values: Any,
 ) -> Response:
-    """Return the page with the forms. `failed` names the form that shows `error`."""
+    """Return the page with the forms that add partitions, delete messages, and delete the topic.
+
+    After a rejected change, `failed` names the form that shows `error`: `partitions`, `messages` or `topic`. `preview`
+    lists what a deletion of messages would remove.
+    """
     topic = await load_topic(request)
     cluster = get_cluster(request)
     user = get_user(request)
@@ -119,6 +125,7 @@ async def delete_messages(request: Request) -> Response:
     targets = parse_targets(topic, form.get("targets", ""))
     old_bounds = await load_all_bounds(cluster, topic)
     offsets = {TopicPartition(topic.name, partition): offset for partition, offset in targets.items()}
+    # The form has `empties` if the user has asked to delete all messages. A queue then also loses its delayed jobs.
     new_starts = await topics.trim(cluster, offsets, emptied=offsets if "empties" in form else ())
     deleted_count = sum(
         start - old_bounds[topic_partition.partition].log_start_offset for topic_partition, start in new_starts.items()
@@ -127,13 +134,16 @@ async def delete_messages(request: Request) -> Response:
 
 
 def require_same_topic(topic: Topic, form: Mapping[str, str]) -> None:
-    """Raise if the page was about another topic, which had the same name."""
+    """Raise `UsageError` if the topic was deleted and created again since the form was shown: its id then differs."""
     if form.get("id") != str(topic.id):
         raise UsageError(f"{topic.name} was created again meanwhile. So nothing was deleted; preview again.")
 
 
 def parse_targets(topic: Topic, field_value: str) -> dict[int, int]:
-    """Read `PARTITION:OFFSET PARTITION:OFFSET …`, as the preview has written it."""
+    """Return the first offset to keep in each partition, from a form field `PARTITION:OFFSET PARTITION:OFFSET …`.
+
+    The preview of the deletion has written the field. Raise `UsageError` if it is invalid.
+    """
     if not re.fullmatch(r"(\d{1,9}:\d{1,18} ?)*", field_value, re.ASCII):
         raise UsageError("The form is damaged. Preview the deletion again.")
     targets = {}

@@ -63,7 +63,8 @@ async def create(request: Request) -> Response:
     form = await read_form(request)
     user = get_user(request)
     name = form.get("name", "").strip()
-    if not user.allows(Permission.CREATE_CLUSTER, CLUSTER_NAME) or not user.console_is_writable:
+    may_create_any_topic = user.allows(Permission.CREATE_CLUSTER, CLUSTER_NAME) and user.console_is_writable
+    if not may_create_any_topic:
         user.require_change(Permission.CREATE_TOPIC, name)
     try:
         partitions = parse_partition_count(form.get("partitions", ""))

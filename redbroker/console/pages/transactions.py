@@ -42,9 +42,9 @@ READ_MAX = 10_000
 RENEWED_MAX = 1_000
 """A list of more transactional ids is not renewed by itself."""
 EXAMINED_MAX = 10
-"""For so many open transactions, the list shows whom they hold up."""
+"""The list shows which groups wait for a transaction only for this many of the oldest open ones."""
 HANGS_S = 300
-"""As in the alert TransactionOpenTooLong."""
+"""A transaction that is open for longer is shown as hanging. The alert TransactionOpenTooLong has the same limit."""
 
 
 class ListedTransaction(TransactionRow):
@@ -85,7 +85,7 @@ async def show_transactions(request: Request) -> Response:
     open_rows = [row for row in rows if row["open_s"]]
     open_rows.sort(key=lambda row: row["open_s"] or 0, reverse=True)
     for row in open_rows[:EXAMINED_MAX]:
-        with contextlib.suppress(KafkaError):  # its own page has the reason
+        with contextlib.suppress(KafkaError):  # the page of this transaction shows the error
             row["held_up"] = await find_held_up_groups(request, visible_transactions[row["transactional_id"]])
     return render_page(
         request,
@@ -125,14 +125,16 @@ def build_listed_transaction(request: Request, name: str, transaction: Transacti
 
 
 def limit_partitions(transaction: Transaction) -> Transaction:
-    """Return a transaction with no more partitions than a page examines."""
+    """Return a copy of a transaction with only its first `ROWS_MAX` partitions, to limit the reads of one page."""
     return transaction._replace(partitions=frozenset(sorted(transaction.partitions)[:ROWS_MAX]))
 
 
 async def find_held_up_groups(request: Request, transaction: Transaction) -> list[str]:
-    """Return the groups with offsets in the transaction, and those that have not read past its beginning.
+    """Return the consumer groups that may be waiting for an open transaction to end.
 
-    Redis does not know which consumers use read_committed. But the others read past it.
+    These are the groups whose offsets it commits, and those that have not read past its first offset in one of its
+    partitions. Only read_committed consumers wait there, and Redis does not know the isolation level of a group. But a
+    read_uncommitted group soon reads past that offset, and is then no longer listed.
     """
     console = get_console(request)
     user = get_user(request)
@@ -189,6 +191,7 @@ async def show_transaction(request: Request) -> Response:
         held_up=groups,
         partitions=rows,
         error=error,
+        # Only a transaction that is still running has a deadline.
         may_abort=transaction.deadline_ms is not None
         and get_user(request).may_change(Permission.WRITE_TRANSACTIONAL_ID, name),
     )
@@ -210,8 +213,9 @@ async def show_abort_form(request: Request) -> Response:
 async def abort_transaction(request: Request) -> Response:
     """Abort the transaction that the page has shown, and never a later one: `POST /transaction/abort?id=…`.
 
-    It needs the permission of InitProducerId, with which Kafka's admin clients end a transaction and fence its
-    producer.
+    The form has the sequence number of the shown transaction, because its producer may have begun the next one
+    meanwhile. An abort needs Write on the transactional id, as does InitProducerId, with which Kafka's admin clients
+    end a transaction and fence its producer.
     """
     engine = get_console(request).engine
     user = get_user(request)
@@ -220,7 +224,8 @@ async def abort_transaction(request: Request) -> Response:
     form = await read_form(request)
     transaction = await load_transaction(engine, name, user.sees_transaction)
     is_same_transaction = form.get("number") == str(transaction.number)
-    if not is_same_transaction or not await get_cluster(request).abort_transaction(name, transaction.number):
+    was_aborted = is_same_transaction and await get_cluster(request).abort_transaction(name, transaction.number)
+    if not was_aborted:
         raise UsageError("This transaction has ended meanwhile, so nothing was aborted.")
     return RedirectResponse(f"/transaction?{urlencode({'id': name, 'result': 'aborted'})}", 303)
 

@@ -60,7 +60,7 @@ async def render_users(
     stored_users = security.users
     listing = Listing(request, ROWS_MAX, COLUMNS, sort="name")
     acl_counts = Counter(acl.principal for acl in get_stored_acls(request))
-    names = {field.partition(":")[2] for field in stored_users}
+    names = {field.partition(":")[2] for field in stored_users}  # a field is MECHANISM:NAME
     for principal in acl_counts:
         if principal.startswith("User:") and principal != ANY_USER:
             names.add(principal.removeprefix("User:"))
@@ -83,7 +83,7 @@ async def render_users(
 
 
 def get_mechanisms(stored_users: Users, name: str) -> dict[str, int]:
-    """Return the iterations of each mechanism that a user can use."""
+    """Return the SCRAM mechanisms for which a user has a password, each with the iteration count of its hash."""
     iterations = {}
     for mechanism in Mechanism:
         if credential := find_credential(stored_users, mechanism, name):
@@ -103,7 +103,7 @@ async def show_user(request: Request, error: Exception | None = None) -> Respons
     if not name:
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, "The address of this page names no user.")
     acls = group_acls(acl for acl in get_stored_acls(request) if acl.principal in (f"User:{name}", ANY_USER))
-    acls.sort(key=lambda row_acls: row_acls[0].principal == ANY_USER)
+    acls.sort(key=lambda row_acls: row_acls[0].principal == ANY_USER)  # the user's own ACLs first, then those for all
     return render_page(
         request,
         "security/user.html",
@@ -120,7 +120,7 @@ async def show_user(request: Request, error: Exception | None = None) -> Respons
 
 
 def is_protected_from_requester(request: Request, name: str) -> bool:
-    """Return True if `name` is a super user, and the sender of the request is none, so they may not change it."""
+    """Return True if the requester may not change the user `name`: only a super user may change a super user."""
     return is_protected(name, get_user(request).session.principal, get_console(request).engine.settings.super_users)
 
 
@@ -158,6 +158,7 @@ async def set_password(request: Request, name: str, form: Mapping[str, str], *, 
         raise UsageError("the two passwords differ; fix: type both again")
     fields = await anyio.to_thread.run_sync(build_password_fields, name, password, mechanisms)
     stored_users = await load_users_to_change(request, name, exists=exists)
+    # Remove the credentials of all mechanisms, and set those of the chosen ones, in one atomic change.
     removed_fields = build_removal_fields(stored_users, [name])
     new_fields = {field: value for field, value in fields.items() if value}
     await get_cluster(request).security.change(users=removed_fields | new_fields)
@@ -222,6 +223,7 @@ async def delete_user(request: Request) -> Response:
     stored_users = await load_users_to_change(request, name, exists=True)
     if form.get("confirm", "").strip() != name.strip():
         return await show_delete_form(request, UsageError(f"Nothing was deleted. Type {name} to confirm."))
+    # Each ACL gets the value None, which removes it.
     removed_acls = dict.fromkeys(acl.pack() for acl in get_user_acls(request, name)) if "acls" in form else {}
     await get_cluster(request).security.change(users=build_removal_fields(stored_users, [name]), acls=removed_acls)
     return RedirectResponse(f"/access?{urlencode({'result': name})}", 303)

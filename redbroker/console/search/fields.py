@@ -58,12 +58,16 @@ def build_field_pattern(console: Console, field: str, search_term: str, *, ignor
         return any(map(is_match, find_values_at_path(value, names, keys)))
 
     async def prepare(records: Iterable[Record]) -> None:
+        # Only values are searched, so do not load the schemas of the keys.
         if problem := await console.load_schemas(record._replace(key=None) for record in records):
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, problem)
 
+    # `find` is a fast filter on the stored bytes, so that most records need not be parsed. It works only for plain
+    # JSON, where a matching record contains either the string itself or a \u escape that may hide it.
     find = EVERYTHING.find
     if not schemas.is_on and isinstance(expected, str) and UNESCAPED_STRING.fullmatch(expected):
         find = build_pattern(rf"{re.escape(expected)}|\\u", "regex", ignore_case=ignore_case).find
+    # The preview of a match begins near the last key of the path.
     last_name = next((name for name in reversed(names) if not name.isdecimal()), "")
     quoted_name = orjson.dumps(last_name)
     return Pattern(
@@ -72,19 +76,23 @@ def build_field_pattern(console: Console, field: str, search_term: str, *, ignor
 
 
 def _list_possible_keys(names: list[str], start: int) -> dict[str, int]:
-    """Return the keys with which a path can continue at `start`, each with the position after it.
+    """Return the JSON keys that can match a path from `names[start]` on, each with the index of the name after it.
 
-    A key of an object may contain dots, so it can cover several names: for `a.b`, these are `a` and `a.b`.
+    A key may contain dots, so it can cover several names. For the names `["a", "b"]` and start 0, the result is `{"a":
+    1, "a.b": 2}`.
     """
     return {".".join(names[start:end]): end for end in range(start + 1, len(names) + 1)}
 
 
 def find_values_at_path(value: Any, names: list[str], keys: list[dict[str, int]]) -> Iterator[Any]:
-    """Yield what a JSON value has at a path. A list stands for each of its elements.
+    """Yield each value that parsed JSON has at a path. `names` is the path, split at its dots.
 
-    A key may contain dots. So `keys` has for each position in the path the possible keys, and the position after each.
+    In a list, a numeric name selects one element. Otherwise, the path continues in each element.
+
+    A JSON key may itself contain dots, and so cover several names. Therefore, `keys[i]` maps each key that can match
+    from `names[i]` on to the index of the next name: for the path `a.b`, `keys[0]` is `{"a": 1, "a.b": 2}`.
     """
-    stack = [(value, 0)]
+    stack = [(value, 0)]  # values to visit, each with how many names of the path lead to it
     while stack:
         value, depth = stack.pop()
         if depth == len(names):
@@ -101,7 +109,11 @@ def find_values_at_path(value: Any, names: list[str], keys: list[dict[str, int]]
 
 
 def _parse_value(data: bytes, expected: Any) -> Any:
-    """Parse JSON, exactly enough for a comparison with `expected`. Use the fast parser where that suffices."""
+    """Parse the JSON value of a record, precisely enough to compare its fields with the search term `expected`.
+
+    orjson is fast, but rounds long numbers to floats, and rejects NaN. So the slow, exact decoder is used if rounding
+    could change the comparison, and if orjson fails.
+    """
     needs_exact_numbers = isinstance(expected, (list, dict)) or (
         isinstance(expected, Decimal) and LONG_NUMBER.search(data)
     )
@@ -122,8 +134,9 @@ def _parse_search_term(search_term: str) -> Any:
 def _build_comparison(search_term: str, expected: Any, fold_case: Callable[[str], str]) -> Callable[[Any], bool]:
     """Return a function that checks whether a JSON value equals the search term. An empty term matches all.
 
-    `expected` is the parsed term. `42` also equals the string "42", because Protobuf and many apps write long numbers
-    so. `true` is not 1.
+    `expected` is the term parsed as JSON. `fold_case` is applied to both strings before they are compared. The term
+    `42` also matches the string "42", because Protobuf and many apps write long numbers as strings. Unlike in Python,
+    `true` does not equal 1.
     """
     expected_string = fold_case(expected if isinstance(expected, str) else search_term)
 

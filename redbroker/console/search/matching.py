@@ -38,10 +38,14 @@ ASSERTION = re.compile(r"(\\[^bBAzQ]|\[\^?\]?(?:\\.|\[:\^?\w+:\]|[^\]\\])*\])|\^
 
 @dataclass(frozen=True)
 class Pattern:
-    """What a search looks for."""
+    """What a search looks for, in two stages.
+
+    `find` is a fast filter on the raw bytes of many records. It may report false hits, but never misses a match.
+    `matches` then decides exactly for each decoded record that had a hit.
+    """
 
     find: Callable[[bytes, int], int]
-    """Returns where the next record may match, from a position on in the bytes of records; or -1."""
+    """Takes the bytes of records and a start position, and returns the position of the next hit, or -1."""
     matches: Callable[[Record], bool]
     """Checks a record."""
     locate: Callable[[bytes], int] = lambda data: 0
@@ -70,7 +74,7 @@ def build_pattern(search_term: str, kind: str = "text", *, ignore_case: bool = T
         return EVERYTHING
     if kind == "key":
         key = search_term.encode()
-        stored_key = to_varint(len(key)) + key
+        stored_key = to_varint(len(key)) + key  # in a batch, a key is preceded by its length
         return Pattern(_compile_finder(re2.escape(stored_key), ignore_case=False), lambda record: record.key == key)
     expression = search_term if kind == "regex" else re2.escape(search_term)
     find = _compile_finder(expression, ignore_case)
@@ -86,17 +90,21 @@ def build_pattern(search_term: str, kind: str = "text", *, ignore_case: bool = T
 
     if kind == "text":
         return Pattern(find, matches, locate)
-    if r"\Q" in expression:  # quotes a part of the expression, where `^` is a character
+    # The first function of a `Pattern` filters the raw bytes of a whole batch. There, assertions such as `^` or `\b` do
+    # not match at the borders of a key or value, so they are removed for it. That adds only false hits, which `matches`
+    # rejects.
+    if r"\Q" in expression:  # after \Q, `^` is a literal character that must not be removed, so filter nothing
         return Pattern(EVERYTHING.find, matches, locate)
-    # In the bytes of a batch, `^` or `\b` do not match at the borders of a field. Without them, more records match.
+    # Group 1 is an escape or a character class, which stays. An assertion becomes an empty group.
     without_assertions = ASSERTION.sub(lambda match: match[1] or "(?:)", expression)
     return Pattern(_compile_finder(without_assertions, ignore_case), matches, locate)
 
 
 def _compile_finder(expression: str | bytes, ignore_case: bool) -> Callable[[bytes, int], int]:
-    """Compile an expression into a function that returns where it first matches from a position on, or -1.
+    """Compile a regular expression into a function `find(data, start)`: the position of the next match, or -1.
 
-    Raise `UsageError` if the expression is wrong or too large. The function raises it if a search is too slow.
+    Raise `UsageError` if the expression is invalid or too large. The returned function also raises `UsageError`, if a
+    complex expression turns out to be too slow on the data.
     """
     options = re2.Options()
     options.log_errors = False
@@ -127,23 +135,25 @@ def _compile_finder(expression: str | bytes, ignore_case: bool) -> Callable[[byt
 def _build_speed_check(search: Callable[..., Any]) -> Callable[[bytes, int], None]:
     """Return a function that raises `UsageError` if a search in these bytes would block the console.
 
-    It searches in small slices up to the first match. A call of RE2 cannot be interrupted.
+    A call of RE2 cannot be interrupted. So before the real search, the function tries `search` on small slices of the
+    data, up to the first match, and measures its speed. It raises when all its calls together have used more than
+    `SLOW_S` of CPU time, at less than `BYTES_PER_S_MIN`.
     """
     spent_s = 0.0
-    nbytes = 0.0
+    searched_bytes = 0.0
 
     def check(data: bytes, start: int) -> None:
-        nonlocal spent_s, nbytes
-        size = SLICE_MIN
+        nonlocal spent_s, searched_bytes
+        slice_bytes = SLICE_MIN
         match = None
         while start < len(data) and not match:
             began_s = time.thread_time()
-            match = search(data, start, start + size)
+            match = search(data, start, start + slice_bytes)
             spent_s += time.thread_time() - began_s
-            nbytes += min(size, len(data) - start)
-            if spent_s > SLOW_S and nbytes / spent_s < BYTES_PER_S_MIN:
+            searched_bytes += min(slice_bytes, len(data) - start)
+            if spent_s > SLOW_S and searched_bytes / spent_s < BYTES_PER_S_MIN:
                 raise UsageError(TOO_SLOW)
-            start += size
-            size = min(2 * size, SLICE_MAX)
+            start += slice_bytes
+            slice_bytes = min(2 * slice_bytes, SLICE_MAX)
 
     return check

@@ -57,6 +57,8 @@ class Query:
         """Read the parameters of a URL. Raises `UsageError` if a number or the end time is wrong."""
         live = bool(params.get("live"))
         start = "end" if live else params.get("from") or "end"  # a live view adds new messages at the top
+        # The form sends the kind of start in `from`, and its value in a second field. `Position` takes a time as
+        # `@TIME`.
         if start == "offset":
             start = params.get("offset") or "start"
         elif start == "time":
@@ -84,7 +86,11 @@ class Query:
             raise UsageError(f"The address of this page has a wrong number: {error}.") from None
 
     def get_positions(self, partitions: Sequence[int]) -> dict[int, int]:
-        """Return the next offset of each partition that has one; nothing at the beginning."""
+        """Return the offset at which the list continues in each partition, without the partitions where it is unknown.
+
+        The result is empty for the first request of a list. Raise `UsageError` if the URL has offsets for another
+        number of partitions.
+        """
         if self.next_offsets and len(self.next_offsets) != len(partitions):
             raise UsageError("The number of partitions has changed; fix: open the topic again.")
         return {

@@ -43,13 +43,13 @@ UNREAD_AT_ONCE = 32
 PAGE_BYTES = 512 << 20
 """The most that a page reads, however fast the storage is."""
 HELD_BYTES_MAX = 64 << 20
-"""A page ends after messages with so many bytes."""
+"""A page ends when the values of its matches have more bytes than this."""
 RECORDS_MAX = 2_000_000
-"""Batches with more are not searched. It takes a second to find where so many begin."""
+"""Batches with more records are not searched: only finding where each record begins would take over a second."""
 BLOCK_RECORDS = 64
 """Records that are searched at once, if their batch contains a match."""
 TURN_S = 0.02
-"""Other requests wait for so long, or for one batch."""
+"""After searching for this long, a scan yields to the event loop at the end of the current batch."""
 SHRINK_FACTOR = 8
 """How much smaller a window is when it has more bytes than expected."""
 
@@ -70,7 +70,7 @@ class Page:
     read_count: int
     """How many offsets this page has read."""
     unread_count: int
-    """How many are left."""
+    """How many offsets are left for later pages."""
     aborted_count: int
     """Records of aborted transactions."""
     faults: list[str]
@@ -92,7 +92,10 @@ class Cursor:
     """The average size of a record where the scan is now."""
     window_bytes: int = WINDOW_BYTES_MIN
     edge_ms: float = -inf
-    """The time of the messages at `position`, negative for a scan backwards. Those that are not read yet are later."""
+    """The timestamp up to which the partition is read, or -inf before the first read.
+
+    It is negated in a scan backwards, so that in both directions the smallest value is the one furthest behind.
+    """
     matches: deque[Record] = field(default_factory=deque)
     """The records that were found, but not returned in a page yet."""
     failed: bool = False
@@ -113,9 +116,11 @@ class Window(NamedTuple):
 
 
 class Scan:
-    """Reads some partitions from `positions` on: backwards to the log start, or forwards to the last stable offset.
+    """Searches partitions of a topic from `positions` on, and merges the matching messages by timestamp.
 
-    `floors`: where a scan backwards ends, if that is after the log start.
+    It reads forwards up to the last stable offset, or backwards down to the log start. `floors` can give a partition a
+    higher offset at which a scan backwards stops. Each partition has a cursor, and is read one window (a range of
+    offsets) at a time.
     """
 
     def __init__(
@@ -156,7 +161,12 @@ class Scan:
             self._cursors.append(Cursor(partition, start, end, max(1.0, record_bytes)))
 
     async def read_page(self, count: int, seconds: float) -> Page:
-        """Return the next `count` messages that match, or fewer if the time or a limit of bytes is reached first."""
+        """Return the next `count` messages that match, or fewer if the time or a limit of bytes is reached first.
+
+        To merge the partitions by timestamp, this always advances the cursor that is furthest behind in time (the
+        smallest `edge_ms`). It stops when `count` matches lie before that cursor, because no unread message can precede
+        those.
+        """
         deadline_s = self._now() + seconds
         unread_before = sum(cursor.unread_count for cursor in self._cursors)
         while self.nbytes < PAGE_BYTES and self._held_bytes <= HELD_BYTES_MAX:
@@ -164,7 +174,7 @@ class Scan:
             unfinished.sort(key=lambda cursor: cursor.edge_ms)
             if not unfinished or self._count_settled_matches(unfinished[0].edge_ms) >= count:
                 break
-            # Partitions without a time have not been read at all. All of them are needed to know the newest message.
+            # Unread partitions sort first. Any of them may have the next message, so read them together.
             unstarted_count = sum(cursor.edge_ms == -inf for cursor in unfinished)
             next_cursors = unfinished[: min(max(unstarted_count, 1), UNREAD_AT_ONCE)]
             await asyncio.gather(*(self._advance(cursor, count, deadline_s) for cursor in next_cursors))
@@ -183,7 +193,11 @@ class Scan:
         )
 
     def _count_settled_matches(self, edge_ms: float) -> int:
-        """Count the matches up to `edge_ms`. All partitions are read that far, so no unread message precedes them."""
+        """Count the matches whose place in the result is final, because no unread message can come before them.
+
+        `edge_ms` is the timestamp up to which all partitions are read. In a scan backwards it is negated, and `_sign`
+        negates the timestamps of the records likewise.
+        """
         settled_count = 0
         for cursor in self._cursors:
             settled_count += sum(self._sign * record.timestamp <= edge_ms for record in cursor.matches)
@@ -208,7 +222,11 @@ class Scan:
     # --- one window --------------------------------------------------------------------------------------------
 
     async def _advance(self, cursor: Cursor, count: int, deadline_s: float) -> None:
-        """Read and search the next window of a partition. If it cannot be read, the cursor is marked as failed."""
+        """Read the next window (range of offsets) of a partition, and add its matches to the cursor.
+
+        The search stops early after `count` matches, or at the deadline. If the partition cannot be read, mark the
+        cursor as failed.
+        """
         try:
             if self._backwards:
                 window = await self._read_window_backwards(cursor)
@@ -240,10 +258,11 @@ class Scan:
         window, the next one is twice as large.
         """
         offsets = range(window.start, window.end)
-        enough_matches = len(cursor.matches) + count
-        turn_began_s = self._now()
+        match_count_max = len(cursor.matches) + count
+        last_yield_s = self._now()
         batches = reversed(window.batches) if self._backwards else window.batches
         for stored in batches:
+            # A batch is searched in blocks of records. The cursor moves after each block, so the search can stop there.
             for candidates, last_record in self._search_batch(cursor.partition, stored, offsets):
                 in_window = [record for record in candidates if record.offset in offsets]
                 matches = await self._filter_matches(cursor, in_window)
@@ -255,7 +274,7 @@ class Scan:
                 cursor.position = min(max(window.start, past_block), window.end)
                 cursor.edge_ms = self._sign * last_record.timestamp
                 if (
-                    len(cursor.matches) >= enough_matches
+                    len(cursor.matches) >= match_count_max
                     or self._held_bytes > HELD_BYTES_MAX
                     or self._now() > deadline_s
                 ):
@@ -265,9 +284,9 @@ class Scan:
             cursor.edge_ms = self._get_edge_ms(stored, cursor.edge_ms)
             if self._now() > deadline_s:
                 return
-            if self._now() > turn_began_s + TURN_S:
-                await asyncio.sleep(0)  # other requests have a turn
-                turn_began_s = self._now()
+            if self._now() > last_yield_s + TURN_S:
+                await asyncio.sleep(0)  # let the event loop serve other requests
+                last_yield_s = self._now()
         cursor.position = window.start if self._backwards else window.end
         cursor.window_bytes = min(2 * cursor.window_bytes, WINDOW_BYTES_MAX)
 
@@ -293,14 +312,16 @@ class Scan:
         return matches
 
     def _get_edge_ms(self, stored: StoredBatch, previous_edge_ms: float) -> float:
-        """Return the time up to which a partition is read after this batch, negative for a scan backwards.
+        """Return the timestamp that a cursor has reached after this batch: that of its far end in the scan's direction.
 
-        If the header of the batch is damaged, return `previous_edge_ms`.
+        In a scan backwards, the result is negated, so that it grows as the scan proceeds in both directions. If the
+        header of the batch is damaged, return `previous_edge_ms`.
         """
         try:
             header = read_header(stored.batch)
         except KafkaError:
             return previous_edge_ms
+        # With LogAppendTime, all records of a batch have `max_timestamp`, and `first_timestamp` does not apply.
         if self._backwards and not header.log_append_time:
             return -header.first_timestamp
         return self._sign * header.max_timestamp
@@ -312,10 +333,11 @@ class Scan:
         return Window(cursor.position, end, batches)
 
     async def _read_window_backwards(self, cursor: Cursor) -> Window:
-        """Read the window that ends at the position of the cursor, and update its average size of a record.
+        """Read the batches just before the position of the cursor, about `cursor.window_bytes` in total.
 
-        The log can only be read forwards, so this estimates from that size where the window begins. If twice the bytes
-        of a window do not reach the position, it tries again with fewer offsets.
+        The log can only be read forwards. So this estimates a start offset from the average record size, and reads from
+        there up to the position. If twice the intended bytes do not reach the position, the records are larger than
+        estimated, and it tries again from a nearer offset. It also updates the estimate, `cursor.record_bytes`.
         """
         offset_count = max(1, int(cursor.window_bytes / cursor.record_bytes))
         while True:
@@ -337,7 +359,7 @@ class Scan:
             cursor.record_bytes = nbytes / (next_offset - start)
             offset_count = max(1, min(offset_count // SHRINK_FACTOR, int(cursor.window_bytes / cursor.record_bytes)))
         if batches:
-            # The first batch can begin earlier. Its records need not be read again.
+            # The first batch can begin before `start`. Include all its records, so that it need not be read again.
             start = max(cursor.end, min(start, batches[0].base_offset))
         cursor.record_bytes = max(1.0, nbytes / (cursor.position - start))
         return Window(start, cursor.position, [stored for stored in batches if stored.base_offset < cursor.position])
@@ -374,10 +396,11 @@ class Scan:
             payload = Payload.decompress(stored, self._engine.settings.frame_bytes_max, RECORDS_MAX)
             if self._pattern.find(payload.data, 0) < 0:
                 return
-            count = len(payload.starts) - 1
+            count = len(payload.starts) - 1  # `starts` has the position of each record, and then the end of the last
             for start in range(0, count, BLOCK_RECORDS):
                 block = range(start, min(start + BLOCK_RECORDS, count))
                 if self._backwards:
+                    # Mirror the indexes, so that the first block has the last records.
                     block = range(count - block.stop, count - block.start)
                 candidates = self._find_candidates(payload, block)
                 if self._backwards:
