@@ -32,7 +32,10 @@ RATE_MS_MIN = 10_000
 
 
 class Period(NamedTuple):
-    """The attempts of a function that have ended in one process in `PERIOD_MS`, the first ones at about `first_ms`."""
+    """What one process reports about the attempts of one function that have ended within `PERIOD_MS` from `start_ms`.
+
+    `first_ms` is about when the first of them ended. `total_s` and `longest_s` are their running times.
+    """
 
     function: str
     start_ms: int
@@ -71,7 +74,10 @@ class FunctionTotals:
 
 
 def build_record_key(topic: Topic, partition: int, offset: int) -> str:
-    """Return the key of a job in these reports. It has the topic's id, so a topic that is created again has others."""
+    """Return the key that identifies a job in the activity reports of a queue's processes.
+
+    It contains the topic's id instead of its name, so a topic that is deleted and created again has other keys.
+    """
     return f"{topic.hex.decode()[:12]}:{partition}@{offset}"
 
 
@@ -82,6 +88,7 @@ async def load_function_stats(engine: Engine, queue: str) -> list[dict[str, Any]
     """
     now_ms = await engine.activity.now_ms(queue)
     first_attempt_ms = now_ms
+    # Processes count attempts in periods of five minutes. The rate uses the current period and the one before.
     previous_period_ms = now_ms - now_ms % PERIOD_MS - PERIOD_MS
     cutoff_ms = now_ms - HOUR_MS - PERIOD_MS
     totals_by_function = defaultdict[str, FunctionTotals](FunctionTotals)
@@ -114,7 +121,7 @@ async def load_function_stats(engine: Engine, queue: str) -> list[dict[str, Any]
 async def load_running_jobs(engine: Engine, queue: str, members: Iterable[str]) -> dict[str, Running]:
     """Load which jobs these members have last reported as running, by member id.
 
-    Name only members that hold locks: others may be dead, and their reports out of date.
+    Pass only members that have locked jobs now. Other members may have died, and their reports may be out of date.
     """
     reports = await engine.activity.read(queue, "running", list(members))
     if not reports:

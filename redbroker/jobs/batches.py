@@ -26,15 +26,17 @@ BYTES_MAX = 2 << 20
 def decode_job_batches(
     engine: Engine, read: Read, batches: Iterable[StoredBatch]
 ) -> Iterator[tuple[StoredBatch, list[ConsumerRecord] | KafkaError]]:
-    """Yield the first batches, each with its decoded jobs, until they have `BYTES_MAX` after decompression.
+    """Yield batches, each with its decoded jobs, and stop once `BYTES_MAX` of uncompressed data have been decoded.
 
-    A batch that is broken or too large is yielded with a KafkaError instead, and is the last one. What is decoded
-    counts as loaded for the current request, because a small batch can have very many headers.
+    A batch that is broken or too large is yielded with a KafkaError instead of jobs, and ends the iteration. The
+    decoded size is added to the bytes that the current request has loaded (`count_load`), because a small batch can
+    expand to very many headers.
     """
     is_worker = engine.workers.node_id >= 0
     batch_bytes_max = BYTES_MAX if is_worker else engine.settings.frame_bytes_max
     remaining_bytes = BYTES_MAX
     for stored in batches:
+        # For `decode_records`: the class of the records, and the fields that are the same in all of them.
         shape = ConsumerRecord, (read.topic.name, read.partition), (stored.leader_epoch,)
         try:
             header = read_header(stored.batch)

@@ -60,9 +60,10 @@ Changed = Literal["done", "running", "unknown"]
 
 
 class FoundJob(NamedTuple):
-    """An unfinished job. If it is in the log, it was read in `leader_epoch`.
+    """An unfinished job, which is either in the log or among the delayed records.
 
-    If it waits beside the log, its record has `NO_OFFSET`, and `batch` is what is stored there.
+    For a job in the log, `leader_epoch` is the epoch in which it was read. A delayed job has no offset yet: its record
+    has `NO_OFFSET`, and `batch` is the stored batch with that record.
     """
 
     topic: Topic
@@ -72,7 +73,11 @@ class FoundJob(NamedTuple):
 
     @property
     def delayed_key(self) -> str:
-        """Its key among the delayed records: its unique key, or else one from its id if it has `result=`; or empty."""
+        """The key under which the job can be found among the delayed records.
+
+        That is its unique key. A job without one has a key made from its id if it was sent with `result=`. Any other
+        job has an empty key.
+        """
         if unique := read_unique_key(self.record):
             return unique
         return make_lookup_key(read_job_id(self.record)) if wants_result(self.record) else ""
@@ -118,15 +123,17 @@ class QueueChanges:
         return "done" if was_waiting else summarize_outcomes(outcomes)
 
     async def _cancel_job(self, job: FoundJob) -> Outcome:
-        """Cancel one job: through its state if it has `result=`, else among the delayed records, else in the log."""
+        """Cancel one job, and return the outcome.
+
+        A job with `result=` has a stored state, and is cancelled through that. Any other job is cancelled among the
+        delayed records if it may be there, or else in the log.
+        """
         record = job.record
         job_id = read_job_id(record)
-        if (
-            wants_result(record)
-            and GENERATED_ID.fullmatch(job_id)
-            and self.belongs_to_queue(await self._load_state(job_id))
-        ):
-            await self._results.note(job_id, queue=self._queue)  # its sender may not have stored its state yet
+        can_have_state = wants_result(record) and GENERATED_ID.fullmatch(job_id)
+        if can_have_state and self.belongs_to_queue(await self._load_state(job_id)):
+            # Create the state if the sender has not stored it yet. Without one, the job could not be cancelled by id.
+            await self._results.note(job_id, queue=self._queue)
             location = RecordLocation(job.topic, record.partition, job_id, record.offset, read_unique_key(record))
             was_cancelled = await self.cancel_by_id(job_id, read_result_keep_ms(record), location)
             return "done" if was_cancelled else "finished"
@@ -143,9 +150,10 @@ class QueueChanges:
         return await self._results.read(job_id, brief=True, queue=self._queue)
 
     def belongs_to_queue(self, state: StoredJob | None) -> bool:
-        """Return False if this is the state of a job of another queue: any producer can write its id into a header.
+        """Return whether this queue may use the stored state of a job. That is also so if there is no state (None).
 
-        Versions up to 0.3 store results without a queue. A worker gives these to no client.
+        The check is needed because any producer can write the id of another queue's job into a header. States from
+        versions up to 0.3 name no queue. They are accepted, except in a worker, which must give them to no client.
         """
         if state is None or state.queue == self._queue:
             return True
@@ -169,8 +177,11 @@ class QueueChanges:
     async def cancel_by_id(self, job_id: str, keep_ms: int, location: RecordLocation | None) -> bool:
         """Cancel a job with `result=`, or notify the process that runs it. Return False if it has ended.
 
-        First its state is marked as cancelled. Then, if its `location` is known, the job is removed from there. The
-        mark has no expiry until no process can get the job any more. The call can be repeated.
+        First the job's stored state is marked as cancelled, so that a process that gets the job does not run it. Then,
+        if its `location` is known, the job is removed from the delayed records, or skipped in the log.
+
+        The mark must not expire while a process can still get the job. So only after the removal is the result stored
+        with an expiry. The call can be repeated.
         """
         results = self._results
         cancelled_error = encode_no_result(job_id, self._queue, "cancelled")
@@ -201,8 +212,8 @@ class QueueChanges:
     async def _cancel_unstarted(self, topic: Topic, partition: int, key: str, job_id: str) -> bool:
         """Cancel a job that was sent with a delay or a unique key. Return False if it is gone or has begun.
 
-        `key` is its key among the delayed records, which is free at once. If the job has reached the log, its record is
-        skipped. If it has `result=`, the cancellation is stored as its result.
+        `key` is the job's key among the delayed records. A new job can use that key as soon as this returns. If the job
+        has reached the log, its record is skipped. If it has `result=`, the cancellation is stored as its result.
         """
         cancel = partial(self._engine.delayed.cancel, topic, partition, self._queue, key, id=new_id(), only=job_id)
         cancelled = await call_with_retries(cancel, self._timeout_s)
@@ -212,7 +223,8 @@ class QueueChanges:
         async def skip_and_store_result() -> None:
             is_in_log = cancelled.offset >= 0
             is_unreachable = not is_in_log or await self._skip_record(topic, partition, cancelled.offset, job_id)
-            # Without a unique key, a process that gets the record looks only at the mark in the job's state.
+            # If a job has no unique key, a process that gets its record learns of the cancellation only from the
+            # "cancelled" mark in the job's state. So that mark must stay while a process can get the record.
             needs_mark = is_in_log and key == make_lookup_key(job_id)
             if needs_mark and not is_unreachable:  # storing a result would let the mark expire
                 return
@@ -227,13 +239,17 @@ class QueueChanges:
             error = encode_no_result(job_id, self._queue, "cancelled")
             await self._results.store(job_id, error, keep_ms, cancelled=True, topic=topic.name, queue=self._queue)
 
-        # The job is cancelled already. If the rest fails, the counts become correct, and its sender learns it, later.
+        # The job is cancelled already, so errors of the remaining steps are ignored. They only mean that the queue's
+        # counts are corrected later, and that the sender learns of the cancellation later.
         with contextlib.suppress(KafkaError):
             await call_with_retries(skip_and_store_result, self._timeout_s)
         return True
 
     async def _skip_record(self, topic: Topic, partition: int, offset: int, job_id: str) -> bool:
-        """Let no process get the record of this job. Return False if one has it, or if it is not at this offset."""
+        """Cancel the record of a job in the log, so that no process gets it. Return whether that was done.
+
+        It is not done if a process has locked or finished the record, or if the job is not at this offset.
+        """
         job = await self._read_job(topic, partition, offset)
         if job is None or read_job_id(job.record) != job_id:
             return False
@@ -277,7 +293,10 @@ class QueueChanges:
     # --- find ----------------------------------------------------------------------------------------------------
 
     async def _find_jobs(self, name: str) -> AsyncIterator[FoundJob]:
-        """Yield the unfinished jobs with this name. Any sender can use an id again, so they are loaded one by one."""
+        """Yield the unfinished jobs that have `name` as their unique key, their id, or the position of their record.
+
+        They are loaded one by one, because there can be many: any sender can use an id again.
+        """
         for location in await self._find_locations(name):
             check_loads()
             if job := await self._load_unfinished(location):
@@ -300,7 +319,11 @@ class QueueChanges:
         return locations
 
     async def _find_locations_by_id(self, job_id: str, topics: dict[str, Topic]) -> list[RecordLocation]:
-        """Return the position in the state of a job. Without one, return all partitions: it may be delayed in any."""
+        """Return the locations where the job with this id can be.
+
+        That is one location if the job's stored state names it, in one of `topics`. Otherwise there is one for each
+        partition of each topic, because the job may be among the delayed records of any.
+        """
         state = await self._load_state(job_id)
         origin = Origin() if state is None else Origin.from_state(state)
         origin_topic = topics.get(origin.topic)
@@ -318,7 +341,7 @@ class QueueChanges:
         """
         topic, partition, job_id, offset, _ = location
         batch = await self._engine.delayed.load_waiting_batch(location) if offset < 0 else None
-        if batch:
+        if batch:  # the job is still delayed: build its record, with `job_id` as the only id header
             _, timestamp_ms, key, value, headers = next(iter_records(batch))
             other_headers = [header for header in headers if header[0] != ID_HEADER]
             headers = [*other_headers, (ID_HEADER, job_id.encode())]
@@ -335,7 +358,11 @@ class QueueChanges:
         return job
 
     async def _read_job(self, topic: Topic, partition: int, offset: int) -> FoundJob | None:
-        """Read the job at an offset. Return None if there is none, or its batch is too large for a client."""
+        """Read the job at an offset of the log, or return None if there is none.
+
+        If a worker does this for one of its clients, it also returns None for a batch above `CLIENT_BYTES_MAX`, because
+        one request of a client can have many such calls.
+        """
         one_batch_bytes = 1  # a read returns its first batch, however large it is
         read = Read(topic, partition, offset, one_batch_bytes)
         [result_or_error] = await self._engine.log.read([read], max_bytes=one_batch_bytes)
@@ -343,12 +370,12 @@ class QueueChanges:
             return None
         result = value_or_raise(result_or_error)
         batches = result.batches[:1]
-        is_for_client = self._results is not self._engine.results
-        if batches and is_for_client:  # one request of a client can have many such calls
+        is_for_client = self._results is not self._engine.results  # each client has its own view of the results
+        if batches and is_for_client:
             try:
                 read_payload(batches[0].batch, read_header(batches[0].batch), CLIENT_BYTES_MAX)
             except KafkaError:
-                return None  # the mark in its result stops the job when it begins
+                return None  # a cancelled job stays in the log then, but its state keeps a process from running it
         for _, jobs in decode_job_batches(self._engine, read, batches):
             for record in value_or_raise(jobs):
                 if record.offset == offset:

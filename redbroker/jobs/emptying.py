@@ -27,8 +27,9 @@ LIMITS = ShareLimits(attempts_max=2**31, in_flight_max=2**31, dead_letters=True)
 async def skip_waiting(engine: Engine, topic: Topic, partition: int, queue: str) -> int:
     """Remove the waiting jobs of a queue in one partition, and return their number.
 
-    Jobs that were never delivered are locked and accepted, as a member would do it. Jobs in flight (delivered, but not
-    finished) are cancelled if they wait for a retry. Running jobs stay, and so do those that are sent meanwhile.
+    Jobs that were never delivered are locked and acknowledged without running them, as if this were a member of the
+    share group. Jobs that were delivered and wait for a retry are cancelled. Running jobs stay, and so do those that
+    are sent meanwhile.
     """
     share = engine.shares.of(topic, partition, queue)
     member_id = new_id()
@@ -51,9 +52,10 @@ async def skip_waiting(engine: Engine, topic: Topic, partition: int, queue: str)
 async def _accept_chunk(
     engine: Engine, share: SharePartition, queue: str, *, member_id: str, chunk_end: int, log_end: int
 ) -> int:
-    """Lock the new jobs before `chunk_end`, store that they were cancelled, and accept them. Return their number.
+    """Remove the undelivered jobs before the offset `chunk_end`, and return their number.
 
-    `log_end` is where the log ended when the removal began.
+    They are locked as `member_id`, get "cancelled" as their result, and are acknowledged as accepted. `log_end` is
+    where the log ended when the removal began: a later job that gets locked, too, is given back.
     """
     topic, partition = share.topic_partition
     acquired = await share.acquire(member_id, LIMITS, end=chunk_end, max_records=CHUNK_OFFSETS, begin=0, new_first=True)
@@ -71,7 +73,7 @@ async def _accept_chunk(
     counts = await engine.status.count_records([(topic, partition, first, last + 1) for first, last in spans])
     job_count = 0
     for (first, last), count in zip(spans, counts, strict=True):
-        job_count += count.records if count else last - first + 1
+        job_count += count.records if count else last - first + 1  # without a count, assume one job per offset
     return job_count
 
 

@@ -69,9 +69,11 @@ Row = dict[str, Any]
 
 
 class Entry(NamedTuple):
-    """A job in the list; or, without `row`, a position up to which no job was found. The list continues at `cursor`.
+    """One step in a listing of jobs. The listing can be continued after it with `cursor`.
 
-    `key` is the job's `build_record_key`, and `member` the id of the member that runs it. Both can be empty.
+    Usually it is a job, described by `row`. If `row` is None, a search has found no job, and only the cursor advances.
+    `key` identifies the job in activity reports (`build_record_key`), and `member` is the id of the member that runs
+    it. Both can be empty.
     """
 
     cursor: str
@@ -89,7 +91,7 @@ class DecodedRange(NamedTuple):
 
 
 class DelayedJob(NamedTuple):
-    """A job beside the log. These tuples sort in the order of the list."""
+    """A job among the delayed records, not yet in the log. Such jobs are listed in the sort order of these tuples."""
 
     due_ms: int
     id: str
@@ -142,24 +144,25 @@ class Listing:
         self._last_decoded: DecodedRange | None = None
 
     async def iter_after(self, cursor: str) -> AsyncGenerator[Entry, None]:
-        """Yield the entries after a cursor: first those in the log, then those beside it.
+        """Yield the entries after a cursor: first the jobs in the log, then the delayed jobs that are not in it yet.
 
-        An empty cursor is the beginning. Raises UsageError for one that is not from this queue.
+        A cursor is a record such as `mails:0:42`, or `<due ms>-<id>` for a delayed job, or empty for the beginning.
+        Raises UsageError for one that is not from this queue.
         """
         log_cursor = RECORD_NAME.fullmatch(cursor)
         delayed_cursor = DELAYED_CURSOR.fullmatch(cursor)
-        start_level = 0
+        start_priority = 0
         start_partition = 0
         start_offset = 0
         if log_cursor and log_cursor[1] in self._priority_topics:
-            start_level = self._priority_topics.index(log_cursor[1])
+            start_priority = self._priority_topics.index(log_cursor[1])
             start_partition = int(log_cursor[2])
             start_offset = int(log_cursor[3])
         elif cursor and not delayed_cursor:
             raise UsageError(f"{cursor} is no position in the jobs of queue {self._queue}; begin at the first page")
 
         if not delayed_cursor and self._state != "delayed":
-            start = (start_level, start_partition)
+            start = (start_priority, start_partition)
             for topic, partition in self._partitions:
                 position = (self._priority_topics.index(topic.name), partition)
                 if position < start:
@@ -199,6 +202,7 @@ class Listing:
                 if len(ranges) < RANGES_AT_ONCE:
                     break
                 offset = ranges[-1].last_offset + 1
+                # An entry without a job lets the caller end its page here.
                 yield Entry(format_record_position(topic.name, partition, offset))
         if self._state == "waiting":
             [bounds_or_error] = await self._engine.log.bounds([(topic, partition)])
@@ -212,9 +216,10 @@ class Listing:
     async def _iter_range(
         self, share: SharePartition, offset: int, end_offset: int, held: HeldRange, *, has_cancelled: bool = False
     ) -> AsyncIterator[Entry]:
-        """Yield the jobs from `offset` to before `end_offset`, which all have the attempts, time and member of `held`.
+        """Yield the jobs from `offset` to before `end_offset`. For a chunk without jobs, yield an entry without a row.
 
-        With `has_cancelled`, some of them may be cancelled, and those are left out.
+        `held` has the delivery state that these jobs share: their attempts, their due time, and the member that has
+        locked them. With `has_cancelled`, some of them may be cancelled, and those are left out.
         """
         topic, partition = share.topic_partition
         due_ms = held.due_ms if self._state == "retrying" else 0
@@ -277,14 +282,17 @@ class Listing:
         return self._last_decoded
 
     async def _iter_beside_log(self, after_ms: int, after_id: str) -> AsyncIterator[Entry]:
-        """Yield the jobs beside the log that follow this due time and id. Those that are due count as waiting."""
+        """Yield the jobs among the delayed records, which are not in the log yet, that follow this due time and id.
+
+        Those that are due are listed in the state "waiting", and the others in the state "delayed".
+        """
         delayed = self._engine.delayed
         first_topic, _ = self._partitions[0]
         now_ms = await delayed.now_ms(first_topic)
         if self._state == "delayed" and after_ms <= now_ms:
             after_ms = now_ms + 1
             after_id = ""
-        until_ms = now_ms if self._state == "waiting" else APPENDED
+        until_ms = now_ms if self._state == "waiting" else APPENDED  # `APPENDED` is above all real due times
         jobs = await self._find_first_delayed(after_ms, after_id, until_ms)
         for job in jobs:  # one by one, because jobs can be large
             topic, partition = self._partitions[job.partition_index]
@@ -299,12 +307,18 @@ class Listing:
                     if job.due_ms > now_ms:
                         row["sent_ms"] = None  # its timestamp is the time when it is due
             yield Entry(f"{job.due_ms}-{job.id}", row)
-        if len(jobs) > self._limit:  # the page is not full although there were enough jobs, so some had no row
+        # The caller stops iterating when its page is full. So if this is reached after more than `limit` jobs, some of
+        # them were gone, and more are needed.
+        if len(jobs) > self._limit:
             async for entry in self._iter_beside_log(jobs[-1].due_ms, jobs[-1].id):
                 yield entry
 
     async def _find_first_delayed(self, after_ms: int, after_id: str, until_ms: int) -> list[DelayedJob]:
-        """Return the first `limit` + 1 jobs beside the logs of all partitions, after a job and due by `until_ms`."""
+        """Return the first `limit` + 1 delayed jobs of all partitions, sorted by due time and id.
+
+        Only jobs that follow (`after_ms`, `after_id`) and are due by `until_ms` count. The extra job shows whether
+        there is a next page.
+        """
         delayed = self._engine.delayed
         count = self._limit + 1
         jobs = list[DelayedJob]()
@@ -319,7 +333,10 @@ class Listing:
         return jobs
 
     def _build_row(self, record: ConsumerRecord, attempt: int, due_ms: int, delayed_id: str = "") -> Row:
-        """Return the row of a job. `due_ms` is 0 if it has no such time. A job beside the log has a `delayed_id`."""
+        """Return the dict that describes a job in the list. `add_activity` later fills in its last three fields.
+
+        `due_ms` is 0 if the job has no due time. A delayed job has no offset yet, so it is named by `delayed_id`.
+        """
         function, arguments = describe_call(record.value)
         position = format_record_position(record.topic, record.partition, record.offset) if record.offset >= 0 else None
         name = position or delayed_id
@@ -344,7 +361,11 @@ class Listing:
 
 
 def classify_in_flight(held: HeldRange, now_ms: int) -> str:
-    """Return the state of a range of jobs in flight: running, retrying, or waiting if they were only returned."""
+    """Return the state of a range of jobs that were delivered and are not finished.
+
+    They are "running" while a member's lock on them lasts, and "retrying" after an attempt. They are "waiting" if a
+    member has given them back before any attempt.
+    """
     if held.member is not None and held.due_ms > now_ms:
         return "running"
     return "retrying" if held.attempts else "waiting"
@@ -353,7 +374,7 @@ def classify_in_flight(held: HeldRange, now_ms: int) -> str:
 def describe_call(value: bytes | None) -> tuple[str | None, str | None]:
     """Return the name of a job's function and its arguments as JSON, both shortened for display.
 
-    If the value is no such call, as in a queue with one worker, return None and the value as a string.
+    If the job's value is not JSON with `function` and `arguments`, return None and the value as a string.
     """
     if value is None:
         return None, None

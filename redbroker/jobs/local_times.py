@@ -33,6 +33,10 @@ class Passes(NamedTuple):
 def find_next_time(line: str, zone: tzinfo, after: int) -> int:
     """Return the first time of a cron line in a time zone that is later than `after`. Both are seconds since 1970.
 
+    Clock changes are handled as in Debian's cron. In autumn, the clock passes through one hour twice: times in it count
+    only in the first pass, unless the line has a wildcard or all hours. In spring, one hour is missing: times in it
+    happen when the clock is changed, or are skipped if the line has all hours.
+
     Raises CronSimError if the line is wrong, and StopIteration if there is no time in 50 years.
     """
     # CronSim only gets wall times: what a clock in the zone shows, without the zone.
@@ -70,9 +74,10 @@ def find_next_time(line: str, zone: tzinfo, after: int) -> int:
 
 
 def to_timestamps(wall_time: datetime, zone: tzinfo) -> Passes:
-    """Return when a clock in the zone shows this time first, and when again.
+    """Return the two moments at which a clock in the zone shows `wall_time`, in seconds since 1970.
 
-    Usually, both are the same. If the clock never shows it, the second one is earlier, and the change is between them.
+    Usually both are the same. They differ in the hour that repeats in autumn. For a time in the hour that is skipped in
+    spring, `second_pass` is earlier than `first_pass`, and the clock change is between them.
     """
     first_utc = wall_time - get_utc_offset(wall_time.replace(tzinfo=zone, fold=0))
     second_utc = wall_time - get_utc_offset(wall_time.replace(tzinfo=zone, fold=1))
@@ -86,6 +91,7 @@ def find_clock_change(low: int, high: int, zone: tzinfo) -> int:
     def has_changed(timestamp: int) -> bool:
         return get_utc_offset(datetime.fromtimestamp(timestamp, zone)) == new_offset
 
+    # A binary search for the first second at which `has_changed` is True.
     return low + bisect_left(range(low, high + 1), True, key=has_changed)
 
 

@@ -66,4 +66,5 @@ class Origin:
 
 def encode_no_result(job_id: str, queue: str, reason: str) -> bytes:
     """Return the encoded error that a job gets instead of a result. `reason` is a key of `REASONS`."""
+    # The leading "!" marks a stored result as an error.
     return f"!Job {job_id} of queue {queue} {REASONS[reason]}".encode(errors="replace")

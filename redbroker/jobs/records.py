@@ -60,7 +60,7 @@ def wants_result(record: ConsumerRecord | Record) -> bool:
 def read_result_keep_ms(record: ConsumerRecord | Record) -> int:
     """Return for how long the result of a job is stored. If its header is empty or invalid, return the default."""
     header = next((value for name, value in record.headers if name == RESULT_HEADER), None)
-    if not header or not header.isdigit() or len(header) >= 20:
+    if not header or not header.isdigit() or len(header) >= 20:  # no 64-bit integer has so many digits
         return TTL_MS
     return min(JOB_WAIT_MS_MAX, int(header) or TTL_MS)
 

@@ -77,10 +77,11 @@ class RedisStore:
     async def add(
         self, topic: Topic, number: int, id: str, data: bytes, due_ms: int, delay_ms: int, unique: str, findable: bool
     ) -> str:
-        """Store a job beside the log until it is due. Return its id, or that of an unfinished job with its `unique`.
+        """Store the batch `data` among the delayed records of partition `number`, until its job is due. Return `id`.
 
-        A job keeps its unique key until it is acknowledged. If its result is stored already, this job takes the key
-        over.
+        If an unfinished job has the same `unique` key, nothing is stored, and the id of that job is returned instead. A
+        job keeps its unique key until it is acknowledged. But if its result is stored already, the new job takes the
+        key over.
         """
         store_job = partial(
             self._delayed.add,
@@ -97,18 +98,23 @@ class RedisStore:
         stored_id = await store_job()
         other_job = await self._load_other_job(id, stored_id)
         if other_job and other_job.has_ended and self._changes.belongs_to_queue(other_job):
-            if other_job.cancel:  # finish that first: the process that cancels the job needs the key to find it
+            if other_job.cancel:
+                # Complete the other job's cancellation first, because that needs the unique key to find the job.
                 keep_ms = Origin.from_state(other_job).keep_ms
                 await self.cancel(topic, number, stored_id, offset=NO_OFFSET, unique=unique, keep_ms=keep_ms)
             stored_id = await store_job(ended=stored_id)
             other_job = await self._load_other_job(id, stored_id)
         if self._changes.belongs_to_queue(other_job):
             return stored_id
-        # A job of another queue has this id, so the state is under another one.
+        # The state under `stored_id` belongs to a job of another queue. This queue's job has its state under a second
+        # id, which is derived from the first one and the queue.
         return second_id(stored_id, self._queue)
 
     async def _load_other_job(self, new_job_id: str, stored_id: str) -> StoredJob | None:
-        """Load the state of the job `stored_id`, which has the unique key. Return None if that is the new job."""
+        """Load the state of the job that has the unique key, `stored_id`, if that is another job than the new one.
+
+        Returns None if it is the new job, or if no state is stored.
+        """
         if stored_id == new_job_id:
             return None
         return await self._results.read(stored_id, brief=True)
@@ -128,7 +134,11 @@ class RedisStore:
         durable: bool,
         data: bytes = b"",
     ) -> None:
-        """Store the first state of a job with `result=`. With `durable`, wait for as many copies as its topic has."""
+        """Store the first state of a job with `result=`: its function, its times and, with `topic`, its location.
+
+        `number` is the partition, and `data` the job's value or empty. With `durable`, this waits until as many Redis
+        servers have the state as a write to the topic needs.
+        """
         origin = Origin(function, keep_ms, due_ms, call=data.decode(errors="replace"))
         if topic is not None:
             origin = origin.with_location(RecordLocation(topic, number, id, offset, unique))
@@ -144,9 +154,10 @@ class RedisStore:
         return await self._results.wait(job_id, timeout_s, find_error)
 
     async def find(self, topic: Topic, number: int, id: str, offset: int, unique: str, *, is_known: bool) -> str:
-        """Return why a job can get no result, as a key of `REASONS`, or an empty string if one can still come.
+        """Return why a job can get no result, as a key of `REASONS`, or an empty string if a result can still come.
 
-        `is_known` says that the job was sent with `result=`, so that need not be checked.
+        `number` is the job's partition. `is_known` says that the job was sent with `result=`, so that need not be
+        checked.
         """
         location = RecordLocation(topic, number, id, offset, unique)
         status, offset = await self._delayed.find(location, self._queue)
@@ -188,11 +199,11 @@ class RedisStore:
     async def schedule(self, topic: Topic, name: str, text: str, data: bytes) -> bool:
         """Store a schedule that sends the batch `data` at the times `text`, and delete it in the other priorities.
 
-        Return False if the caller must repeat this: another process has changed the schedule meanwhile, or one was
-        deleted in another priority, where another process may just be storing it.
+        Returns False if the caller must repeat the call. That is so if another process has changed the schedule
+        meanwhile. It is also so after a deletion in another priority, where another process may just be storing it.
 
-        If an earlier schedule has the same times, its next time remains. But not if that is later than the second time
-        from now: then it was stored while the clock of Redis was wrong.
+        If the schedule exists with the same times, it keeps its next due time, but at most until the second due time
+        from now. A later one must have been stored while the clock of Redis was wrong.
         """
         delayed = self._delayed
         other_topics = [other for other in self._changes.topics if other.name != topic.name]
@@ -231,9 +242,10 @@ class RedisStore:
         return functions
 
     async def send_due(self, topic: Topic, sent: list[str]) -> tuple[list[str], int | None]:
-        """Send the jobs of some due schedules, unless the names of all of them are in `sent`.
+        """Send the jobs of the schedules that are due, up to a limit.
 
-        Return their names, and the milliseconds until the next schedule is due, or None if there is none.
+        `sent` has the names that the last calls have returned. If all due schedules are among them, nothing is sent.
+        Returns the names of the due schedules, and the ms until the next one is due, or None if there is none.
         """
         now_ms, wait_ms, due_schedules = await self._delayed.load_due_schedules(topic)
         if due_schedules.keys() - set(sent):
@@ -245,7 +257,10 @@ class RedisStore:
         return list(due_schedules), wait_ms
 
     async def _send_scheduled_job(self, topic: Topic, name: str, schedule: Schedule, now_ms: int) -> None:
-        """Send the job of a schedule and set its next time, unless another process does. Postpone an invalid one."""
+        """Send the job of a due schedule, and set its next time, unless another process has just done that.
+
+        A schedule whose times this version cannot read is logged, and postponed by `UNUSABLE_RETRY_MS`.
+        """
         try:
             due_ms = find_next_time_ms(*split_timetable(schedule.text), now_ms)
         except ValueError as error:  # stored by another version
@@ -301,7 +316,10 @@ class RedisStore:
         await self._results.wait_for_cancel(job_id, self._queue)
 
     async def end(self, id: str, level: str, keep_ms: int, data: bytes) -> None:
-        """Store the result `data` with as many copies as the topic `level` has. Without `data`, it was cancelled."""
+        """Store `data` as the result of a job for `keep_ms`. Empty `data` means that the job was cancelled.
+
+        `level` is the name of a topic: this waits until as many Redis servers have the result as a write to it needs.
+        """
         value = data or encode_no_result(id, self._queue, "cancelled")
         await self._results.store(id, value, keep_ms, cancelled=not data, topic=level, queue=self._queue)
 
@@ -312,18 +330,25 @@ class RedisStore:
         share = self._engine.shares.of(topic, number, self._queue)
         acknowledgements = [Acknowledgement(*ending) for ending in endings]
         lock_ms, in_flight_max = limits
-        # No attempt is the last one here: members store dead letters themselves, with their own permissions.
+        # `attempts_max` is so high that this call never makes a dead letter. Members store dead letters themselves,
+        # with their own permissions.
         share_limits = ShareLimits(lock_ms, attempts_max=2**31, in_flight_max=in_flight_max, dead_letters=True)
         return await share.acknowledge(member, share_limits, acknowledgements)
 
     async def copied(self, topic: Topic, number: int, first: int, last: int, exhausted: bool) -> None:
-        """Finish jobs whose dead letters are stored. If `exhausted`, they had all attempts; else they were rejected."""
+        """Mark the jobs from offset `first` to `last` in partition `number` as finished: their dead letters are stored.
+
+        With `exhausted`, they had used up all attempts. Otherwise they were rejected.
+        """
         owner = EXHAUSTED if exhausted else REJECTED
         dead_range = AcquiredRange(first, last, attempts=0, expired=False, owner=owner)
         await self._engine.shares.of(topic, number, self._queue).finish_copied([dead_range])
 
     async def report(self, part: Part, texts: dict[str, bytes]) -> None:
-        """Store one part of the activity that operators see, by name. An empty value deletes its name."""
+        """Store reports for operators, such as the running jobs or their errors. `part` says which kind they are.
+
+        `texts` has the reports by name, such as a member id. An empty one deletes the report with its name.
+        """
         await self._engine.activity.store(self._queue, part, texts)
 
     async def delete_finished(self, topic: Topic, partition: int, keep_ms: int, now_ms: int) -> None:

@@ -78,9 +78,10 @@ def iter_offsets(ranges: Iterable[tuple[int, int]]) -> Iterator[int]:
 
 
 async def load_unfinished_ids(engine: Engine, topic: Topic, queue: str) -> list[str]:
-    """Return the ids of a limited number of unfinished jobs, for `end_results` when their topic is deleted.
+    """Return the ids of some unfinished jobs of a topic that will be deleted, so that `end_results` can end them.
 
-    From each partition, these are the first jobs with `result=` in its log, and its first delayed jobs.
+    The number is limited to keep the deletion fast. From each partition, it takes the jobs with `result=` among the
+    first unfinished ones in the log, and the first delayed jobs.
     """
     job_ids = list[str]()
     jobs_per_partition = max(1, DELETION_JOBS_MAX // topic.partitions)
@@ -120,10 +121,10 @@ async def end_results(engine: Engine, queue: str, ids: Iterable[str], reason: st
         job = await engine.results.read(job_id, brief=True, queue=queue)
         if job is None or job.queue != queue:
             return
-        if job.value is None:
+        if job.value is None:  # it has no result yet
             value = encode_no_result(job_id, queue, "cancelled" if job.cancel else reason)
         elif job.cancel:
-            value = b""  # this keeps its result, and only sets the expiry
+            value = b""  # the result of a cancelled job has no expiry yet. An empty value keeps it, and sets one
         else:
             return
         keep_ms = max(TTL_MS, Origin.from_state(job).keep_ms)

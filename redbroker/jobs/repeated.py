@@ -29,6 +29,7 @@ async def call_with_retries(
     except TimeoutError:
         source = f" ({setting})" if setting else ""
         message = f"Redis did not reply within {timeout_s:g} s{source}."
-        # The wait for a replica can be longer than this limit, so its own error does not arrive.
+        # A write may wait for a missing replica for longer than `timeout_s`. The error that names the replica then
+        # never arrives, so this message mentions that cause.
         message += " A change may be stored. It also waits for a replica that is missing: see redbroker doctor."
         raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, message) from None

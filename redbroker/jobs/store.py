@@ -60,10 +60,11 @@ class Calls(Protocol):
         unique: BoundedString,
         findable: bool,
     ) -> str:
-        """Store the batch `data` beside the log, until `due_ms`, or if that is 0, for `delay_ms`. Return `id`.
+        """Store the batch `data` among the delayed records of partition `number`, and return `id`.
 
-        If an unfinished job has the same `unique` key, store nothing and return the id of that job. `findable` lets
-        `find` know the job also without a unique key.
+        The job is due at `due_ms` or, if that is 0, after `delay_ms`. If an unfinished job has the same `unique` key,
+        nothing is stored, and the id of that job is returned. With `findable`, `find` can locate the job even if it has
+        no unique key.
         """
 
     async def register(
@@ -98,9 +99,10 @@ class Calls(Protocol):
     async def send_due(
         self, topic: Topic, sent: Annotated[list[str], Field(max_length=SENT_MAX)]
     ) -> tuple[list[str], int | None]:
-        """Send the jobs of some due schedules, unless the names of all of them are in `sent`.
+        """Send the jobs of the schedules that are due, up to a limit.
 
-        Return their names, and the milliseconds until the next schedule is due, or None if there is none.
+        `sent` has the names that the last calls have returned. If all due schedules are among them, nothing is sent.
+        Returns the names of the due schedules, and the ms until the next one is due, or None if there is none.
         """
 
     async def read(self, id: Id) -> StoredJob | None:
@@ -145,7 +147,10 @@ class Calls(Protocol):
         """
 
     async def end(self, id: str, level: BoundedString, keep_ms: Ms, data: bytes) -> None:
-        """Store the result `data` with as many copies as the topic `level` has. Without `data`, it was cancelled."""
+        """Store `data` as the result of a job for `keep_ms`. Empty `data` means that the job was cancelled.
+
+        `level` is the name of a topic: this waits until as many Redis servers have the result as a write to it needs.
+        """
 
     async def acknowledge(
         self,
@@ -161,10 +166,16 @@ class Calls(Protocol):
         """
 
     async def copied(self, topic: Topic, number: int, first: Offset, last: Offset, exhausted: bool) -> None:
-        """Finish jobs whose dead letters are stored. If `exhausted`, they had all attempts; else they were rejected."""
+        """Mark the jobs from offset `first` to `last` in partition `number` as finished: their dead letters are stored.
+
+        With `exhausted`, they had used up all attempts. Otherwise they were rejected.
+        """
 
     async def report(self, part: Part, texts: Annotated[dict[BoundedString, bytes], Field(max_length=1_000)]) -> None:
-        """Store one part of the activity that operators see, by name. An empty value deletes its name."""
+        """Store reports for operators, such as the running jobs or their errors. `part` says which kind they are.
+
+        `texts` has the reports by name, such as a member id. An empty one deletes the report with its name.
+        """
 
 
 class Share(Protocol):
@@ -198,7 +209,7 @@ class Reader(Protocol):
         """The timestamp of the oldest job that no member has locked, or None."""
 
     def use(self, partitions: Iterable[tuple[Topic, int]]) -> None:
-        """Forget what is known of all other partitions."""
+        """Set the partitions that the member reads from now on, and forget what is cached for all others."""
 
     def share(self, topic: Topic, partition: int, /) -> Share:
         """Return the object with which the member acknowledges the jobs of a partition."""

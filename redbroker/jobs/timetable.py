@@ -1,7 +1,7 @@
 """The times of a schedule: as cron writes them, or every so often.
 
-next_ms("0 3 * * *", "Europe/Berlin", now_ms)       each day at 3:00 there
-next_ms("15m", "UTC", now_ms)                       0:00, 0:15, 0:30, …
+find_next_time_ms("0 3 * * *", "Europe/Berlin", now_ms)       each day at 3:00 there
+find_next_time_ms("15m", "UTC", now_ms)                       0:00, 0:15, 0:30, …
 """
 
 from __future__ import annotations

@@ -73,7 +73,8 @@ class Appends:
     ) -> asyncio.Future[Appended | KafkaError]:
         """Add a batch to the next Produce request to its leader, and return the future of its result.
 
-        acks=0 is sent as acks=1: it then has a response, too, so that a loss can be logged.
+        acks=0 is sent as acks=1, because the broker would otherwise send no response, and a lost batch could not be
+        logged. A request has at most one batch of each partition, so a second batch begins a new request.
         """
         topic = entry.topic
         partition = entry.partition
@@ -124,13 +125,14 @@ class Appends:
                     reply.set_result(_parse_append_result(result))
         finally:
             for reply in request.replies:
-                reply.cancel()
+                reply.cancel()  # this has no effect on a future that has its result
 
 
 class RemoteProducerIds:
     """Gets ids for idempotent producers from the brokers. It implements `ClientProducerIds`.
 
-    Sequences are counted by partition, so one id is handed out once for each partition.
+    Brokers count sequence numbers separately for each partition. So all partitions can share one producer id, but each
+    may take it only once: a partition that needs to begin at sequence 0 again needs a new id.
     """
 
     def __init__(self, brokers: Brokers) -> None:
@@ -140,7 +142,10 @@ class RemoteProducerIds:
         self._used_partitions: set[tuple[str, int]] = set()
 
     def take(self, topic: Topic, partition: int) -> int | None:
-        """Return an id that is new to this partition, and mark it as used there. After None, await `renew`."""
+        """Return a producer id that this partition has not used yet, and mark it as used there.
+
+        Returns None if there is no such id. The caller must then await `renew`, and try again.
+        """
         if not self._is_free(topic, partition):
             return None
         self._used_partitions.add((topic.name, partition))
@@ -151,7 +156,8 @@ class RemoteProducerIds:
         async with self._renew_lock:
             if not self._is_free(topic, partition):
                 response = await self._brokers.ask("init_producer_id", transactional_id=None)
-                if response.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:  # it may write to no topic
+                # Brokers refuse an id if this login may not write to any topic.
+                if response.error_code == ErrorCode.CLUSTER_AUTHORIZATION_FAILED:
                     raise self._brokers.make_permission_error(Permission.WRITE_TOPIC, topic.name)
                 self._producer_id = self._brokers.check(response).producer_id
                 self._used_partitions = set()
@@ -171,7 +177,11 @@ def with_engine_code(error: KafkaError) -> KafkaError:
 
 
 def _parse_append_result(result: Any) -> Appended | KafkaError:
-    """Convert the result of one partition in a Produce response. It has no leader epoch, and marks no duplicates."""
+    """Convert the result of one partition in a Produce response to `Appended`, or return its error.
+
+    Kafka's response has no leader epoch, and does not say whether the batch was a duplicate. So these fields are always
+    -1 and False.
+    """
     if isinstance(result, KafkaError):
         return with_engine_code(result)
     return Appended(

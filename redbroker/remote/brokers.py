@@ -71,9 +71,10 @@ class Brokers:
 
     async def open(self) -> None:
         """Connect to the first broker that responds. Raises NETWORK_EXCEPTION with the reasons if there is none."""
+        # Import now what connecting needs, so that slow imports do not count against its time limit.
         for name in ("api_versions", "sasl_handshake", "sasl_authenticate", "metadata"):
-            load_api(name)  # imports now, before a time limit begins
-        codecs.lookup("idna")  # of host names; Python imports it for the first one
+            load_api(name)
+        codecs.lookup("idna")  # Python imports this codec when it encodes the first host name
         await self.load_metadata(topics=[])
         if self.principal == UNKNOWN_PRINCIPAL and self.are_workers:
             response = await self.ask("report", report="principal")
@@ -87,7 +88,7 @@ class Brokers:
 
     @property
     def are_workers(self) -> bool:
-        """Whether the brokers are RedBroker's."""
+        """Whether the brokers are workers of RedBroker. Apache Kafka has no API keys from `OWN_KEYS` on."""
         return max(self._versions, default=0) >= OWN_KEYS
 
     def has_api(self, name: str) -> bool:
@@ -151,15 +152,17 @@ class Brokers:
 
     @contextlib.asynccontextmanager
     async def use_coordinator(self, key_type: int, name: str) -> AsyncIterator[Address]:
-        """Yield the address of the coordinator of a group or a transactional id. `key_type` is GROUP or TRANSACTION.
+        """Yield the address of the coordinator of the group or the transactional id `name`.
 
-        The address is cached. If the block raises a retriable error, the next call looks it up again.
+        `key_type` is `GROUP_KEY_TYPE` or `TRANSACTION_KEY_TYPE`. The address is cached. If the block raises a retriable
+        error, the next call looks it up again.
         """
         address = self._coordinators.get((key_type, name))
         if address is None:
             response = await self.ask("find_coordinator", key_type=key_type, coordinator_keys=[name])
             [result] = response.coordinators
-            # The request needs only Describe. An error names these permissions, which include it.
+            # FindCoordinator needs only the permission Describe. If that is missing, the error asks for Read or Write
+            # instead, because these include Describe.
             self.check(result, (Permission.READ_GROUP, name), (Permission.WRITE_TRANSACTIONAL_ID, name))
             if len(self._coordinators) >= COORDINATORS_MAX:
                 self._coordinators.clear()
@@ -201,9 +204,10 @@ class Brokers:
         return parse_error(result)
 
     def check(self, result: Any, *needed: tuple[Permission, str]) -> Any:
-        """Return a response, or a part of it.
+        """Raise the error in `result`, a response or a part of one. If it has no error, return `result`.
 
-        Raise its error if it has one, naming a missing permission of `needed`.
+        `needed` has the permissions that the request needs, each with the name of its resource. If the error means that
+        one of them is missing, the message names it.
         """
         if error := self.find_error(result, *needed):
             raise error
@@ -230,7 +234,7 @@ class Brokers:
             new_connection = BrokerConnection(
                 self.target, address, has_logged_in=lambda: bool(self.nodes) and not self.uses_one_broker
             )
-            connections.append(new_connection)
+            connections.append(new_connection)  # it has no requests, so it is chosen below
         return min(connections, key=lambda connection: connection.pending_requests)
 
     def _close_connections(self, key: tuple[Address, str]) -> None:
@@ -256,7 +260,7 @@ class Brokers:
             is_live = address in live_addresses
             if not is_live and not any(connection.pending_requests for connection in connections):
                 self._close_connections((address, name))
-            while len(connections) > 1:
+            while len(connections) > 1:  # close idle extra connections, from the newest on
                 newest = connections[-1]
                 if newest.pending_requests or time.monotonic() - newest.last_used_s <= IDLE_S:
                     break

@@ -84,11 +84,13 @@ class Channel(asyncio.BufferedProtocol):
         self.features = {feature.name: feature.max_version_level for feature in response.finalized_features}
 
     def ask(self, name: str, limit_s: float = math.inf, /, **fields: Any) -> asyncio.Future[Any]:
-        """Send a request of the API in the module `broker/api/NAME.py` now. Structs in `fields` are dicts.
+        """Send a request now, and return the future of its response.
 
-        The future has the response, or an error in `CONNECTION_ERRORS`. The time limit begins after the earlier
-        responses. The request has the newest version that both sides know; without one, this raises
-        UNSUPPORTED_VERSION.
+        `name` is the API's module in `broker/api/`, and `fields` are the fields of the request, with dicts for structs.
+        The future can fail with an error in `CONNECTION_ERRORS`. The time limit `limit_s` begins only when all earlier
+        requests have their responses.
+
+        The request has the newest version that both sides know. If there is none, this raises UNSUPPORTED_VERSION.
         """
         api = load_api(name)
         version = min(api.high, self.versions.get(api.key, -1))
@@ -119,7 +121,7 @@ class Channel(asyncio.BufferedProtocol):
         if not self._transport.is_closing():  # otherwise `connection_lost` follows
             size = SIZE.pack(sum(map(len, parts)))
             self._transport.write(b"".join([size, *parts]))
-        if not self.in_flight:
+        if not self.in_flight:  # the time limit begins now, or at the end of a throttle that still lasts
             self._silent_since_s = max(self._silent_since_s, time.monotonic())
         response = self._loop.create_future()
         self.in_flight.append(InFlight(self._correlation_id, api, version, limit_s, response))
@@ -129,9 +131,10 @@ class Channel(asyncio.BufferedProtocol):
         return response
 
     def _check_timeout(self, was_late: bool) -> None:
-        """Close the channel if the oldest response is late, and `was_late` at the last check. Else check again.
+        """Close the channel if the oldest request in flight has exceeded its time limit. Otherwise check again later.
 
-        A response must be late twice: if the event loop was blocked, it may be waiting in the socket.
+        The response must be late at two checks in a row, and `was_late` is the result of the previous one. One check is
+        not enough: if the event loop was blocked, the response may be waiting unread in the socket.
         """
         self._timer = None
         if self.in_flight:
@@ -178,15 +181,17 @@ class Channel(asyncio.BufferedProtocol):
         except CONNECTION_ERRORS as error:
             self.close(error)
             return
-        if len(self._buffer) < frame_end:  # responses have views into the old buffer, so it is not used again
+        if len(self._buffer) < frame_end:
+            # The next frame does not fit. The old buffer cannot be reused, because responses have views into it.
             partial_frame = self._buffer[: self._filled_bytes]
             self._buffer = memoryview(allocate_buffer(None, max(frame_end, BUFFER_BYTES)))
             self._buffer[: self._filled_bytes] = partial_frame
 
     def _measure_frame(self, received: memoryview) -> int:
-        """Return how many bytes the next frame needs, with its size field; while that is incomplete, only its length.
+        """Return how many bytes must be received to complete the next frame, including its size field.
 
-        Raises MalformedMessage for an impossible size.
+        While the size field itself is incomplete, this returns the length of that field. Raises MalformedMessage for an
+        impossible size.
         """
         if len(received) < SIZE.size:
             return SIZE.size
@@ -207,14 +212,19 @@ class Channel(asyncio.BufferedProtocol):
             body_start = skip_tags(frame, body_start)
         decode = schema.get_decoder(api.response, version, flexible)
         response, _ = decode(frame, body_start)
-        self._silent_since_s += getattr(response, "throttle_time_ms", 0) / 1_000  # so long, the server does not read
+        # A broker reads no requests while it throttles a client, so the next time limit begins that much later.
+        self._silent_since_s += getattr(response, "throttle_time_ms", 0) / 1_000
         self.in_flight.popleft()
         if not future.done():
             future.set_result(response)
 
 
 class CopyingProtocol(asyncio.Protocol):
-    """Passes all bytes to a channel at once. With TLS, the end of a connection could otherwise overtake responses."""
+    """Copies all bytes that a TLS connection receives into the buffer of a `Channel` at once.
+
+    If the channel were itself the protocol of a TLS connection, it could learn that the connection has closed before it
+    has received the last responses.
+    """
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel

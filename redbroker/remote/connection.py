@@ -33,7 +33,8 @@ DRAIN_CHECK_S = 0.01
 class BrokerConnection:
     """Sends requests to one broker, in the order of the calls. It connects and logs in when a request needs that.
 
-    If a service `has_logged_in` before, a rejected login counts as an outage: its file may get the new password soon.
+    `has_logged_in` returns whether this process is a service whose login has worked before. Then a rejected login is
+    reported as a retriable network error, because the password file may soon get the new password.
     """
 
     def __init__(self, target: Target, address: Address, has_logged_in: Callable[[], bool]) -> None:
@@ -100,7 +101,8 @@ class BrokerConnection:
             return channel
         if self._last_failure is not None and time.monotonic() < self._next_attempt_s:
             raise KafkaError(self._last_failure.code, self._last_failure.message)
-        # A login is repeated only after all responses. Their futures may be cancelled, but each has a time limit.
+        # Before logging in again, wait until all requests in flight have their responses. This polls, because their
+        # futures may be cancelled. The wait ends, because each request has a time limit.
         while channel and channel.in_flight:  # noqa: ASYNC110
             await asyncio.sleep(DRAIN_CHECK_S)
         target = self._target
@@ -124,7 +126,10 @@ class BrokerConnection:
         return channel
 
     def _record_failure(self, error: Exception, channel: Channel | None) -> KafkaError:
-        """Return the error for a failed attempt to connect or log in. Store it, and delay the next attempt."""
+        """Return the error for a failed attempt to connect or log in. Store it, and delay the next attempt.
+
+        If a login that has worked before is rejected, the error is made retriable: the password may just be changing.
+        """
         if not isinstance(error, KafkaError):
             error = KafkaError(ErrorCode.NETWORK_EXCEPTION, f"{self._address} {self._explain_failure(error, channel)}")
         code = error.code
@@ -145,7 +150,10 @@ class BrokerConnection:
                 lifetime_ms = await log_in(channel, target.mechanism, target.user, password)
             else:
                 await channel.ask("metadata", topics=[])  # a listener that needs a login closes the connection
-        self._login_valid_until_s = time.monotonic() + RENEW_AT_SHARE * lifetime_ms / 1_000 if lifetime_ms else math.inf
+        if lifetime_ms:
+            self._login_valid_until_s = time.monotonic() + RENEW_AT_SHARE * lifetime_ms / 1_000
+        else:  # the login does not expire
+            self._login_valid_until_s = math.inf
 
     def _explain_failure(self, error: Exception, channel: Channel | None) -> str:
         """Return why connecting failed, and the usual fix, as the words that follow the address in a message.
@@ -168,10 +176,10 @@ class BrokerConnection:
                 "the address" if self._address in self._target.addresses else "the address that the broker advertises"
             )
             return f"cannot be reached: {reason}; fix: check {wrong_address}"
-        if channel is None:
+        if channel is None:  # the TLS handshake has failed
             fix = f"if you trust the network, write {sasl_prefix}plaintext:// before the address"
             return f"is no Kafka port, or it has no TLS; fix: {fix}"
-        if channel.versions and not has_login:
+        if channel.versions and not has_login:  # it has responded to ApiVersions, which needs no login
             return "needs a login; fix: add --user NAME before the command"
         if has_tls:
             return "has closed the connection; fix: check that it is a Kafka port, and if it needs one, --cert-file"

@@ -132,6 +132,9 @@ class RemoteEngine:
 
 
 def preload_apis() -> None:
-    """Import the fields of the APIs. Later, a slow disk would use up a timeout."""
+    """Import the modules of all APIs that the SDK uses.
+
+    Otherwise each is imported at its first request, where a slow disk could use up the request's timeout.
+    """
     for name in APIS:
         load_api(name)

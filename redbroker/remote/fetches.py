@@ -106,7 +106,10 @@ class RemoteFetches:
         return reads_by_leader
 
     def _start_fetch(self, leader: Address | KafkaError, reads: list[Read], max_bytes: int) -> None:
-        """Choose how long a request waits for records, and send it in a task, unless its leader has too many."""
+        """Choose how long a Fetch request for `reads` waits for records, and send it in a background task.
+
+        Nothing is sent if more than `WAITING_MAX` requests are in flight to this leader already.
+        """
         other_wait_ends_s = [request.until_s for request in self._in_flight if request.leader == leader]
         if len(other_wait_ends_s) > WAITING_MAX:
             return
@@ -114,9 +117,9 @@ class RemoteFetches:
         follows_seek = any(self._next_offsets.get((read.topic.hex, read.partition)) != read.offset for read in reads)
         if follows_seek:  # the consumer wants to know at once where the log ends
             wait_s = 0.0
-        elif len(other_wait_ends_s) == WAITING_MAX:
+        elif len(other_wait_ends_s) == WAITING_MAX:  # this is the last request allowed, so it must end soon
             wait_s = SHORT_WAIT_S
-        else:  # it ends with the others, so that the next request has all partitions again
+        else:  # end together with the other requests to this leader, so that one request can then replace them all
             wait_end_s = max(other_wait_ends_s, default=now_s + WAIT_S)
             wait_s = max(wait_end_s - now_s, SHORT_WAIT_S)
         request = InFlight(frozenset(map(_get_position, reads)), leader, now_s + wait_s)
@@ -151,7 +154,7 @@ class RemoteFetches:
             results = list(map(parse_fetch_result, sent_reads, responses))
             error_codes = [result.code for result in results if isinstance(result, KafkaError)]
             if len(error_codes) == len(results) or WRONG_EPOCH.intersection(error_codes):
-                await asyncio.sleep(max(RETRY_S, throttle_s))  # meanwhile, the leaders are read again
+                await asyncio.sleep(max(RETRY_S, throttle_s))  # the metadata is refreshed meanwhile
             for read, result in zip(reads, results, strict=True):
                 self._results[_get_position(read)] = result
                 if isinstance(result, ReadResult):
@@ -185,7 +188,8 @@ def parse_fetch_result(read: Read, response: Any) -> ReadResult | KafkaError:
         batches = list(split_batches(value_or_raise(response).records or b""))
     except KafkaError as error:
         return error
-    aborted = [  # Kafka's protocol does not say where they end
+    # Kafka's protocol does not say where an aborted transaction ends, so these offsets are -1.
+    aborted = [
         AbortedTransaction(transaction.producer_id, transaction.first_offset, marker=-1, last_stable_offset=-1)
         for transaction in response.aborted_transactions or ()
     ]
@@ -193,7 +197,7 @@ def parse_fetch_result(read: Read, response: Any) -> ReadResult | KafkaError:
         log_start_offset=response.log_start_offset,
         high_watermark=response.high_watermark,
         leader_epoch=read.leader_epoch,
-        written=0,
+        written=0,  # the bytes that were ever appended are not in Kafka's protocol
         batches=batches,
         nbytes=sum(len(stored.batch) for stored in batches),
         last_stable_offset=response.last_stable_offset,

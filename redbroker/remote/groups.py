@@ -75,7 +75,8 @@ class RemoteGroups:
         in the response; for a deleted group that is UNKNOWN_MEMBER_ID, so the member joins again.
         """
         check_group_id(name)
-        if heartbeat.member_epoch == 0 or name not in self._cached_groups:
+        is_joining = heartbeat.member_epoch == 0
+        if is_joining or name not in self._cached_groups:
             await self._read_configs(name)
         group = self._cached_groups[name]
         async with self._brokers.use_coordinator(GROUP_KEY_TYPE, name) as coordinator:
@@ -97,7 +98,7 @@ class RemoteGroups:
             if response.error_code == ErrorCode.GROUP_ID_NOT_FOUND and heartbeat.member_epoch > 0:
                 raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, "The group was deleted.")
             if response.error_code == ErrorCode.TOPIC_AUTHORIZATION_FAILED:
-                await self._topics.catch_up(heartbeat.topics or ())  # its error names the topic
+                await self._topics.catch_up(heartbeat.topics or ())  # this raises an error that names the topic
             self._brokers.check(response, (Permission.READ_GROUP, name))
         if response.member_epoch != heartbeat.member_epoch or response.assignment is not None:
             group.changed_s = time.monotonic()

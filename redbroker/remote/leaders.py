@@ -99,9 +99,9 @@ class PartitionApi(NamedTuple):
         return results
 
     def _index_response(self, response: Any) -> dict[tuple[str | int, int], Any]:
-        """Return the partition structs of a response by topic and index.
+        """Return the result of each partition in a response, by (topic, partition index).
 
-        A topic is its name if it has one, else its id.
+        The topic in that key is its name. If the response has no names, it is the topic id as an integer.
         """
         _, topics_field = self.topics
         _, partitions_field = self.partitions
@@ -117,7 +117,7 @@ class PartitionApi(NamedTuple):
 class Leaders:
     """Sends requests to the leaders of partitions.
 
-    After an error that another leader may not have, the topics are read again.
+    After an error, the metadata of the topics is read again, because the partition may have another leader now.
     """
 
     def __init__(self, brokers: Brokers, topics: RemoteTopics) -> None:
@@ -134,13 +134,14 @@ class Leaders:
 
     @property
     def is_failing(self) -> bool:
-        """Whether the leader of the last request was unreachable, or could not reach its storage."""
+        """Whether the last request, within `FAILING_S`, has failed because a leader or its storage was down."""
         return self._failed_s > max(self._worked_s, time.monotonic() - FAILING_S)
 
-    async def ask(self, shape: PartitionApi, parts: Sequence[Part], **fields: Any) -> list[Any]:
-        """Send one request to each leader of `parts`, all at once.
+    async def ask(self, partition_api: PartitionApi, parts: Sequence[Part], **fields: Any) -> list[Any]:
+        """Send one request to the leader of each partition in `parts`, to all leaders concurrently.
 
-        Return the struct or the error of each part, in order.
+        Each part is a topic, a partition, and the request fields for that partition. Returns the result in the
+        response, or a KafkaError, for each part, in order.
         """
         parts_by_leader: dict[Address | KafkaError, dict[tuple[bytes, int], Part]] = {}
         for part in parts:
@@ -148,7 +149,7 @@ class Leaders:
             leader = self.topics.get_leader(topic, partition)
             parts_by_leader.setdefault(leader, {})[topic.hex, partition] = part
         requests = [
-            self.ask_leader(leader, shape, list(leader_parts.values()), **fields)
+            self.ask_leader(leader, partition_api, list(leader_parts.values()), **fields)
             for leader, leader_parts in parts_by_leader.items()
         ]
         responses = await asyncio.gather(*requests)
@@ -160,7 +161,7 @@ class Leaders:
     async def ask_leader(
         self,
         leader: Address | KafkaError,
-        shape: PartitionApi,
+        partition_api: PartitionApi,
         parts: Sequence[Part],
         *needed: tuple[Permission, str],
         **fields: Any,
@@ -173,11 +174,11 @@ class Leaders:
         """
         try:
             response = await self.brokers.ask(
-                shape.api, to=value_or_raise(leader), **shape.build_fields(parts), **fields
+                partition_api.api, to=value_or_raise(leader), **partition_api.build_fields(parts), **fields
             )
             if hasattr(response, "error_code"):
                 self.brokers.check(response)
-            results = shape.parse_results(self.brokers, parts, response, *needed)
+            results = partition_api.parse_results(self.brokers, parts, response, *needed)
             throttle_s = response.throttle_time_ms / 1000
         except KafkaError as error:
             results = [error] * len(parts)
@@ -197,4 +198,4 @@ class Leaders:
             self._worked_s = time.monotonic()
             self._outage.end()
         if self.brokers.uses_one_broker and ErrorCode.NOT_LEADER_OR_FOLLOWER in errors:
-            self.brokers.avoid()  # it may stop
+            self.brokers.avoid()  # this worker may be shutting down, so use the next one

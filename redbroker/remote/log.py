@@ -141,9 +141,9 @@ class RemoteLog:
         return [response if isinstance(response, KafkaError) else response.low_watermark for response in responses]
 
     async def _list_offsets(self, queries: PartitionLookups, *, fail_fast: bool, committed: bool) -> list[Any]:
-        """Send ListOffsets for each (topic, partition, timestamp).
+        """Send ListOffsets for each (topic, partition, timestamp), and return the result or the error of each.
 
-        With `committed`, a log ends at its stable offset.
+        With `committed`, the end of a log is its last stable offset instead of its high watermark.
         """
         parts = [(topic, partition, {"timestamp": timestamp}) for topic, partition, timestamp in queries]
         return await self._ask(
@@ -155,35 +155,37 @@ class RemoteLog:
             timeout_ms=TIMEOUT_MS,
         )
 
-    async def _ask(self, shape: PartitionApi, parts: Sequence[Part], /, *, fail_fast: bool, **fields: Any) -> list[Any]:
+    async def _ask(
+        self, partition_api: PartitionApi, parts: Sequence[Part], /, *, fail_fast: bool, **fields: Any
+    ) -> list[Any]:
         """Send a request to the leaders of `parts`, and return the struct or the error of each part.
 
         Without `fail_fast`, it is repeated for up to `FAILOVER_WAIT_S` while a partition has no reachable leader.
         """
-        if fail_fast and len(parts) == 1:
-            return [await self._ask_together(shape, parts[0], fields)]
+        if fail_fast and len(parts) == 1:  # concurrent calls for single partitions share one request
+            return [await self._ask_together(partition_api, parts[0], fields)]
         deadline_s = time.monotonic() + (0 if fail_fast else FAILOVER_WAIT_S)
         backoff = Backoff(0.05, 1.0)
         while True:
-            results = await self._leaders.ask(shape, parts, **fields)
+            results = await self._leaders.ask(partition_api, parts, **fields)
             lacks_leader = any(getattr(result, "code", None) in LEADER_ERRORS for result in results)
             if time.monotonic() >= deadline_s or not lacks_leader:
                 return results
             await backoff.sleep()
 
-    async def _ask_together(self, shape: PartitionApi, part: Part, fields: dict[str, Any]) -> Any:
+    async def _ask_together(self, partition_api: PartitionApi, part: Part, fields: dict[str, Any]) -> Any:
         """Return the result for one partition, from a request that concurrent callers share.
 
-        A consumer looks up each partition on its own. Calls with equal fields in one iteration of the event loop become
-        one request.
+        A consumer looks up each partition with a call of its own. The first call starts a task, which runs in the next
+        iteration of the event loop. Until then, calls with the same fields add their partitions to its request.
         """
         topic, partition, partition_fields = part
-        request_key = (shape, *fields.values(), *partition_fields.values())
+        request_key = (partition_api, *fields.values(), *partition_fields.values())
         partition_key = (topic.hex, partition)
 
         async def send_collected() -> dict[object, Any]:
             parts, _ = self._unsent_requests.pop(request_key)
-            results = await self._leaders.ask(shape, list(parts.values()), **fields)
+            results = await self._leaders.ask(partition_api, list(parts.values()), **fields)
             return dict(zip(parts, results, strict=True))
 
         if request_key not in self._unsent_requests:
@@ -197,7 +199,8 @@ class RemoteLog:
 def _combine_bounds(start: Any, stable: Any, end: Any) -> Bounds | KafkaError:
     """Return the bounds of a log from its three ListOffsets results, or the first error among them.
 
-    The offsets were read at different times, and each of them only grows. So each is raised to the one before it.
+    The offsets were read at different times, so they may contradict each other. They only grow, so it is safe to
+    increase them until start <= last stable offset <= end.
     """
     for result in (start, stable, end):
         if isinstance(result, KafkaError):

@@ -33,7 +33,8 @@ async def log_in(channel: Channel, mechanism: str, user: str, password: str) -> 
         response = await _send(channel, f"\0{user}\0{password}".encode())
     elif mechanism == "OAUTHBEARER":
         response = await _send(channel, f"n,,\x01auth=Bearer {password}\x01\x01".encode())
-        if response.auth_bytes:  # the token is rejected; the reason follows
+        if response.auth_bytes:
+            # The token is rejected. The client must confirm that with this byte (RFC 7628), and then gets the reason.
             await _send(channel, b"\x01")
             raise _make_login_error("The token is rejected.")
     else:
@@ -49,7 +50,7 @@ async def _log_in_with_scram(channel: Channel, mechanism: Mechanism, user: str, 
     client_first = b"n=%b,r=%b" % (escaped_user.encode(), nonce)
     response = await _send(channel, b"n,," + client_first)
     server_first = bytes(response.auth_bytes)
-    match = SERVER_FIRST.match(server_first)
+    match = SERVER_FIRST.match(server_first)  # its groups are the nonce, the salt and the number of iterations
     if not match or not match[1].startswith(nonce) or not ITERATIONS_MIN <= int(match[3]) <= ITERATIONS_MAX:
         raise _make_login_error("The server does not follow the rules of SCRAM.")
     server_nonce = match[1]

@@ -54,7 +54,7 @@ class RemoteOffsets:
         fields of TxnOffsetCommit, the offsets become part of that transaction.
         """
         check_group_id(name)
-        shape = PartitionApi(
+        partition_api = PartitionApi(
             "txn_offset_commit" if transaction else "offset_commit", Permission.READ_TOPIC, has_ids=True
         )
         needed = (
@@ -68,22 +68,24 @@ class RemoteOffsets:
         errors: list[KafkaError | None] = []
         async with self._brokers.use_coordinator(GROUP_KEY_TYPE, name) as coordinator:
             response = await self._brokers.ask(
-                shape.api,
+                partition_api.api,
                 to=coordinator,
                 connection_name="" if transaction else "commits",
                 group_id=name,
                 member_id=member_id,
                 generation_id_or_member_epoch=epoch,
                 group_instance_id=instance_id,
-                **shape.build_fields(parts),
+                **partition_api.build_fields(parts),
                 **transaction,
             )
-            results = shape.parse_results(self._brokers, parts, response, *needed)
+            results = partition_api.parse_results(self._brokers, parts, response, *needed)
             if any(getattr(result, "code", None) in DELETED for result in results):
                 await self._topics.refresh()
             for (topic, _, _), result in zip(parts, results, strict=True):
-                if not isinstance(result, KafkaError) or (result.code in DELETED and not self._topics.by_id(topic.id)):
+                if not isinstance(result, KafkaError):
                     errors.append(None)
+                elif result.code in DELETED and not self._topics.by_id(topic.id):
+                    errors.append(None)  # the topic was deleted, so its offset is not needed
                 elif result.code is ErrorCode.OFFSET_METADATA_TOO_LARGE:
                     errors.append(result)
                 else:
@@ -116,7 +118,8 @@ class RemoteOffsets:
         gets `UNSTABLE`. Retriable errors are retried for `FAILOVER_WAIT_S`.
         """
         check_group_id(name)
-        # Apache Kafka applies the offsets of a transaction a moment after it has confirmed the commit.
+        # Apache Kafka applies the offsets of a transaction a moment after it has confirmed the commit. So even without
+        # `stable`, ask it for stable offsets at first, and repeat that for up to `APPLIED_S` while one is unstable.
         wait_end_s = time.monotonic() + (0 if stable or self._brokers.are_workers else APPLIED_S)
         while True:
             waits_for_transactions = time.monotonic() < wait_end_s

@@ -188,7 +188,7 @@ def read_password(file: Path) -> str:
         with file.open("rb") as opened:
             content = opened.read(PASSWORD_BYTES_MAX + 1)
         password = extract_password(content).decode()
-    except OSError as error:  # its message has the name, which can be the password itself
+    except OSError as error:  # do not show its path: a user may have passed the password instead of a file name
         raise UsageError(f"{name} cannot be read: {error.strerror}") from None
     except UnicodeDecodeError:
         raise UsageError(f"{name} is not UTF-8") from None

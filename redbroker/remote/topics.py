@@ -84,7 +84,7 @@ class RemoteTopics:
     login may not see.
     """
 
-    losses = 0
+    losses = 0  # how often the storage has lost its data: a client of the Kafka port cannot detect that
 
     def __init__(self, brokers: Brokers, settings: Settings) -> None:
         self._brokers = brokers
@@ -102,7 +102,11 @@ class RemoteTopics:
         self._refreshed_s = -LIST_INTERVAL_S  # when the last read of the topics in use began
 
     def get(self, name: str) -> Topic | None:
-        """Return a topic from the cache, or None. The first call for a valid name has it followed in the background."""
+        """Return a topic from the cache, or None.
+
+        This also marks a valid name as in use: from then on, the topic's metadata is refreshed in the background. To
+        bound that work, only about `MISSING_MAX` names of topics that do not exist are marked.
+        """
         may_follow = name in self._topics or len(self._names_in_use) < len(self._topics) + MISSING_MAX
         if name not in self._names_in_use and may_follow:
             with contextlib.suppress(KafkaError, TypeError):
@@ -112,7 +116,7 @@ class RemoteTopics:
         return self._topics.get(name)
 
     def by_id(self, topic_id: UUID) -> Topic | None:
-        """Return the topic with this id from the cache, or None. It is then followed in the background."""
+        """Return the topic with this id from the cache, or None. From then on, it is refreshed in the background."""
         cached = self._cached_by_id.get(topic_id)
         return None if cached is None else self.get(cached.topic.name)
 
@@ -177,7 +181,7 @@ class RemoteTopics:
                 listed_names = {entry.name for entry in entries}
                 for name in self._topics.keys() - listed_names - self._names_in_use:
                     self._remove(name)
-                # A topic that the list omits may only be hidden.
+                # The list omits topics that this login may not see. So ask by name for missing topics that are in use.
                 entries += await self._read_metadata(self._choose_names_to_read() - listed_names)
                 await self._update(entries)
                 self._listed_s = began_s
@@ -194,9 +198,10 @@ class RemoteTopics:
                 self._refreshed_s = began_s
 
     def _choose_names_to_read(self) -> set[str]:
-        """Return the names of the topics in use. Refused ones are included only once in `REFUSED_RETRY_S`.
+        """Return the names of the topics to refresh: those that this process has asked for.
 
-        Brokers log each refusal, and slow the client down.
+        Topics that this login may not see are included only once in `REFUSED_RETRY_S`, because brokers log each
+        refusal, and slow the client down.
         """
         if time.monotonic() - self._refused_s < REFUSED_RETRY_S:
             return self._names_in_use - self.refused.keys()
@@ -204,12 +209,12 @@ class RemoteTopics:
         return self._names_in_use
 
     async def catch_up(self, names: Collection[str]) -> None:
-        """Read these topics now and follow them; without names, read all. A failed read is ignored.
+        """Read these topics into the cache now, and keep them refreshed. Without names, read all topics.
 
-        Raises TOPIC_AUTHORIZATION_FAILED if this login may not see one of them.
+        A failed read is ignored. Raises TOPIC_AUTHORIZATION_FAILED if this login may not see one of the topics.
         """
         for name in names:
-            self.get(name)
+            self.get(name)  # this marks it as in use, so that `refresh` reads it
             self.refused.pop(name, None)
         with contextlib.suppress(KafkaError):  # a consumer can also begin during an outage
             if names:
@@ -250,9 +255,10 @@ class RemoteTopics:
         return [entry for entry in response.topics if names or not entry.is_internal]
 
     async def _update(self, entries: Sequence[Any]) -> None:
-        """Store the topic entries of a Metadata response. A topic whose error may pass stays as it is.
+        """Update the cache from the topic entries of a Metadata response, and read the configs of new or used topics.
 
-        It also reads the configs of the topics that are new or in use.
+        A topic that does not exist is removed, and one that this login may not see is noted in `refused`. After any
+        other error, which may be temporary, the cached topic stays as it is.
         """
         existing = [entry for entry in entries if not entry.error_code]
         names_to_describe = [
@@ -271,9 +277,10 @@ class RemoteTopics:
                 self._remove(entry.name)
 
     async def _read_configs(self, names: Sequence[str]) -> dict[str, TopicConfigs]:
-        """Return the configs of these topics.
+        """Read the configs of these topics from a broker, and return them by topic name.
 
-        One without permission gets `HIDDEN_CONFIGS`; other errors leave it out.
+        If this login may not read a topic's configs, it gets the placeholder `HIDDEN_CONFIGS` as its defaults. A topic
+        with any other error is left out.
         """
         configs: dict[str, TopicConfigs] = {}
         for chunk in split_into_chunks(names, DESCRIBED_AT_ONCE):
@@ -317,9 +324,9 @@ class RemoteTopics:
             self._notify_watchers()
 
     def _remove(self, name: str) -> None:
-        """Remove a topic from the cache, and notify the watchers.
+        """Remove a topic that a broker does not know from the cache, and notify the watchers.
 
-        A new one stays: the broker may not know of it yet.
+        With several brokers, a topic that was first seen within `SPREAD_S` stays: that broker may not know of it yet.
         """
         topic = self._topics.get(name)
         if topic is None:
@@ -355,9 +362,9 @@ class RemoteTopics:
         return bool(result.error_code != ErrorCode.TOPIC_AUTHORIZATION_FAILED)
 
     async def auto_create(self, name: str) -> Topic | None:
-        """Return a topic for a producer.
+        """Return a topic for a producer, and create it if it is missing.
 
-        A missing one is created if this client and the cluster allow it; else return None.
+        Returns None if it is missing, and this client or the cluster forbids its creation.
         """
         try:
             topic = await self.find(name)
@@ -370,7 +377,7 @@ class RemoteTopics:
         topic = await self._look_up(name, create=True)
         if topic or self._brokers.are_workers:
             return topic
-        return await self._wait_for_topic(name)
+        return await self._wait_for_topic(name)  # Apache Kafka creates the topic only after its response
 
     async def ensure(self, name: str, partitions: int | None = None, configs: Configs | None = None) -> Topic:
         """Return a topic.
@@ -410,16 +417,15 @@ class RemoteTopics:
     async def _wait_for_topic(self, name: str, config_names: Collection[str] = ()) -> Topic | None:
         """Wait until the topic exists and has configs with these names, and return it.
 
-        After `storage_timeout_ms`, return it as it is, or None. Kafka's brokers learn of a change only after its
-        response.
+        This is needed after a change, because Kafka confirms it before all brokers know of it. After
+        `storage_timeout_ms`, the topic is returned as it is, or None if it is still missing.
         """
         deadline_s = time.monotonic() + self._settings.storage_timeout_ms / 1000
         backoff = Backoff(0.02, 0.25)
         while True:
             topic = await self._look_up(name)
-            if time.monotonic() > deadline_s or (
-                topic and all(config_name in topic.configs for config_name in config_names)
-            ):
+            is_ready = topic and all(config_name in topic.configs for config_name in config_names)
+            if is_ready or time.monotonic() > deadline_s:
                 return topic
             await backoff.sleep()
 

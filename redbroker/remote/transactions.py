@@ -80,7 +80,10 @@ class RemoteTransactions:
     async def add(
         self, name: str, producer: ProducerEpoch, partitions: Iterable[tuple[Topic, int]], groups: Iterable[str]
     ) -> int:
-        """Return the number of the producer's transaction. It sends nothing: each write adds its partition or group."""
+        """Return a number that identifies the producer's current transaction, made from its producer id and epoch.
+
+        This sends no request. With KIP-890, each write adds its partition or group to the transaction by itself.
+        """
         return producer.id * EPOCHS_PER_PRODUCER_ID + producer.epoch
 
     async def append(self, name: str, number: int, entry: Append, timeout_ms: int) -> Appended | KafkaError:
@@ -99,9 +102,9 @@ class RemoteTransactions:
         epoch: int = -1,
         instance_id: str | None = None,
     ) -> list[KafkaError | None]:
-        """Add offsets of a group to the transaction.
+        """Add offsets of a group to the transaction of the transactional id `name`. Return None or an error for each.
 
-        Retries for `MARKERS_S`, because the one before may still be ending.
+        Retriable errors are retried for `MARKERS_S`, because the previous transaction may still be ending.
         """
         commit = partial(
             self._offsets.commit,
@@ -117,17 +120,18 @@ class RemoteTransactions:
         return await Backoff(0.005, 0.1).retry(commit, within_s=MARKERS_S)
 
     async def end(self, name: str, producer: ProducerEpoch, *, commit: bool) -> ProducerEpoch:
-        """Commit or abort the transaction, and return the producer id and epoch for the next one.
+        """Commit or abort the transaction with EndTxn, and return the producer id and epoch for the next one.
 
-        After an error, the request is remembered as unanswered, so that it can be repeated. Only a definite rejection
-        of the first attempt proves that it had no effect.
+        After an error, the outcome is usually unknown. The request then stays in `_unanswered_ends`, so that it can be
+        repeated to find out. It is only removed if the very first attempt was clearly rejected, and so had no effect.
         """
         is_first_attempt = producer not in self._unanswered_ends
         _remember(self._unanswered_ends, producer, commit)
         try:
             next_producer = await self._ask_coordinator("end_txn", name, producer, committed=commit)
         except KafkaError as error:
-            if is_first_attempt and not error.retriable and error.code is not ErrorCode.UNKNOWN_SERVER_ERROR:
+            is_clear_rejection = not error.retriable and error.code is not ErrorCode.UNKNOWN_SERVER_ERROR
+            if is_first_attempt and is_clear_rejection:
                 self._unanswered_ends.pop(producer, None)
             raise
         self._unanswered_ends.pop(producer, None)
@@ -157,10 +161,10 @@ class RemoteTransactions:
         self._timeouts_ms.pop(name, None)
 
     async def _settle(self, name: str, producer: ProducerEpoch) -> None:
-        """Repeat an EndTxn that got no result, and remember the outcome of its transaction.
+        """Repeat an EndTxn request that got no result, and remember the outcome of its transaction in `_outcomes`.
 
-        If it is rejected although no other producer has the id, the transaction has timed out: it is aborted, and the
-        producer needs a new epoch.
+        If the broker responds that the transaction is over, this asks for a new epoch. That raises if another producer
+        has taken the transactional id. If it succeeds, the transaction had timed out, and counts as aborted.
         """
         commit = self._unanswered_ends[producer]
         try:
@@ -182,10 +186,11 @@ class RemoteTransactions:
         )
 
     async def _ask_coordinator(self, api: str, name: str, producer: ProducerEpoch, **fields: Any) -> ProducerEpoch:
-        """Send a request to the coordinator of a transactional id, and return the producer id and epoch it gives.
+        """Send a request to the coordinator of the transactional id `name`, and return the new producer id and epoch.
 
-        It is retried while the transaction before is still ending. The requests of an id use one connection, so they
-        stay in order: a cancelled InitProducerId that came late would fence its producer.
+        The request is retried while the previous transaction is still ending. All requests of one transactional id use
+        the same connection, so they stay in order. Otherwise an InitProducerId whose caller was cancelled could arrive
+        after a later one, and would fence the producer.
         """
         fields |= {"connection_name": f"transactions {hash(name) % CONNECTIONS_PER_COORDINATOR}"}
 

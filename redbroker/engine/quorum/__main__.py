@@ -65,9 +65,8 @@ async def serve(options: SimpleNamespace) -> None:
     if access.tls:
         address += " (tls)"
     print(format_ready_line(options, address, server), flush=True)
-    await run_until_first_ends(
-        voter_port.accept(), keeper.run(), stopped.wait()
-    )  # an unexpected error ends the process
+    # The port and the keeper never return, so only a signal or an unexpected error ends the process.
+    await run_until_first_ends(voter_port.accept(), keeper.run(), stopped.wait())
     log.info("stopped")
 
 
@@ -77,8 +76,8 @@ async def check_voter(settings: Settings, host: str, port: int) -> None:
     address = f"[{host}]:{port}" if ":" in host else f"{host or '127.0.0.1'}:{port}"
     try:
         if await connections.ask(address, "PING") is None:
-            sentence = f"The voter at {address} does not reply: {connections.errors[address]}"
-            raise StorageError(ErrorCode.BROKER_NOT_AVAILABLE, sentence)
+            message = f"The voter at {address} does not reply: {connections.errors[address]}"
+            raise StorageError(ErrorCode.BROKER_NOT_AVAILABLE, message)
     finally:
         connections.close()
 
@@ -102,7 +101,7 @@ def main() -> None:
     configure(options.log_format, options.log_level)
     run: Any = asyncio.run
     with contextlib.suppress(ImportError):
-        from uvloop import run  # it needs half the time
+        from uvloop import run  # if uvloop is installed, it replaces `asyncio.run`: it needs half the time
     try:
         run(serve(options))
     except (StorageError, OSError) as error:

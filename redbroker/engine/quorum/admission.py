@@ -79,10 +79,14 @@ async def examine(addresses: Iterable[str], access: Access) -> dict[str, Server]
 
 
 async def _examine_server(name: str, access: Access) -> Server:
-    """Read the INFO, copy list and configuration of a server. Raises `StorageError` if it is unreachable or too old."""
+    """Read the INFO, copy list and configuration of a server. Raises `StorageError` if it is unreachable or too old.
+
+    The copy list is the key in which voters name the servers that acks=all waits for. Only a server that has belonged
+    to a cluster with voters has one.
+    """
     commands = (("INFO",), ("HMGET", copies_key(), "epoch", "term", "step"), ("CONFIG", "GET", "*"))
     try:
-        reply, copy_list, config_reply = await ask(parse_address(name), access, *commands, optional=3)
+        reply, copy_list, config_reply = await ask(parse_address(name), access, *commands, optional=len(commands))
     except OSError as error:
         reason = describe_connection_error(error)
         raise command_error(
@@ -110,11 +114,16 @@ async def _examine_server(name: str, access: Access) -> Server:
 
 
 async def read_list_epoch(copy: str, shard: Shard, access: Access) -> int:
-    """Return the epoch of a copy's copy list; 0 if it has none, as after a lost disk, or if it does not reply."""
-    keys = (copies_key(), copies_key(shard.slots[0][0]))  # the second one in a Redis Cluster
+    """Return the epoch in the copy list of a server: the key in which voters name the copies that acks=all waits for.
+
+    Returns 0 if the server has no such key, as after a lost disk, or if it does not reply.
+    """
+    first_slot = shard.slots[0][0]
+    # The key has another name in a Redis Cluster. Ask for both names: a rejected command gives None.
+    keys = (copies_key(), copies_key(first_slot))
     commands = (("READONLY",), *(("HGET", key, "epoch") for key in keys))
     with suppress(OSError, StorageError):
-        _, *epochs = await ask(parse_address(copy), access, *commands, optional=3)
+        _, *epochs = await ask(parse_address(copy), access, *commands, optional=len(commands))
         return max(int(epoch or 0) for epoch in epochs)
     return 0
 
@@ -145,7 +154,7 @@ async def check_users(master: str, copies: Iterable[str], access: Access) -> Non
     calls = (ask(parse_address(name), access, ("ACL", "USERS"), optional=1) for name in (master, *replicas))
     (master_users,), *replica_replies = await asyncio.gather(*calls)
     for copy, (users,) in zip(replicas, replica_replies, strict=True):
-        if users is None:  # it rejects the command
+        if users is None:  # the copy rejects ACL USERS, so its users cannot be checked
             continue
         if missing := sorted(set(master_users or ()) - set(users)):
             raise command_error(

@@ -55,9 +55,10 @@ FORBIDDEN = ("NOPERM", "ERR unknown")
 
 
 async def adopt(old_settings: Settings, voter_settings: Settings, copies_min: int) -> QuorumState:
-    """Let the voters note the masters of `old_settings`, and return the stored state.
+    """Store the servers of `old_settings` at the voters of `voter_settings`, and return the stored state.
 
-    Redis or Sentinel still selects the masters afterwards. Raises `StorageError` if voters could not lead the servers.
+    This is the first step of a change to voters. Afterwards the voters only record which servers are masters: Redis or
+    Sentinel still selects them, until `finish`. Raises `StorageError` if voters could not lead the servers.
     """
     target = _parse_old_target(old_settings)
     topology = await discover(target)
@@ -81,7 +82,7 @@ async def adopt(old_settings: Settings, voter_settings: Settings, copies_min: in
     if state is None:
         state = QuorumState(
             cluster_id=secrets.token_hex(8),
-            voters=dict(enumerate(map(str, voters_target.seeds), 1)),
+            voters=dict(enumerate(map(str, voters_target.seeds), start=1)),
             shards=tuple(shards),
             copies_min=copies_min,
             redis_cluster=topology.cluster,
@@ -170,10 +171,10 @@ class ObservedCluster:
             await cancel_and_wait(*tasks)
 
     async def wait_in_sync(self, consequence: str) -> QuorumState:
-        """Wait until a voter leads, and every copy has what its master had when it wrote its copy list.
+        """Wait until a voter leads, and all replicas have caught up with their masters. Update `state`, and return it.
 
-        Updates `state`, and returns it. After `IN_SYNC_S`, raises `StorageError` with the first copy that is not in
-        sync, and with the sentence `consequence`.
+        After `IN_SYNC_S`, raises `StorageError` that names the first copy that is not in sync. `consequence` is added
+        to its message, and says what the command has done so far, such as "Nothing was changed".
         """
         end_offsets: dict[str, int] = {}
         deadline_s = time.monotonic() + IN_SYNC_S
@@ -192,13 +193,19 @@ class ObservedCluster:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     def _find_lagging_copy(self, shard: Shard, term: int, end_offsets: dict[str, int]) -> str | None:
-        """Return a copy that is not in sync, or None. That is the master until it has this term's list of all copies.
+        """Return the address of a copy of the shard that is not in sync yet, or None if all are.
 
-        `end_offsets` remembers, from call to call, the offset that each master had when it was first observed with this
-        list. Its replicas must reach that offset.
+        The master itself is returned until the voters' leader of `term` has written a copy list to it that names all
+        copies. From then on, acks=all waits for all of them.
+
+        The replicas must also have the writes from before that. So the master's offset is saved in `end_offsets` when
+        the list is first observed, and each replica must reach it. Pass the same dict to each call.
         """
         master = self._observers[shard.master].get_observation(COPY_TIMEOUT_S)
-        if master is None or master.list_version != (shard.epoch, term) or master.listed != set(shard.copies):
+        if master is None:
+            return shard.master
+        has_complete_list = master.list_version == (shard.epoch, term) and master.listed == set(shard.copies)
+        if not has_complete_list:
             return shard.master
         end_offset = end_offsets.setdefault(f"{master.run_id} {shard.epoch} {term}", master.offset)
         for copy in shard.copies:
@@ -230,7 +237,8 @@ def _parse_old_target(old_settings: Settings) -> Target:
 async def _examine_shard(master: Master, access: Access, *, redis_cluster: bool) -> Shard:
     """Check a master and its replicas, and return them as a shard. Raises `StorageError` if voters could not lead it.
 
-    Only the master is in sync at first. The epoch is one above that of an old copy list, if the master has one.
+    Only the master counts as in sync at first. If earlier voters have left their copy list on the master, the shard's
+    epoch is one above that of the list, because the master rejects orders with an older epoch.
     """
     name = str(master.address)
     master_info = await _inspect_server(name, access, redis_cluster=redis_cluster)
@@ -240,20 +248,22 @@ async def _examine_shard(master: Master, access: Access, *, redis_cluster: bool)
     for replica in master_info["replicas"].split():
         replica_info = await _inspect_server(replica, access, redis_cluster=redis_cluster, master=name)
         run_ids[replica] = replica_info["run_id"]
-        if replica_info["role"] == "master" or len(set(run_ids.values())) < len(run_ids):
+        is_same_server_twice = len(set(run_ids.values())) < len(run_ids)
+        if replica_info["role"] == "master" or is_same_server_twice:
             raise command_error(
                 f"{name} lists a replica as {replica}, but another server replies there."
                 " fix: set replica-announce-ip and replica-announce-port on the replica"
             )
         if replica_info["replicas"]:
             raise command_error(f"{replica} is a replica, and has replicas of its own. fix: let these follow {name}")
-    if int(master_info["connected_slaves"]) >= len(run_ids):
+    replica_count = len(run_ids) - 1  # without the master
+    if int(master_info["connected_slaves"]) > replica_count:
         raise command_error(
             f"{name} lists two replicas under the same name. fix: set replica-announce-port to each replica's own port"
         )
-    if master.replicas >= len(run_ids):
+    if master.replicas > replica_count:
         raise command_error(
-            f"{name} has {master.replicas} replicas, but only {len(run_ids) - 1} are connected. fix: start the others,"
+            f"{name} has {master.replicas} replicas, but only {replica_count} are connected. fix: start the others,"
             " or remove them from Sentinel (SENTINEL RESET) or from the cluster (CLUSTER FORGET)"
         )
     slots = master.ranges if redis_cluster else ALL_SLOTS

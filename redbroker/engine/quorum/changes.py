@@ -30,12 +30,12 @@ from redbroker.machines.quorum.state import QuorumState
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
-TERMS_TRIED = 10
+ELECTION_ATTEMPTS_MAX = 10
 
 
-def command_error(sentence: str, code: ErrorCode = ErrorCode.INVALID_REQUEST) -> StorageError:
+def command_error(message: str, code: ErrorCode = ErrorCode.INVALID_REQUEST) -> StorageError:
     """Return the error with which a command of `redbroker cluster` fails."""
-    return StorageError(code, sentence)
+    return StorageError(code, message)
 
 
 def parse_voters_target(settings: Settings) -> Target:
@@ -71,9 +71,10 @@ async def newest_state(settings: Settings) -> QuorumState:
 
 
 async def newest_status(settings: Settings) -> VoterStatus:
-    """Ask the voters of `storage_url`, and return the status of the one with the newest state. It can be a moment old.
+    """Ask the voters of `storage_url`, and return the status of the voter that has the newest state.
 
-    Raises `StorageError` if no voter with a state replies, or if the voters belong to several clusters.
+    That state may lack a change that is just being stored. Raises `StorageError` if no voter with a state replies, or
+    if the voters belong to several clusters.
     """
     target = parse_voters_target(settings)
     replies = await ask_voters(target.seeds, target.seed_access)
@@ -102,16 +103,24 @@ async def newest_status(settings: Settings) -> VoterStatus:
 
 
 async def join_cluster(voter: str, status: VoterStatus, cluster_id: str, voter_id: int, access: Access) -> None:
-    """Make a voter that has no state a member of a cluster. It first leaves one that an interrupted command joined."""
+    """Make a voter that has no state yet a member of a cluster, under `voter_id`.
+
+    If `status` shows that it is a member of a cluster already, an interrupted command has left it so. It is then
+    ordered to leave that cluster first.
+    """
     address = parse_address(voter)
     if status.cluster_id:
         await ask(address, access, ("LEAVE", status.cluster_id, status.voter))
-    await ask(address, access, ("JOIN", cluster_id, voter_id, ""))
+    no_state = ""  # the voter receives the state later
+    await ask(address, access, ("JOIN", cluster_id, voter_id, no_state))
 
 
 @asynccontextmanager
 async def hold_term(settings: Settings) -> AsyncIterator[WonTerm]:
-    """Read the newest state, and lead its voters during the block, even if a keeper leads now. Resign at the end."""
+    """Read the newest state, and make this command the leader of the voters during the block. Resign at the end.
+
+    Only the leader may change the state, so this replaces a voter that leads now.
+    """
     state = await newest_state(settings)
     async with hold_term_with_state(state, parse_voters_target(settings).seed_access) as won_term:
         yield won_term
@@ -119,9 +128,10 @@ async def hold_term(settings: Settings) -> AsyncIterator[WonTerm]:
 
 @asynccontextmanager
 async def hold_term_with_state(state: QuorumState, access: Access) -> AsyncIterator[WonTerm]:
-    """Lead the voters of `state` during the block, even if a keeper leads now. Resign at the end.
+    """Make this command the leader of the voters of `state` during the block. Resign at the end.
 
-    Raises `StorageError` if too few voters accept the term.
+    Only the leader may change the state, so this replaces a voter that leads now. Raises `StorageError` if too few
+    voters accept the term.
     """
     with closing(VoterConnections(access)) as connections:
         won_term = await _win_term(connections, state)
@@ -132,12 +142,14 @@ async def hold_term_with_state(state: QuorumState, access: Access) -> AsyncItera
 
 
 async def _win_term(connections: VoterConnections, state: QuorumState) -> WonTerm:
-    """Win a term for a command. After each defeat, try one above the highest known term, `TERMS_TRIED` times.
+    """Let the voters elect this command as their leader, and return the term that it has won.
 
-    Raises `StorageError` if too few voters accept.
+    The first attempt asks for term 1. Each defeat reveals the highest term so far, and the next attempt asks for the
+    term after that. Raises `StorageError` after `ELECTION_ATTEMPTS_MAX` defeats.
     """
     term = 1
-    for _ in range(TERMS_TRIED):
+    for _ in range(ELECTION_ATTEMPTS_MAX):
+        # A command is no voter, so it has the id 0. It does not wait until the present leader is silent.
         outcome = await claim_term(connections, state.cluster_id, state.voters, candidate=0, term=term, quiet_ms=0)
         if isinstance(outcome, WonTerm):
             return outcome
@@ -159,16 +171,16 @@ async def change_state(
     may raise `StorageError` if the state does not allow the change.
     """
     newest = await newest_state(settings)
-    transform(newest)  # a wrong command does not replace the leader
+    transform(newest)  # raise before the election, so that an invalid command does not replace the leader
     async with hold_term_with_state(newest, parse_voters_target(settings).seed_access) as won_term:
         await store_change(won_term, transform, event)
         return won_term.state
 
 
 async def store_change(won_term: WonTerm, transform: Callable[[QuorumState], QuorumState], event: str = "") -> None:
-    """Store what `transform` makes of the state in a term that is won, with `event` unless that is empty.
+    """Store `transform(state)` at the voters as their new state, and add `event` to its events unless that is empty.
 
-    Raises `StorageError` if too few voters confirm it. The change may then be stored or not.
+    Raises `StorageError` if too few voters confirm the change. It may then be stored or not.
     """
 
     def transform_with_event(state: QuorumState) -> QuorumState:

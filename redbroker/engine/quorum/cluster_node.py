@@ -34,18 +34,22 @@ class ClusterNode(NamedTuple):
     """Those of its slots that are moving to another master."""
 
     def order_slots_from(self, list_slot: int) -> Ranges:
-        """Return the ranges of its slots, split and ordered so that they begin with the slot for the copy list.
+        """Return the slot ranges of this node, arranged to begin with the slot that should have the copy list.
 
-        That is `list_slot` if this node keeps it, or else the first slot that is not moving to another master.
+        The copy list, a key that names the copies that acks=all waits for, is always in the very first slot of a
+        shard's ranges. Now it is in `list_slot`. It stays there if this node keeps that slot. Otherwise it goes to the
+        first slot that is not moving to another master.
         """
         candidates = chain((list_slot,), *(range(first, last + 1) for first, last in self.slots))
         start = next((slot for slot in candidates if self._keeps_slot(slot)), list_slot)
+        # Split the range that contains `start`, so that one range begins with it.
         ranges: list[tuple[int, int]] = []
         for first, last in self.slots:
             if first < start <= last:
                 ranges += [(first, start - 1), (start, last)]
             else:
                 ranges.append((first, last))
+        # That range comes first, and the others follow in ascending order.
         return tuple(sorted(ranges, key=lambda slot_range: (slot_range[0] != start, slot_range)))
 
     def _keeps_slot(self, slot: int) -> bool:
@@ -56,6 +60,7 @@ class ClusterNode(NamedTuple):
 def read_myself(reply: bytes) -> ClusterNode:
     """Return what a server says about itself in its reply to CLUSTER NODES."""
     node_id, _, _, master_id, _, _, _, _, *slot_words = _find_line(reply, b" myself,")
+    # The line of its master begins with the master's id. The second word of a line is the address.
     master_line = _find_line(b"\n" + reply, b"\n%b " % master_id.encode())
     follows = _parse_addresses(master_line[1]) if master_line else frozenset()
     slots = []
@@ -70,9 +75,10 @@ def read_myself(reply: bytes) -> ClusterNode:
 
 
 def _find_line(reply: bytes, part: bytes) -> list[str]:
-    """Return the words of the first line in which `part` ends, or none if the reply does not contain it.
+    """Return the words of the first line of `reply` that contains `part`, or an empty list if there is none.
 
-    This does not split the whole reply, because a large cluster has hundreds of other lines.
+    `part` may begin with a newline, to match only at the start of a line. The reply is not split into lines, because a
+    large cluster has hundreds of them.
     """
     position = reply.find(part)
     if position < 0:

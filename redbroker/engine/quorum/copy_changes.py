@@ -55,24 +55,24 @@ async def add_copy(settings: Settings, index: int, copy: str, *, overwrite: bool
     _check_new_copy(newest, index, copy)
     master = newest.shards[index].master
     servers = await examine([copy, master], access)
-    if servers[copy].list_version and not servers[copy].is_contained_in(servers[master]) and not overwrite:
+    foreign_list = servers[copy].list_version  # only a server that has had voters has a copy list
+    if foreign_list and not servers[copy].is_contained_in(servers[master]) and not overwrite:
         raise command_error(
             f"{copy} is a copy of another cluster, or was one. fix: if its data is not needed, add --overwrite"
         )
-    check_data(servers[master], [servers[copy]], [copy] if overwrite else [])
+    check_data(servers[master], [servers[copy]], overwrite=[copy] if overwrite else [])
     await check_users(master, [copy], access)
     others = newest.all_copies
     run_ids = await asyncio.gather(*(find_run_id(other, access) for other in others))
     if servers[copy].run_id in run_ids:
         other_name = others[run_ids.index(servers[copy].run_id)]
         raise command_error(f"{copy} is {other_name}, which is a copy already")
-    foreign_list = servers[copy].list_version
     foreign_epoch = foreign_list.epoch if foreign_list else 0
 
     def add_to_state(state: QuorumState) -> QuorumState:
         _check_new_copy(state, index, copy)
         shard = state.shards[index]
-        # A server obeys no older epoch than it knows.
+        # The new copy rejects orders with an older epoch than that of its copy list, so the shard may need a newer one.
         epoch = shard.epoch if foreign_epoch <= shard.epoch else foreign_epoch + 1
         return state.with_shard(index, replace(shard, copies=(*shard.copies, copy), epoch=epoch))
 
@@ -88,7 +88,11 @@ def _check_new_copy(state: QuorumState, index: int, copy: str) -> None:
 
 
 async def remove_copy(settings: Settings, index: int, copy: str) -> QuorumState:
-    """Remove a replica. Returns when acks=all no longer waits for it: then its server may be stopped."""
+    """Remove a replica from the shard with this index, and return the stored state.
+
+    This returns when acks=all no longer waits for the replica, so its server may then be stopped. Raises `StorageError`
+    if it is the master, or if too few copies in sync would remain.
+    """
 
     def remove_from_state(state: QuorumState) -> QuorumState:
         shard = get_shard(state, index)
@@ -124,7 +128,8 @@ async def lead(settings: Settings, index: int, copy: str) -> QuorumState:
         return newest
     await _check_can_lead(shard, copy, access)
     async with hold_term(settings) as won_term:
-        current = won_term.state.shards[index]  # another copy may have changed meanwhile, which does no harm
+        # The shard may have changed since the checks. Only its epoch, the master and `copy` must be the same.
+        current = won_term.state.shards[index]
         both_in_sync = all(current.in_sync.get(server) == shard.in_sync[server] for server in (copy, shard.master))
         if not both_in_sync or current.epoch != shard.epoch:
             raise command_error(f"Shard {index} has changed meanwhile. fix: repeat the command")
@@ -143,7 +148,7 @@ async def _check_can_lead(shard: Shard, copy: str, access: Access) -> None:
         )
     for server in (copy, shard.master):
         run_id = await find_run_id(server, access)
-        if run_id != shard.in_sync.get(server):
+        if run_id != shard.in_sync.get(server):  # the run id with which the server came in sync
             problem = "was restarted" if run_id else "does not reply"
             raise command_error(f"{server} {problem}. fix: wait a moment")
     replication = await read_info(parse_address(copy), access, "replication")
@@ -183,12 +188,12 @@ async def _hand_over(won_term: WonTerm, index: int, shard: Shard, copy: str, acc
                 " fix: repeat the command when there are fewer writes",
                 ErrorCode.REQUEST_TIMED_OUT,
             )
-        await ask(old_master, access, pause)  # the time begins again
-        may_unpause = False  # what the old master accepted from now on would be lost
+        await ask(old_master, access, pause)  # renew the pause, so that it lasts for the full `PAUSE_MS` from now
+        may_unpause = False  # `copy` may be the master from now on, so writes to the old master would be lost
         await store_change(
             won_term, lambda state: state.with_shard(index, new_shard), f"{copy} is the new master by command"
         )
-        with suppress(OSError, CommandRejected, StorageError):  # a keeper repeats what fails
+        with suppress(OSError, CommandRejected, StorageError):  # the next leader of the voters repeats failed orders
             await orders.lead(Lead(copy, required=frozenset(shard.in_sync)), shard.in_sync[copy], new_shard, key)
             follow_orders = []
             for other, run_id in shard.in_sync.items():
@@ -213,7 +218,10 @@ async def wait_until(condition: Callable[[], Awaitable[bool]], within_s: float) 
 
 
 async def elect(settings: Settings, index: int, copy: str) -> QuorumState:
-    """Make a copy the master that is not in sync: it may lack acknowledged writes. Returns when it is the master."""
+    """Force a copy that is not in sync to become the master, although it may lack acknowledged writes.
+
+    Returns the stored state when the copy is the master. Raises `StorageError` if `check_forced_election` does.
+    """
     shard, run_id = await check_forced_election(settings, index, copy)
     access = parse_voters_target(settings).access
     list_epochs = await asyncio.gather(*(read_list_epoch(server, shard, access) for server in shard.copies))
@@ -221,7 +229,9 @@ async def elect(settings: Settings, index: int, copy: str) -> QuorumState:
     def elect_in_state(state: QuorumState) -> QuorumState:
         if state.shards[index] != shard:
             raise command_error(f"Shard {index} has changed meanwhile. fix: look at redbroker cluster status")
-        epoch = max(shard.epoch, *list_epochs) + 1  # a restored backup of another cluster can have a newer list
+        # Servers reject orders with an older epoch than that of their copy list. In a restored backup of another
+        # cluster, that epoch can be newer than the shard's.
+        epoch = max(shard.epoch, *list_epochs) + 1
         return state.with_shard(index, replace(shard, master=copy, epoch=epoch, in_sync={copy: run_id}))
 
     event = f"{copy} is the new master by command, and may lack acknowledged writes"
@@ -242,6 +252,7 @@ async def check_forced_election(settings: Settings, index: int, copy: str) -> tu
     check_has_copy(shard, index, copy)
     replies = await asyncio.gather(*(find_run_id(server, access) for server in shard.copies))
     run_ids = dict(zip(shard.copies, replies, strict=True))
+    # A copy has all acknowledged writes if it is in sync, and still has the same run id: it was not restarted.
     complete_copies = [server for server, run_id in shard.in_sync.items() if run_ids[server] == run_id]
     if not complete_copies and run_ids[shard.master] and copy != shard.master:
         # The master was restarted. It has kept its data if it still has a copy list.
@@ -257,7 +268,8 @@ async def check_forced_election(settings: Settings, index: int, copy: str) -> tu
     run_id = run_ids[copy]
     if run_id is None:
         raise command_error(f"{copy} does not reply. fix: start it")
-    if not await read_info(parse_address(copy), access, "keyspace"):
+    copy_is_empty = not await read_info(parse_address(copy), access, "keyspace")
+    if copy_is_empty:
         for other in shard.copies:
             if run_ids[other] and await read_info(parse_address(other), access, "keyspace"):
                 raise command_error(
@@ -304,9 +316,12 @@ def check_has_copy(shard: Shard, index: int, copy: str) -> None:
 
 
 async def wait_for_master(settings: Settings, index: int, timeout_reason: str, without: str = "") -> None:
-    """Wait until a shard's master has the copy list of its present epoch, and the list does not name `without`.
+    """Wait until the leader of the voters has carried out a stored change at the master of the shard with this index.
 
-    After `KEEPER_TIMEOUT_S`, raise `StorageError` with `timeout_reason` in its message.
+    That is so when the server is a master, and its copy list, which names the copies that acks=all waits for, has the
+    shard's present epoch. If `without` is the address of a removed copy, the list must not name it any more.
+
+    After `KEEPER_TIMEOUT_S`, raises `StorageError` with `timeout_reason` in its message.
     """
     access = parse_voters_target(settings).access
 

@@ -108,6 +108,7 @@ def find_existing_state(voters: dict[str, VoterStatus], shards: Sequence[Sequenc
     state = voters[newest_voter].state
     assert state is not None
     same_voters = set(state.voters.values()) == set(voters)
+    # A voter with an empty cluster id belongs to no cluster. That is reported below.
     same_cluster = all(status.cluster_id in ("", state.cluster_id) for status in voters.values())
     stored_shards = sorted(sorted(shard.copies) for shard in state.shards)
     requested_shards = sorted(sorted(copies) for copies in shards)
@@ -130,7 +131,8 @@ async def _build_plan(
 ) -> Plan:
     """Check the servers, and return the first state, in which only the masters are in sync. Raises `StorageError`.
 
-    A Redis Cluster keeps its own shards. Otherwise the hash slots are divided evenly among `shards`.
+    A Redis Cluster keeps its own shards. Otherwise the hash slots are divided evenly among `shards`. `overwrite` names
+    servers whose data may be deleted. `new_voters` allows servers that have had other voters before.
     """
     copies = list(chain.from_iterable(shards))
     if repeated := [copy for copy, count in Counter(copies).items() if count > 1]:
@@ -174,9 +176,13 @@ async def _build_plan(
 def _check_shard(
     shard: Shard, servers: dict[str, Server], copies_min: int, overwrite: Collection[str], new_voters: bool
 ) -> int:
-    """Check that these copies can form a shard, and return its first epoch: one above that of any old copy list.
+    """Check that the copies of `shard` can form a new shard, and return its first epoch.
 
-    Raises `StorageError` if there are too few, if former voters may still lead them, or if data could be lost.
+    That is 1, unless earlier voters have left their copy list on one of the servers. Then `new_voters` must confirm
+    that those voters are gone, the master must have the newest list, and the epoch is one above that list's.
+
+    Raises `StorageError` if this is not so, if there are too few copies, or if a server that is not in `overwrite`
+    could lose data.
     """
     if len(shard.copies) < copies_min:
         raise command_error(
@@ -197,9 +203,10 @@ def _check_shard(
 
 
 async def _read_first_epoch(shard: Shard, access: Access, new_voters: bool) -> int:
-    """Return the first epoch of a shard in a Redis Cluster: one above that of its master's old copy list, if any.
+    """Return the first epoch for a new shard in a Redis Cluster.
 
-    Raises `StorageError` if there is such a list, unless `new_voters` says that its voters are gone.
+    That is 1, unless earlier voters have left their copy list on the master. Then it is one above the epoch of that
+    list, and `StorageError` is raised unless `new_voters` confirms that those voters are gone.
     """
     key = copies_key(shard.slots[0][0])
     (epoch,) = await ask(parse_address(shard.master), access, ("HGET", key, "epoch"))
@@ -209,7 +216,7 @@ async def _read_first_epoch(shard: Shard, access: Access, new_voters: bool) -> i
 
 
 def _require_new_voters(copy: str, new_voters: bool) -> None:
-    """Raise `StorageError` for a server that has had other voters, unless `new_voters` says that these are gone."""
+    """Raise `StorageError` because `copy` has belonged to another cluster, unless `--new-voters` was passed."""
     if not new_voters:
         raise command_error(
             f"{copy} is a copy of another cluster, or was one. fix: name other servers; if the voters of"
@@ -218,11 +225,15 @@ def _require_new_voters(copy: str, new_voters: bool) -> None:
 
 
 async def join_all(target: Target, state: QuorumState, voters: dict[str, VoterStatus]) -> None:
-    """Make the voters members of the new cluster. Only the first one has the state until a term stores it."""
+    """Make all voters members of the new cluster, and send its state to the first voter.
+
+    The others receive the state when a leader is elected. `voters` has the present status of each, by address.
+    """
     for voter_id, voter in state.voters.items():
         await join_cluster(voter, voters[voter], state.cluster_id, voter_id, target.seed_access)
-    join_with_state = ("JOIN", state.cluster_id, 1, state.to_json())
-    await ask(parse_address(state.voters[1]), target.seed_access, join_with_state)
+    first_voter_id = 1
+    join_with_state = ("JOIN", state.cluster_id, first_voter_id, state.to_json())
+    await ask(parse_address(state.voters[first_voter_id]), target.seed_access, join_with_state)
 
 
 async def discover_shards(server: str, access: Access) -> list[Shard]:

@@ -35,7 +35,7 @@ BLIND_BACKOFF_S = 3.0
 
 
 class Keeper:
-    """Stands for election when the voters are quiet, and leads while they accept it."""
+    """Makes its voter stand for election when no leader is active, and leads the shards if it wins."""
 
     def __init__(self, server: VoterServer, voters: VoterConnections, access: Access, copy_timeout_ms: int) -> None:
         self._server = server
@@ -73,7 +73,7 @@ class Keeper:
         outcome = await claim_term(
             self._voters, member.cluster_id, addresses, candidate=member.voter, term=term, quiet_ms=QUIET_MS
         )
-        if not isinstance(outcome, WonTerm):
+        if not isinstance(outcome, WonTerm):  # the election is lost, and `outcome` is the highest known term
             self._highest_term = outcome
             self._report_silence(member.voter, addresses)
             return None
@@ -107,8 +107,9 @@ class Keeper:
     async def _lead(self, won_term: WonTerm) -> None:
         """Run a `ShardKeeper` for each shard, and send heartbeats to the voters, until the term ends. Then resign.
 
-        It also ends if a voter has promised a higher term, because only a new election brings this voter back, and if
-        no data server replies for twice `copy_timeout_ms`, because another voter may still reach them.
+        The term ends if most voters no longer accept it. This leader also gives up in two other cases. If a voter has
+        promised a higher term, it rejects all heartbeats until there is a new election. And if no data server replies
+        for twice `copy_timeout_ms`, another voter may be able to reach them.
         """
         shard_count = len(won_term.state.shards)
         keepers = [ShardKeeper(won_term, index, self._access, self._copy_timeout_s) for index in range(shard_count)]

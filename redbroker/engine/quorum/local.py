@@ -104,7 +104,7 @@ class Process:
                 pass_fds=(descriptor,),
                 umask=0o077,
             )
-            # A server reads the password from here, because other users can read the arguments of a process.
+            # A server gets the password on standard input, because other users can read the arguments of a process.
             with contextlib.suppress(BrokenPipeError), cast("IO[bytes]", self._process.stdin) as config:
                 config.write("requirepass {0}\nmasterauth {0}\n".format(password_file.read_text()).encode())
             os.truncate(descriptor, 0)
@@ -162,9 +162,11 @@ class LocalCluster:
         self._voter_ports = ports["voters"]
         binary = str(find_server_binary())
         self.copies = [
-            self._prepare_copy(binary, f"copy-{number}", port) for number, port in enumerate(ports["copies"], 1)
+            self._prepare_copy(binary, f"copy-{number}", port) for number, port in enumerate(ports["copies"], start=1)
         ]
-        self.voters = [self._prepare_voter(f"voter-{number}", port) for number, port in enumerate(ports["voters"], 1)]
+        self.voters = [
+            self._prepare_voter(f"voter-{number}", port) for number, port in enumerate(ports["voters"], start=1)
+        ]
 
     @property
     def url(self) -> str:
@@ -188,7 +190,7 @@ class LocalCluster:
         """Create the folder of a data server, and return its process, which is not started yet."""
         folder = self._directory / name
         folder.mkdir(exist_ok=True)
-        folder.chmod(0o700)  # it may be older
+        folder.chmod(0o700)  # an existing folder may have other permissions
         options = {**SERVER_OPTIONS, "port": str(port), "dir": str(folder)}
         command = [binary]
         for option, value in options.items():
@@ -228,7 +230,8 @@ class LocalCluster:
             finally:
                 await cancel_and_wait(restarting)
         finally:
-            for process in [*self.voters, *self.copies]:  # without voters, no master is replaced meanwhile
+            # Stop the voters first, so that they do not replace a master that is stopping.
+            for process in [*self.voters, *self.copies]:
                 process.terminate()
             for process in processes:
                 process.wait()
@@ -261,7 +264,7 @@ class LocalCluster:
         await wait_until(all_reply, START_S)
         try:
             await newest_state(settings)
-        except StorageError:  # the first start
+        except StorageError:  # no voter has a state, so this is the first start
             await create(settings, [addresses], copies_min=min(2, len(addresses)))
         if not await wait_until(all_in_sync, START_S):
             log.warning("Not all copies are in sync yet. See: redbroker cluster status")
@@ -314,7 +317,10 @@ def _load_or_choose_ports(directory: Path, copies: int) -> dict[str, list[int]]:
 
 
 def _find_free_ports(first: int, count: int) -> list[int]:
-    """Return `count` consecutive free ports from `first`, `first + 10`, … on; an empty list if there are none."""
+    """Return `count` consecutive free ports, or an empty list if there are none.
+
+    The ports begin at `first` if possible, or else at `first + 10`, `first + 20`, and so on.
+    """
     for port in range(first, 65_536, 10):
         if all(_is_free(port + index) for index in range(count)):
             return list(range(port, port + count))
@@ -331,5 +337,5 @@ def _is_free(port: int) -> bool:
     return True
 
 
-def _storage_error(sentence: str) -> StorageError:
-    return StorageError(ErrorCode.KAFKA_STORAGE_ERROR, sentence)
+def _storage_error(message: str) -> StorageError:
+    return StorageError(ErrorCode.KAFKA_STORAGE_ERROR, message)

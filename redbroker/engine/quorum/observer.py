@@ -101,10 +101,10 @@ class Observer(Owner):
 
     @property
     def is_ready(self) -> bool:
-        """Whether decisions may rely on this observer.
+        """Whether this observer knows enough about its server for decisions, such as the election of a master.
 
-        They may if the server refuses connections, has replied, or has had `copy_timeout_ms` to do so. After a rest,
-        they first wait for a new poll.
+        That is so if the server refuses connections, has replied, or has had `copy_timeout_ms` to reply. After `hurry`
+        has ended a time of slow polling, a replica must first be polled again, or that poll must be overdue.
         """
         if self._refused:
             return True
@@ -114,11 +114,14 @@ class Observer(Owner):
 
     @property
     def keeps_up(self) -> bool:
-        """Whether no poll is overdue and, for a master, all replicas have what it had half of `copy_timeout_ms` ago."""
+        """Whether the server replies to the polls in time and, if it is a master, none of its replicas lags.
+
+        A replica lags if it lacks data that the master already had half of `copy_timeout_ms` ago.
+        """
         observation = self.get_observation(RECENT_S)
         if observation is None:
             return False
-        if not observation.acked:
+        if not observation.acked:  # it has no replicas
             return True
         cutoff_s = self._loop.time() - self._copy_timeout_s / 2
         for time_s, offset in reversed(self._offset_history):
@@ -136,16 +139,17 @@ class Observer(Owner):
         self._interval_s = interval_s
 
     def hurry(self) -> None:
-        """End the rest, and poll at once.
+        """End the slow polling that `rest` has begun, and poll at once.
 
-        If the server is a replica, `is_ready` is False until then: an election must compare current offsets.
+        If the server is a replica, `is_ready` is False until that poll, because an election must compare current
+        offsets.
         """
         now = self._loop.time()
         observation = self.get_observation(RECENT_S)
         if observation and not observation.is_master:
             self._fresh_poll_due_s = now + RECENT_S
         self._interval_s = POLL_INTERVAL_S
-        self._silent_from_s = min(self._silent_from_s, now)
+        self._silent_from_s = min(self._silent_from_s, now)  # during slow polling, it can be in the future
         self._wake.set()
 
     def lost(self, connection: Connection, error: Exception) -> None:
@@ -181,7 +185,10 @@ class Observer(Owner):
                 connection.abort(ConnectionError("done"))
 
     def _note_error(self, error: Exception) -> None:
-        """Keep the message of an error in `error`, and log a new one if only the server's settings can be its cause."""
+        """Keep the message of an error in `self.error`, and log it if it is new and will not pass by itself.
+
+        Network errors, and a server that is loading its data, are temporary and are not logged.
+        """
         message = str(error) or "no reply"
         is_temporary = isinstance(error, OSError) or message.startswith("LOADING")
         if not is_temporary and message != self.error:
@@ -213,8 +220,10 @@ class Observer(Owner):
             is_master = self._observation is not None and self._observation.is_master
             if is_master or now < self._fresh_poll_due_s:
                 self._changed.set()
-            # Until the next multiple of the interval, so that all observers wake up together.
+            # Sleep until the next multiple of the interval, so that all observers wake up together. `EARLY_S` prevents
+            # a second poll for the same multiple if the last timer has ended a little too early.
             sleep_s = self._interval_s - (now + EARLY_S) % self._interval_s + EARLY_S
+            # If this observer sleeps for longer than usual (`rest`), that time must not count as silence of the server.
             resting_s = max(0.0, sleep_s - POLL_INTERVAL_S)
             self._silent_from_s = now + resting_s
             self._fresh_poll_due_s = NEVER
@@ -247,10 +256,11 @@ class Observer(Owner):
             )
 
     async def _poll(self, connection: Connection, run_id: str, durable: bool, is_configured: bool) -> None:
-        """Ask the server once, and replace the observation.
+        """Ask the server once for its replication status and its copy list, and store them as the last observation.
 
-        A replica that lacks the required configuration counts as following no master. It is then ordered to follow,
-        and this order also configures it.
+        `durable` says that the server writes to disk before it replies. `is_configured` says that it has the settings
+        that a replica needs. A replica without them is reported as following no master. It then gets an order to
+        follow, which also sets them.
         """
         info_reply, copy_list = await self._read_info_and_list(connection)
         list_replication_id, list_epoch, list_term, required_replicas = copy_list
@@ -280,6 +290,7 @@ class Observer(Owner):
             end_offset = int(info["master_repl_offset"])
             on_time = self._track_replicas(acked, now, end_offset)
             oldest_poll_s, _ = self._offset_history[0]
+            # A copy list is only valid for the replication history for which it was written.
             has_valid_list = list_replication_id == replication_id.encode()
             self._observation = Observation(
                 run_id,
@@ -299,10 +310,10 @@ class Observer(Owner):
         self.error = ""
 
     async def _read_info_and_list(self, connection: Connection) -> tuple[str, Sequence[Any]]:
-        """Return the reply to INFO and the four fields of the copy list, read in one round trip.
+        """Return the reply to INFO, and the copy list's replication id, epoch, term and required replicas.
 
-        In a Redis Cluster, the slot of the list can have moved, and most masters can be unreachable. Then all fields
-        are None. Any other error reply is raised.
+        Both are read in one round trip. In a Redis Cluster, the list cannot be read if its slot has moved or the
+        cluster is down. Then its four fields are None. Any other error reply is raised.
         """
         if self._observation and self._observation.acked:
             # This makes the replicas report their offsets. If the server is a replica now, the reply is an error.
@@ -316,7 +327,7 @@ class Observer(Owner):
             info_reply = await info_command
         if isinstance(copy_list, Exception) and str(copy_list).startswith(("MOVED", "ASK", "CLUSTERDOWN")):
             copy_list = (None, None, None, None)
-            self._node_role = None
+            self._node_role = None  # this makes `_refresh_node` read CLUSTER NODES again
         for reply in (info_reply, copy_list):
             if isinstance(reply, OSError):
                 raise reply
@@ -339,13 +350,15 @@ class Observer(Owner):
         return next((copy for copy in self._get_copies() if copy in self.node.follows), "")
 
     def _track_replicas(self, acked: dict[str, int], now: float, end_offset: int) -> frozenset[str]:
-        """Add the master's offset to its history, and return the replicas that have what it had `copy_timeout_ms` ago.
+        """Add the master's `end_offset` to the history of its offsets, and return the replicas that are on time.
 
+        A replica is on time if its offset in `acked` has reached the offset that the master had `copy_timeout_ms` ago.
         While the history is shorter than that, all replicas are on time.
         """
         history = self._offset_history
         if history:
-            # Replicas are not asked during a rest, so it must not count as their lag: date the last poll to its end.
+            # During slow polling (`rest`), replicas are not asked for their offsets. That extra time must not count as
+            # their lag, so the last entry gets the time at which the extra sleep has ended.
             _, last_offset = history[-1]
             history[-1] = (min(self._silent_from_s, now), last_offset)
         history.append((now, end_offset))

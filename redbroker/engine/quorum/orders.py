@@ -41,7 +41,10 @@ class Fenced(Exception):
 
 
 class Orders:
-    """Sends the orders of one term. Each copy list gets a higher step number, so a late one cannot replace a newer."""
+    """Sends the commands that make a server a master or a replica, for the leader of the voters in one term.
+
+    Each write of a copy list gets a higher step number, so a write that arrives late cannot replace a newer list.
+    """
 
     def __init__(self, access: Access, term: int, *, redis_cluster: bool) -> None:
         self._access = access
@@ -50,12 +53,10 @@ class Orders:
         self._step = 0
 
     async def lead(self, order: Lead, run_id: str, shard: Shard, key: bytes) -> tuple[str, int]:
-        """Make a server the master, and write its copy list. Returns replication id and offset (`name_copies.lua`).
+        """Make `order.copy` the master, and write its copy list to `key`: the copies that acks=all waits for.
 
-        A replica in a Redis Cluster must follow a copy of its shard: it takes over all slots of its master, and that
-        can belong to another shard after slots have moved.
-
-        Raises `Fenced`, or OSError if it is unknown whether the order was carried out.
+        Returns the server's replication id and offset at that moment. Raises `Fenced` if a newer leader of the voters
+        has written the list, or OSError if it is unknown whether the order was carried out.
         """
         async with self._connect_to_run(order.copy, run_id) as connection:
             self._step += 1
@@ -63,10 +64,13 @@ class Orders:
             name_copies = script("name_copies").source
             write_list = ("EVAL", name_copies, 1, key, shard.epoch, self._term, self._step, others)
             (info,) = await self._ask(connection, ("INFO", "replication"))
-            if parse_info(info)["role"] == "master" or not order.promote:  # a replica rejects the write
+            if parse_info(info)["role"] == "master" or not order.promote:
+                # Only write the list. If the server is a replica that must not be promoted, it rejects the write.
                 (list_reply,) = await self._ask(connection, write_list)
             else:
                 if self._redis_cluster:
+                    # A replica takes over all slots of the master that it follows. After slots have moved, that master
+                    # can belong to another shard.
                     (nodes,) = await self._ask(connection, ("CLUSTER", "NODES"))
                     if read_myself(nodes).follows.isdisjoint(shard.copies):
                         raise ConnectionError(f"{order.copy} is a replica of another shard")
@@ -74,14 +78,14 @@ class Orders:
                 _, list_reply, _ = await self._run_transaction(
                     connection, key, shard.epoch, promote, write_list, KILL_CLIENTS
                 )
-            replication_id = list_reply[0].decode()
-            offset = list_reply[1]
-            return replication_id, offset
+            replication_id, offset = list_reply
+            return replication_id.decode(), offset
 
     async def follow(self, order: Follow, run_id: str, epoch: int, key: bytes) -> None:
-        """Make a server a replica of the order's master, under the name that the copy list has for it.
+        """Make `order.copy` a replica of `order.master`.
 
-        Raises `Fenced` if its copy list has a newer epoch, or OSError if it was restarted or does not reply.
+        The replica is also configured to announce itself as `order.copy`, which is how the voters know it. Raises
+        `Fenced` if its copy list at `key` has a newer epoch, or OSError if it was restarted or does not reply.
         """
         async with self._connect_to_run(order.copy, run_id) as connection:
             await self._ask(connection, self._build_config_command(order.copy), KILL_LINK)
@@ -121,10 +125,11 @@ class Orders:
     async def _follow_in_cluster(self, connection: Connection, master: str) -> None:
         """Attach a replica in a Redis Cluster to `master` if it follows another node, and disconnect its clients.
 
-        A former master needs no order: it becomes a replica when it notices that its slots have another master.
+        If the server is still a master itself, it is not attached: Redis makes it a replica when it notices that its
+        slots have another master.
 
-        An order of a former leader of the voters must not attach a copy to a former master, which may lack writes. That
-        one serves no slots any more, so nothing is attached to a node without slots.
+        Nothing is attached either if `master` serves no slots. This may then be a late order of a former leader of the
+        voters, and `master` a former master that lacks writes.
         """
         (nodes,) = await self._ask(connection, ("CLUSTER", "NODES"))
         (master_id,) = await ask(parse_address(master), self._access, ("CLUSTER", "MYID"), timeout_s=ORDER_S)

@@ -75,7 +75,8 @@ async def _mark_restored(copies: list[Copy], shard: Shard, index: int, settings:
     """Return the copies, with `restored` set for those whose copy list has a newer epoch than the voters know."""
     access = parse_voters_target(settings).access
     list_epochs = await asyncio.gather(*(read_list_epoch(copy.address, shard, access) for copy in copies))
-    state = await newest_state(settings)  # read last: a master may just have been elected
+    # Read the state after the lists. Otherwise the list of a master that was just elected would seem too new.
+    state = await newest_state(settings)
     epoch = state.shards[index].epoch
     return [replace(copy, restored=list_epoch > epoch) for copy, list_epoch in zip(copies, list_epochs, strict=True)]
 
@@ -104,7 +105,7 @@ def _describe_copy(address: str, shard: Shard, infos: Mapping[str, bytes | str])
         copy = Copy(address, is_master=True, in_sync=in_sync, state="master")
     else:
         copy = Copy(address, is_master=True, in_sync=False, state="becomes the master")
-    if b":keys=" not in info:
+    if b":keys=" not in info:  # INFO keyspace lists no database
         copy = replace(copy, empty=True, state=f"{copy.state}, and is empty")
     return copy
 

@@ -21,9 +21,10 @@ log = logging.getLogger(__name__)
 
 
 class PortAccess:
-    """The files of one port. `access` is what the other voters use to log in.
+    """The password and the TLS certificate of a voter's port. `access` is what the other voters use to log in.
 
-    The constructor raises `StorageError` if a file is unusable. Later, the last good content stays in use.
+    The constructor raises `StorageError` if a file is unusable. If a file becomes unusable later, its last good content
+    stays in use.
     """
 
     def __init__(self, access: Access, cert_file: Path | None = None, key_file: Path | None = None) -> None:
@@ -54,7 +55,7 @@ class PortAccess:
         if self._cert_file is None:
             raise build_url_error("storage_url begins with rediss, so voters use TLS; fix: set tls_cert_file.")
         try:
-            load_certificate_and_key(context, "", self._cert_file, self._key_file)
+            load_certificate_and_key(context, prefix="", cert_file=self._cert_file, key_file=self._key_file)
         except SettingsError as error:
             raise build_url_error(str(error)) from None
         return context

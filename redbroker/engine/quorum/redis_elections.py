@@ -41,13 +41,13 @@ class RedisElections:
         return {}
 
     async def prepare(self) -> None:
-        """Ensure that replicas stay with their master. Call it before the voters note anything."""
+        """Ensure that replicas stay with their master. Call this before the voters begin to watch the servers."""
 
     async def switch_off(self, state: QuorumState) -> None:
-        """Return when no server selects a master any more. Raises `StorageError`; it can be repeated."""
+        """Stop Redis or Sentinel from selecting masters. Raises `StorageError`; the call can be repeated."""
 
     async def switch_on(self, state: QuorumState) -> None:
-        """Return when they select masters as before. Raises `StorageError`; it can be repeated."""
+        """Let Redis or Sentinel select masters as before. Raises `StorageError`; the call can be repeated."""
 
 
 class SentinelElections(RedisElections):
@@ -79,12 +79,13 @@ class SentinelElections(RedisElections):
     async def switch_off(self, state: QuorumState) -> None:
         """Remove the master from all Sentinels. Raises `StorageError` if one still monitors a copy under another name.
 
-        The Sentinels of `storage_url` are the last: they know the others, which a repeated command must find again.
+        The Sentinels in `storage_url` are changed last. The others are found through them, so they must still know the
+        others if the command is interrupted and repeated.
         """
         seeds = [str(seed) for seed in self._target.seeds]
         reports = await self._read_master_reports([*state.redis_elections, *seeds])
         for address in sorted(reports, key=lambda address: address in seeds):
-            if reports[address]:
+            if reports[address]:  # it still monitors the master
                 await self._ask(address, ("SENTINEL", "REMOVE", self._target.sentinel))
         copies = set(state.all_copies)
         for address in reports:
@@ -109,7 +110,8 @@ class SentinelElections(RedisElections):
             if password:
                 changes.append(("auth-pass", password))
             monitor = ("SENTINEL", "MONITOR", name, *master, settings["quorum"])
-            await self._ask(address, monitor, ignored="Duplicate")
+            # "Duplicate" means that this Sentinel monitors the master already.
+            await self._ask(address, monitor, ignored_error="Duplicate")
             await self._ask(address, *(("SENTINEL", "SET", name, *change) for change in changes))
         await self._wait_for_discovery(state.redis_elections, master, replica_count=len(state.shards[0].copies) - 1)
 
@@ -146,20 +148,22 @@ class SentinelElections(RedisElections):
             if address in reports:
                 continue
             replies = await self._ask(
-                address, ("SENTINEL", "MASTER", name), ("SENTINEL", "SENTINELS", name), ignored="No such master"
+                address, ("SENTINEL", "MASTER", name), ("SENTINEL", "SENTINELS", name), ignored_error="No such master"
             )
             master, others = replies
             reports[address] = {} if master is None else read_pairs(master)
             to_ask += [f"{other['ip']}:{other['port']}" for other in map(read_pairs, others or ())]
         return reports
 
-    async def _ask(self, address: str, *commands: Sequence[Argument], ignored: str = "") -> list[Any]:
-        """Send commands to a Sentinel, and return the replies. An error reply that contains `ignored` becomes None.
+    async def _ask(self, address: str, *commands: Sequence[Argument], ignored_error: str = "") -> list[Any]:
+        """Send commands to a Sentinel, and return the replies. An error reply with `ignored_error` becomes None.
 
         Raises `StorageError` for any other error reply, or if the Sentinel does not reply.
         """
         try:
-            return await ask_all(parse_address(address), self._target.seed_access, *commands, ignored=ignored)
+            return await ask_all(
+                parse_address(address), self._target.seed_access, *commands, ignored_error=ignored_error
+            )
         except OSError as error:
             reason = str(error) or "timeout"  # a TimeoutError has no message
             raise command_error(
@@ -184,7 +188,7 @@ class ClusterElections(RedisElections):
         return settings
 
     async def prepare(self) -> None:
-        """Forbid replicas to move to another master: its copy list would not name them."""
+        """Forbid replicas to move to another master, because that master's acks=all would not wait for them."""
         await self._apply_settings(dict.fromkeys(self._nodes, NO_MIGRATION))
 
     async def switch_off(self, state: QuorumState) -> None:
@@ -199,20 +203,20 @@ class ClusterElections(RedisElections):
         """Set the settings of each node, also in its config file if it has one. Raises `StorageError` if one fails."""
         for node, settings in settings_by_node.items():
             await self._ask(node, *(("CONFIG", "SET", *setting) for setting in settings.items()))
-            await self._ask(node, ("CONFIG", "REWRITE"), ignored=NO_CONFIG_FILE)
+            await self._ask(node, ("CONFIG", "REWRITE"), ignored_error=NO_CONFIG_FILE)
         present = await self.read_settings()
         for node, settings in settings_by_node.items():
             for name, value in settings.items():
                 if present[node][name] != value:
                     raise command_error(f"{node} has {name} {present[node][name]}, not {value}. fix: try again")
 
-    async def _ask(self, node: str, *commands: Sequence[Argument], ignored: str = "") -> list[Any]:
-        """Send commands to a node, and return the replies. An error reply that contains `ignored` becomes None.
+    async def _ask(self, node: str, *commands: Sequence[Argument], ignored_error: str = "") -> list[Any]:
+        """Send commands to a node, and return the replies. An error reply that contains `ignored_error` becomes None.
 
         Raises `StorageError` for any other error reply, or if the node does not reply.
         """
         try:
-            return await ask_all(parse_address(node), self._access, *commands, ignored=ignored)
+            return await ask_all(parse_address(node), self._access, *commands, ignored_error=ignored_error)
         except OSError as error:
             reason = str(error) or "timeout"  # a TimeoutError has no message
             raise command_error(f"Redis at {node} does not reply: {reason}. fix: start it") from None
@@ -225,15 +229,18 @@ def select_elections(target: Target, nodes: Sequence[str], *, redis_cluster: boo
     return SentinelElections(target) if target.sentinel else RedisElections()
 
 
-async def ask_all(address: Address, access: Access, *commands: Sequence[Argument], ignored: str = "") -> list[Any]:
-    """Send commands to one server, and return the replies. Raises OSError or `StorageError`.
+async def ask_all(
+    address: Address, access: Access, *commands: Sequence[Argument], ignored_error: str = ""
+) -> list[Any]:
+    """Send commands to one server, and return the replies. Raises OSError if the connection fails.
 
-    An error reply that contains `ignored` is None.
+    An error reply raises `StorageError`. But if its message contains `ignored_error`, None is returned in its place.
     """
     replies = await ask_allowing_errors(address, access, *commands)
     for index, (command, reply) in enumerate(zip(commands, replies, strict=True)):
         if isinstance(reply, Exception):
-            if not ignored or ignored not in str(reply):
+            is_ignored = ignored_error and ignored_error in str(reply)
+            if not is_ignored:
                 raise command_error(f"{address} rejects {command[0]!s} {command[1]!s}: {reply}")
             replies[index] = None
     return replies

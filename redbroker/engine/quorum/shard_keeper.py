@@ -47,7 +47,7 @@ def compute_rest_interval_s(shard_count: int, copy_timeout_s: float) -> float:
 
 
 class ShardKeeper:
-    """Leads one shard during one term."""
+    """Watches the servers of one shard, and elects its master, for as long as this voter leads in one term."""
 
     def __init__(self, won_term: WonTerm, index: int, access: Access, copy_timeout_s: float) -> None:
         self._won_term = won_term
@@ -86,7 +86,9 @@ class ShardKeeper:
                 if all_ready and not self._won_term.ended:
                     try:
                         await self._decide_and_act()
-                    except Exception:  # this leader goes on with its heartbeats, so no other one would replace it
+                    except Exception:
+                        # Keep running. If this task ended, the shard would be left unwatched: the heartbeats of this
+                        # voter continue, so no other voter would take over.
                         log.exception("Shard %d: unexpected error", self._index)
                         await asyncio.sleep(ERROR_BACKOFF_S)
         finally:
@@ -108,7 +110,7 @@ class ShardKeeper:
         `idle` means that there is no step to carry out. Returns True if the rest has just ended: `observations` are
         then too old to act on.
         """
-        if self._rest_interval_s == POLL_INTERVAL_S:
+        if self._rest_interval_s == POLL_INTERVAL_S:  # observers never rest, as in a cluster with few shards
             return False
         healthy = idle and self._is_stable(shard, observations)
         if healthy == self._is_resting:
@@ -139,8 +141,13 @@ class ShardKeeper:
         self._observers.clear()
 
     def _update_observers(self) -> None:
-        """Start and stop observers, so that each server to watch has one. All start anew if the copy list has moved."""
+        """Start and stop observers, so that each server to watch has one.
+
+        Each observer reads the shard's copy list from a fixed key. That key changes when its slot moves in a Redis
+        Cluster, and then all observers are replaced.
+        """
         state = self._won_term.state
+        # While Redis selects the masters, new replicas can appear without a change of the shard.
         if self._watched_shard is self._shard and not state.elections_by_redis:
             return
         self._watched_shard = self._shard
@@ -202,7 +209,7 @@ class ShardKeeper:
         else:
             steps = decide(shard, state.copies_min, self._won_term.term, observations, self._joining)
         rest_has_ended = self._update_rest(shard, observations, idle=not steps and not state.elections_by_redis)
-        if not rest_has_ended:
+        if not rest_has_ended:  # after slow polling, the observations are too old to act on: wait for new ones
             await self._carry_out(steps, shard, observations)
 
     async def _carry_out(self, steps: list[Step], shard: Shard, observations: Observations) -> None:
@@ -218,6 +225,7 @@ class ShardKeeper:
                     case Follow():
                         await self._follow(step, shard, observations)
             except Fenced as error:
+                # The server has a newer copy list. Either this leader was replaced, or the list is of other voters.
                 if not await self._won_term.renew():
                     log.warning("A newer leader of the voters is active: %s", error)
                     return
@@ -242,11 +250,14 @@ class ShardKeeper:
     async def _track_slots(self, shard: Shard, observations: Observations) -> bool:
         """Store the hash slots that the master serves in a Redis Cluster, if they have changed.
 
-        The copy list moves if its slot does. The old one is deleted first: if its slot came back, a worker could still
-        read it there. Returns True if nothing else may be decided now: the slots have changed, or the master has none.
+        Returns True if the caller must decide nothing else now: the slots have changed, or the master has none.
+
+        The shard's copy list is a key in its first slot. If that slot changes, the old list is deleted first. Otherwise
+        a worker could read the outdated list if the slot came back.
         """
         master = observations[shard.master]
         node = self._observers[shard.master].node
+        # Both INFO and CLUSTER NODES must show the server as a master.
         if master is None or not master.is_master or node is None or node.master != NO_MASTER:
             return False
         list_slot = shard.slots[0][0]
@@ -266,9 +277,10 @@ class ShardKeeper:
         return True
 
     async def _store(self, shard: Shard, step: Store) -> None:
-        """Store the shard of a step at the voters, unless `shard`, from which it was decided, is outdated.
+        """Store `step.shard` at the voters, unless their state no longer has `shard`, on which the decision was based.
 
-        The step's reason, if it has one, becomes an event and a log line: a warning for a new epoch or a lost copy.
+        The step's reason, if it has one, becomes an event and a log line. That line is a warning if the shard gets a
+        new epoch, or a copy is no longer in sync.
         """
 
         def apply_step(state: QuorumState) -> QuorumState | None:
@@ -294,7 +306,11 @@ class ShardKeeper:
             self._observation_at_follow[step.copy] = observation
 
     async def _lead(self, step: Lead, shard: Shard, observations: Observations) -> None:
-        """Order a copy to be the master and to write its copy list, and note since which offset it names each copy."""
+        """Order a copy to be the master, and to write its copy list: the copies that acks=all waits for.
+
+        The master's offset at that moment is noted in `_joining`. A copy that is new in the list counts as in sync only
+        when it has passed this offset.
+        """
         run_ids = {copy: observation.run_id for copy, observation in observations.items() if observation}
         self._joining.order_sent(step)
         run_id = _require_run_id(observations, step.copy)

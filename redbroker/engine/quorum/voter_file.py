@@ -32,11 +32,14 @@ FIELDS = frozenset({*Member._fields, "term", "leader", "entry"})
 
 
 class VoterFile:
-    """The file in one folder, locked for this process. The constructor raises `StorageError`."""
+    """The file in which a voter keeps its votes and the cluster's state.
+
+    The constructor locks the folder for this process, and raises `StorageError` if that fails.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "voter.json"
-        self._extra: Mapping[str, Any] = {}  # see later_fields.py
+        self._extra: Mapping[str, Any] = {}  # fields that a later version has written; `save` keeps them
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._lock = os.open(directory / "voter.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -62,7 +65,8 @@ class VoterFile:
             fields = json.loads(content)
             member = Member(fields["cluster_id"], fields["voter"])
             self._extra = extract_unknown_fields(fields, FIELDS)
-            return member, Voter(fields["term"], fields["leader"], Entry(*fields["entry"][:3]))
+            entry = Entry(*fields["entry"][:3])  # term, version and state; a later version may add items
+            return member, Voter(fields["term"], fields["leader"], entry)
         except FileNotFoundError:
             return None, Voter()
         except (OSError, ValueError, KeyError, TypeError) as error:
@@ -108,5 +112,5 @@ def _format_checksum(content: bytes) -> bytes:
     return b"%08x\n" % zlib.crc32(content)
 
 
-def _storage_error(sentence: str) -> StorageError:
-    return StorageError(ErrorCode.KAFKA_STORAGE_ERROR, sentence)
+def _storage_error(message: str) -> StorageError:
+    return StorageError(ErrorCode.KAFKA_STORAGE_ERROR, message)

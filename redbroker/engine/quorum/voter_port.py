@@ -38,13 +38,14 @@ HANDSHAKE_GAP_S = 0.002
 
 
 class CommandError(Exception):
-    """The reply is this error."""
+    """An error that the voter sends to its client as the reply to a command."""
 
 
 class Deadline:
-    """Cancels the present task at `expires_s`. A timer for each wait would cost more than the command.
+    """Cancels the task that has created it when the time `expires_s` has passed. The task may change that time.
 
-    One timer checks it every `LOGIN_S` or at `expires_s`, so an earlier time than that is noticed late.
+    A new timer for each wait would cost more than a command. So a single timer checks `expires_s` when it is due, and
+    at least every `LOGIN_S`. If the time is moved to before the next check, the cancellation comes late.
     """
 
     def __init__(self) -> None:
@@ -154,6 +155,7 @@ class VoterPort:
         login_ends_s = deadline.expires_s
 
         def set_timeout(seconds: float) -> None:
+            """Move the deadline to `seconds` from now. Before the login, it stays at the end of the time to log in."""
             deadline.expires_s = clock() + seconds if logged_in else login_ends_s
 
         while True:

@@ -47,20 +47,20 @@ BUSY_S = 1.0
 
 
 class VoterServer:
-    """One voter, and its file."""
+    """Runs the commands that a voter receives, and saves each change to the voter's file before it replies."""
 
     def __init__(self, file: VoterFile, clock_ms: Callable[[], float]) -> None:
         self._file = file
         self._clock_ms = clock_ms
         self.member, self.voter = file.load()
-        self.voter.renewed_ms = clock_ms()  # a leader may be active
-        self._changing = asyncio.Lock()
+        self.voter.renewed_ms = clock_ms()  # a leader may be active, so count its silence only from this start
+        self._change_lock = asyncio.Lock()
         self._disk_error = ""
         self._current_until_ms = float("-inf")
 
     @property
     def silent_ms(self) -> float:
-        """How long no leader has stored anything here."""
+        """The milliseconds since a leader last sent a heartbeat or a new state to this voter."""
         return self._clock_ms() - self.voter.renewed_ms
 
     async def run(self, name: str, arguments: Sequence[bytes]) -> Any:
@@ -73,6 +73,8 @@ class VoterServer:
             case "STATUS", []:
                 return self._build_status()
             case "STATUS", [digest]:
+                # The reply has 0 instead of the state if the client has that state already. Its last item says whether
+                # the state is current: a leader has confirmed it within `CURRENT_MS`.
                 *fields, state_json = self._build_status()
                 client_has_state = digest == compute_state_digest(state_json)
                 is_current = self._clock_ms() < self._current_until_ms
@@ -87,16 +89,23 @@ class VoterServer:
             case "STORE", [cluster_id, voter, term, leader, version, state]:
                 store = partial(self._store, term, leader, version, state)
                 reply = await self._run_exclusively(self._change_voter(_parse_member(cluster_id, voter), store))
-                if reply[0]:  # it was accepted
+                was_accepted = reply[0]
+                if was_accepted:
                     self._current_until_ms = self._clock_ms() + CURRENT_MS
                 return reply
             case "RESIGN", [cluster_id, voter, term, leader]:
-                resign = partial(Voter.resign, term=_parse_number(term, self.voter.term), leader=_parse_name(leader))
+                resign = partial(
+                    Voter.resign, term=_parse_number(term, maximum=self.voter.term), leader=_parse_name(leader)
+                )
                 return await self._run_exclusively(self._change_voter(_parse_member(cluster_id, voter), resign))
         raise CommandError("ERR this is a voter of RedBroker, no Redis server. fix: use redis+voters:// as storage_url")
 
     def _build_status(self) -> list[Any]:
-        """Return the reply to STATUS: cluster id, voter id, term, leader, silence, and the three parts of the entry."""
+        """Return the reply to STATUS.
+
+        It has the cluster id, the voter id, the promised term, its leader, the ms since the last heartbeat, and the
+        term, version and state of the stored entry. Without a cluster, the two ids are "" and 0.
+        """
         cluster_id, voter_id = self.member or Member(cluster_id="", voter=0)
         voter = self.voter
         silent_ms = round(min(self.silent_ms, SILENT_MS_MAX))
@@ -126,18 +135,19 @@ class VoterServer:
         """
         try:
             async with timeout(BUSY_S):
-                await self._changing.acquire()
+                await self._change_lock.acquire()
         except TimeoutError:
             change.close()
             raise CommandError("BUSY the disk of this voter is slow") from None
         running = asyncio.ensure_future(change)
-        running.add_done_callback(lambda _: self._changing.release())
+        running.add_done_callback(lambda _: self._change_lock.release())
         return await await_shielded(running)
 
     async def _join(self, member: Member, state: bytes) -> bytes:
-        """Become this voter of this cluster, with the first state if `state` is not empty, and save that.
+        """Join a cluster with the ids in `member`, and save that. `state` is the first state as JSON, or empty.
 
-        It can be repeated until the voter has promised a term. After that, or for other ids, it raises `CommandError`.
+        The same JOIN can be repeated until this voter has taken part in an election. After that, or if this voter has
+        other ids already, it raises `CommandError`.
         """
         if self.member is not None and (self.member != member or self.voter.term):
             raise CommandError(f"OTHER this is voter {self.member.voter} of the cluster {self.member.cluster_id}")
@@ -158,10 +168,11 @@ class VoterServer:
         return b"OK"
 
     async def _change_voter(self, member: Member, change: Callable[[Voter], Any]) -> list[Any]:
-        """Apply `change` to a copy of the voter, save it if its promises have changed, and only then use the copy.
+        """Apply `change` to a copy of the voter, and use the copy once any new term, leader or entry is saved to disk.
 
-        Returns the reply: `[0, term, leader]` if the voter rejects it, or else `[1]` and what `change` has returned.
-        Raises `CommandError` if `member` is not this voter, or if the file cannot be written.
+        Returns the reply for the client: `[0, term, leader]` if the voter rejects the command, or else 1 followed by
+        the items that `change` has returned. Raises `CommandError` if `member` is not this voter, or if the file cannot
+        be written.
         """
         if self.member is None:
             raise CommandError(
@@ -175,7 +186,8 @@ class VoterServer:
         result = change(new)
         has_new_entry = (new.entry.term, new.entry.version) != (old.entry.term, old.entry.version)
         if has_new_entry or new.term != old.term or new.leader != old.leader:
-            old.renewed_ms = new.renewed_ms  # also if the disk is full: the leader is active
+            # If saving fails, `old` stays in use. It must still know that the leader is active.
+            old.renewed_ms = new.renewed_ms
             await self._save(member, new)
         self.voter = new
         if isinstance(result, Rejected):
@@ -184,7 +196,8 @@ class VoterServer:
 
     async def _save(self, member: Member, voter: Voter) -> None:
         """Write the file in a thread. If that fails, raise `CommandError`, and log the error unless it is repeated."""
-        self._current_until_ms = float("-inf")  # other voters may store it earlier
+        # Other voters may store the change sooner, so STATUS must no longer report this voter's state as current.
+        self._current_until_ms = float("-inf")
         try:
             await asyncio.to_thread(self._file.save, member, voter)
         except OSError as error:

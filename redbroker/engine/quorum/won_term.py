@@ -58,7 +58,8 @@ class VoterConnections:
         """Send one command, after connecting if necessary, and return the reply. Errors are raised."""
         if not self._is_open(voter):
             connection = await open_connection(parse_address(voter), self._access, timeout_s=REPLY_S)
-            if self._is_closed or self._is_open(voter):  # no call waits for a slow voter, so several can connect to it
+            # Requests to a slow voter can overlap, so another one may have connected meanwhile.
+            if self._is_closed or self._is_open(voter):
                 connection.abort(ConnectionError("not needed"))
             else:
                 self._connections[voter] = connection
@@ -87,7 +88,7 @@ class WonTerm:
         self._voters = voters
         self.name = name
         self._leadership = leadership
-        self._changing = asyncio.Lock()
+        self._change_lock = asyncio.Lock()
         self.ended = False
         self.highest_promised_term = leadership.term
         """The highest term that a voter has promised. If it is not `term`, that voter stores nothing of this leader."""
@@ -109,7 +110,7 @@ class WonTerm:
         Returns True if a majority has stored a new state. If too few have, the term has ended: it is unknown whether
         the change will survive, so nothing may be done that relies on it.
         """
-        async with self._changing:
+        async with self._change_lock:
             if self.ended:
                 return False
             state = transform(self.state)
@@ -120,7 +121,7 @@ class WonTerm:
 
     async def renew(self) -> bool:
         """Send the heartbeat, which repeats the present entry, to the voters. Returns False if the term has ended."""
-        async with self._changing:
+        async with self._change_lock:
             return not self.ended and await self._send_entry()
 
     async def resign(self) -> None:
@@ -136,9 +137,9 @@ class WonTerm:
         await run_until(calls, lambda: 2 * len(notified) > len(self.state.voters))
 
     async def _send_entry(self) -> bool:
-        """Send the present entry to all voters, and return whether a majority has stored it. If not, the term ends.
+        """Send the present state to all voters, and return whether a majority has stored it. If not, the term ends.
 
-        Late replies alone do not end it: the entry is sent again for `MAJORITY_S`, unless a voter has rejected it.
+        It is sent again to the voters that have not confirmed it, for up to `MAJORITY_S`, unless one has rejected it.
         """
         leadership = self._leadership
         entry = leadership.entry
@@ -149,17 +150,19 @@ class WonTerm:
             nonlocal rejected
             is_confirmed = leadership.has_entry(voter) and address not in self._voters.errors
             has_state = is_confirmed and entry.version == leadership.version
-            state = "" if has_state else entry.state
+            state = "" if has_state else entry.state  # without a state, STORE is only a heartbeat
             command = ("STORE", self.state.cluster_id, voter, entry.term, self.name, entry.version, state)
             reply = await self._voters.ask(address, *command)
             if not reply:
                 return
-            if reply[0]:  # [1]
+            was_accepted = reply[0]
+            if was_accepted:
                 unconfirmed.discard(voter)
                 leadership.accept_store(voter, entry.version)
-            else:  # [0, promised term, its leader]
+            else:
                 rejected = True
-                self.highest_promised_term = max(self.highest_promised_term, reply[1])
+                promised_term = reply[1]
+                self.highest_promised_term = max(self.highest_promised_term, promised_term)
 
         def has_majority() -> bool:
             return 2 * len(unconfirmed) < len(self.state.voters)
@@ -187,10 +190,13 @@ async def claim_term(
     term: int,
     quiet_ms: int,
 ) -> WonTerm | int:
-    """Ask the voters for a term. Returns it if it is won, or else the number of the highest term that is known.
+    """Ask the voters to elect this process as their leader in `term`.
 
-    A term is won when a majority has voted, and has then stored the newest entry again. `candidate` is the id of the
-    voter that this process belongs to; 0 for a command. Voters refuse if another leader was active within `quiet_ms`.
+    Returns a `WonTerm` if a majority has voted for it, and has then stored the newest state again. Otherwise it returns
+    the number of the highest term that is known.
+
+    `candidate` is the id of the voter that this process belongs to, or 0 for a command. Voters refuse if another leader
+    was active within `quiet_ms`.
     """
     leadership = Leadership(term)
     name = f"{candidate}:{secrets.token_hex(4)}"
@@ -201,10 +207,12 @@ async def claim_term(
         reply = await voters.ask(address, "VOTE", cluster_id, voter, term, name, quiet_ms)
         if not reply:
             return
-        if reply[0]:
+        was_granted = reply[0]
+        if was_granted:
             leadership.accept_vote(voter, Entry(term=reply[1], version=reply[2], state=reply[3].decode()))
-        else:  # [0, promised term, its leader]
-            highest_term = max(highest_term, reply[1])
+        else:
+            promised_term = reply[1]
+            highest_term = max(highest_term, promised_term)
 
     addresses = dict(known_addresses)
     asked_voters: set[int] = set()

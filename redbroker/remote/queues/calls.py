@@ -112,10 +112,10 @@ class QueueCalls:
                     results = [error] * len(in_flight)
                 for (call, future), result in zip(in_flight, results, strict=True):
                     if getattr(result, "error_code", None) == ErrorCode.THROTTLING_QUOTA_EXCEEDED:
-                        queued.append((call, future))  # it has not begun
+                        queued.append((call, future))  # the worker has not run this call, so it is safe to repeat
                     elif not future.done():
                         future.set_result(result)
-                await asyncio.sleep(0)  # their callers often have a next call
+                await asyncio.sleep(0)  # let the callers run, so that their next calls can join the next request
         finally:
             del self._queued_calls[connection_name]
             for _, future in (*in_flight, *queued):

@@ -44,9 +44,9 @@ POLL_S_MAX = 0.25
 
 @dataclass
 class Session:
-    """The share session with one broker. When it ends, the broker releases its jobs.
+    """The share session (KIP-932) with one broker. When it ends, the broker releases the jobs that were locked in it.
 
-    `epoch` is 0 while there is none. `lock` lets one request use it at a time.
+    `epoch` is 0 while no session is open. `lock` lets one request use the session at a time.
     """
 
     epoch: int = 0
@@ -94,7 +94,7 @@ class PlainReader:
         await self._poll_backoff.sleep()
 
     async def refresh_backlog(self, partitions: Partitions) -> None:
-        """Set `unread` to the lag of the group. In that, Kafka also counts the jobs that run."""
+        """Set `unread` to the lag of the group. Kafka's lag also includes the jobs that are running."""
         offsets = await load_group_offsets(self._brokers, self._queue)
         self.unread = sum(max(0, partition.lag) for partition in offsets.values())
 
@@ -135,9 +135,12 @@ class PlainReader:
         """
         session = self._sessions[leader]
         requested = {(topic.id, partition) for partition in partitions}
-        if not session.epoch and "share.auto.offset.reset" not in await self._load_configs(leader):
+        is_new_session = session.epoch == 0
+        # Without `share.auto.offset.reset`, a new group would begin at the end of the log.
+        if is_new_session and "share.auto.offset.reset" not in await self._load_configs(leader):
             raise KafkaError(ErrorCode.INVALID_CONFIG, f"{leader} lacks the configs of the group, and would skip jobs.")
         async with session.lock:
+            # An open session remembers its partitions, so the request must name those that it should forget.
             forgotten = session.partitions - requested if session.epoch else set()
             session.partitions = requested
             return await self._send_request(
@@ -156,7 +159,10 @@ class PlainReader:
             )
 
     async def _build_delivery(self, topic: Topic, result: Any) -> Delivery:
-        """Return the locked jobs in the result of a partition. Kafka also locks offsets without a job: accept those."""
+        """Return the locked jobs in the ShareFetch result of one partition.
+
+        Kafka also locks offsets that have no job, such as the markers of transactions. These are accepted here at once.
+        """
         batches = parse_job_batches(result.records)
         ranges = [
             AcquiredRange(locked.first_offset, locked.last_offset, locked.delivery_count, expired=False, owner=b"")
@@ -179,8 +185,10 @@ class PlainReader:
     ) -> list[int]:
         """Apply acknowledgements, and return the indexes of those with a job whose lock is lost.
 
-        Kafka applies all acknowledgements of a request, or none. If none, each job gets a request of its own. Jobs that
-        are released with a delay stay locked in a background task until it has passed.
+        Kafka applies all acknowledgements of a request, or none. So if the request is rejected, each job is sent again
+        in a request of its own, to find the lost ones.
+
+        Kafka cannot release a job with a delay. So a background task keeps such jobs locked until the delay has passed.
         """
         lost_indexes = set[int]()
         applied = []
@@ -202,10 +210,11 @@ class PlainReader:
     async def _hold_during_backoff(
         self, topic: Topic, partition: int, limits: ShareLimits, acknowledgement: Acknowledgement
     ) -> None:
-        """Sleep for a part of the delay of an acknowledgement, and then send it again with the rest of the delay.
+        """Keep jobs locked for the next part of their retry delay, because Kafka cannot release them for later.
 
-        That renews the lock while some delay is left, and at last releases the jobs. After an error, the lock ends by
-        itself.
+        This sleeps for at most a third of the lock time, and then acknowledges again with the rest of the delay. If
+        some delay is left, that renews the lock and starts this method again. Otherwise it releases the jobs. After an
+        error, the lock expires by itself.
         """
         step_ms = min(acknowledgement.delay_ms, limits.lock_ms // 3)
         await asyncio.sleep(step_ms / 1000)
@@ -257,7 +266,7 @@ class PlainReader:
         """
         session = self._sessions[leader]
         epoch = session.epoch
-        session.epoch = session.epoch % EPOCH_MAX + 1
+        session.epoch = session.epoch % EPOCH_MAX + 1  # it wraps to 1, because 0 would open a new session
         try:
             response = await self._brokers.ask(
                 api,

@@ -99,7 +99,7 @@ class WorkerReader:
         except KafkaError as error:
             return [error] * len(partitions)
         except asyncio.CancelledError:
-            await self.close()  # after a pause for a quota, the worker would still lock jobs
+            await self.close()  # otherwise a request that a quota holds back would still lock jobs later
             raise
         if response.unread < 0:  # a quota has prevented the read
             self._was_throttled = True
@@ -119,7 +119,7 @@ class WorkerReader:
             if dead_ranges:
                 self._on_dead(self.share(topic, partition), dead_ranges)
             batches = parse_job_batches(result.records)
-            if result.uses_known:
+            if result.uses_known:  # the worker has left out the batch that this reader has from an earlier read
                 batches.append(last_batches[topic.id, partition])
             if batches:
                 batches.sort(key=NEXT_OFFSET)
@@ -132,13 +132,15 @@ class WorkerReader:
         wait_s = min(timeout_s, WAIT_S_MAX)
         if not partitions:
             return await asyncio.sleep(wait_s)
-        if self._was_throttled:  # the first request after the pause must be a read, or others use up the quota again
+        if self._was_throttled:
+            # A quota has prevented the last read. Return at once, so that the first request after the throttle is a
+            # read. Otherwise other requests would use up the quota again before it.
             self._was_throttled = False
             return None
         try:
             await self._send_lock_jobs(partitions, max_wait_ms=int(wait_s * 1000), wait_s=wait_s)
         except KafkaError:
-            await asyncio.sleep(ERROR_BACKOFF_S)  # if it lasts, `read` returns it
+            await asyncio.sleep(ERROR_BACKOFF_S)  # if the error lasts, the next `read` returns it
         except asyncio.CancelledError:
             await self.close()  # the next request would wait behind this one
             raise
@@ -156,8 +158,8 @@ class WorkerReader:
     async def _send_lock_jobs(self, partitions: Partitions, **fields: Any) -> Any:
         """Send a LockJobs request with these additional fields, and return the response.
 
-        It names the last batch that this reader has of each partition, or -1, so that the worker need not send it
-        again.
+        For each partition, the request names the last batch that this reader has received, so that the worker need not
+        send it again. Its offset and epoch are -1 if there is none.
         """
         limits = self._rules().limits
         requested = []

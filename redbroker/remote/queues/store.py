@@ -41,7 +41,8 @@ that it gets, and stores nothing about it."""
 def forward_to_worker(method: Callable[Concatenate[Any, P], R]) -> Callable[Concatenate[Any, P], R]:
     """Return a method for `RemoteStore` that lets a worker run this method of `Calls`.
 
-    If the brokers have only Kafka's APIs, it returns a fixed result where there is one, and else raises KafkaError.
+    If the brokers have only Kafka's APIs, no worker can run it. The new method then returns its value in
+    `RESULTS_WITHOUT_WORKER`, or raises KafkaError if it has none there.
     """
     name = method.__name__
 
@@ -108,7 +109,8 @@ class RemoteStore:
     async def cancel_unique(self, topic: Topic, unique: str) -> bool:
         """Cancel the waiting job, or delete the schedule, with a unique key. Return whether there was one.
 
-        This call cannot be repeated, so a harmless read first finds a worker that responds.
+        The cancellation is not idempotent, so it cannot be retried after a lost response. To make a loss unlikely, a
+        harmless read is first retried until a worker responds.
         """
         unused_id = "0" * ID_CHARACTERS
         await call_with_retries(partial(self.read, unused_id), self._timeout_s)
@@ -185,7 +187,7 @@ class RemoteStore:
                         next_check_s = waited_s + min(2 * next_check_s, CHECK_S_MAX)
                         final_error = await find_error()
                         if final_error is not None:
-                            result = await read_result() or final_error  # it may have been stored meanwhile
+                            result = await read_result() or final_error  # a result may have arrived meanwhile
             except TimeoutError:
                 return None
             except KafkaError as error:
@@ -193,7 +195,7 @@ class RemoteStore:
                     raise
             if result is not None or waited_s >= timeout_s:
                 return result
-            # It sleeps up to a quarter of this time, so not past the end.
+            # The sleep lasts up to a quarter of the argument, so `4 * remaining_s` keeps it within the timeout.
             await sleep_until_next_poll(min(waited_s, 4 * remaining_s))
 
     async def wait_for_cancel(self, job_id: str) -> None:
