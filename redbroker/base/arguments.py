@@ -18,7 +18,7 @@ def check_numbers(**arguments: object) -> None:
 def check_whole_number(name: str, value: Any) -> int:
     """Return the value of the argument `name` as an int. Raises TypeError if it is not a whole number."""
     is_number = isinstance(value, Real)
-    if not is_number or value % 1:
+    if not is_number or value % 1 != 0:
         raise TypeError(f"{name} = {value!r} is wrong: it is a whole number, as in {name}=5.")
     return int(value)
 

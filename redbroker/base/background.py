@@ -63,7 +63,8 @@ async def cancel_and_wait(*tasks: asyncio.Future[Any] | None) -> None:
 async def await_shielded(task: asyncio.Future[T]) -> T:
     """Return the result of a task, or raise its error. A cancellation of the caller does not cancel the task.
 
-    From Python 3.14 on, `asyncio.shield` then logs a later error of the task, even if others handle it.
+    Use this instead of `asyncio.shield`. From Python 3.14 on, if the caller is cancelled and the task fails later,
+    `asyncio.shield` logs the task's error, even if other code handles it.
     """
     if not task.done():
         await asyncio.wait((task,))
@@ -73,8 +74,9 @@ async def await_shielded(task: asyncio.Future[T]) -> T:
 async def run_all(*awaitables: Awaitable[Any]) -> list[Any]:
     """Run the awaitables concurrently, and return their results in the same order.
 
-    They are awaited in this order, so the error of an earlier one is raised even if a later one failed sooner. The
-    others are then cancelled and awaited.
+    If one fails, the others are cancelled and awaited, and its error is raised. The results are collected in the order
+    of the arguments. So if several fail, the error of the first argument among them is raised, even if another one
+    failed sooner.
     """
     tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
     try:

@@ -52,7 +52,8 @@ class Backoff:
     ) -> T:
         """Return the result of `call`. After a KafkaError that `should_retry` accepts, wait and repeat the call.
 
-        Raises the last error if the next attempt would begin after `within_s`. It does not cancel an attempt.
+        If the next attempt would begin more than `within_s` seconds after the first, raise the last error instead. An
+        attempt that is already running is not cancelled at that time.
         """
         deadline_s = time.monotonic() + within_s
         while True:

@@ -28,7 +28,8 @@ def unwrap_layers(function: Any, *, decorated: bool = True) -> list[Any]:
     the function in its `__wrapped__`.
     """
     layers = [function]
-    for layer in islice(layers, LAYERS_MAX):  # the list grows during the loop
+    # Each step appends what `layer` wraps, and the next step visits that. The limit ends a cycle of wrappers.
+    for layer in islice(layers, LAYERS_MAX):
         if decorated and hasattr(layer, "__wrapped__"):
             layers.append(layer.__wrapped__)
         elif isinstance(layer, functools.partial):
@@ -54,6 +55,7 @@ def resolve_signature(function: Callable[..., Any]) -> inspect.Signature:
     An annotation that names something undefined (at least so far) is returned as a string. A function that hides its
     parameters, as some in C do, gets `(*args, **kwargs)`. Raises TypeError for a partial with wrong arguments.
     """
+    # `source_signature` has the annotations as they are written. They are the fallback if one cannot be evaluated.
     try:
         if sys.version_info >= (3, 14):
             from annotationlib import Format
@@ -79,19 +81,26 @@ def resolve_signature(function: Callable[..., Any]) -> inspect.Signature:
 
 
 def _evaluate_annotation(annotation: Any, source: Any, namespace: dict[str, Any] | None) -> Any:
-    """Return the type that an annotation names in `namespace`. If that fails, return its `source` as a string."""
-    annotated = SimpleNamespace(__annotations__={"value": annotation})
+    """Return the type that an annotation names in `namespace`.
+
+    If it cannot be evaluated, return `source`, the annotation as it is written in the code, as a string.
+    """
+    annotated = SimpleNamespace(__annotations__={"value": annotation})  # `get_type_hints` needs an object
     try:
         return get_type_hints(annotated, namespace, include_extras=True)["value"]
-    except Exception:  # it is imported, or generic, for type checkers only
+    except Exception:  # for example, the type is imported only under `if TYPE_CHECKING`
         return str(source)
 
 
 def check_callable(function: Any, name: str, optional_parameters: Iterable[inspect.Parameter]) -> None:
-    """Raise TypeError if calling a user's function would not do what the user expects.
+    """Raise TypeError if calling a user's function would not do what the user expects. There are three cases:
 
-    That is so if it expects dependency injection, if it caches a coroutine or generator, or if it is a class whose
-    object was meant. `name` is how errors call it. `optional_parameters` are those that can keep their default.
+    - A default such as FastAPI's `Depends(…)` asks for dependency injection, which RedBroker does not do.
+    - A coroutine or generator function has a `functools` cache, but a cached coroutine or generator runs only once.
+    - The user has passed a class, but meant an instance of it.
+
+    `name` is the function's name in the error message. `optional_parameters` are its parameters that can keep their
+    default.
     """
     for parameter in optional_parameters:
         if _is_injection_marker(parameter.default) and not is_decorated(function):
@@ -104,8 +113,8 @@ def check_callable(function: Any, name: str, optional_parameters: Iterable[inspe
         if is_cache and (is_generator_function(layer.__wrapped__) or inspect.iscoroutinefunction(layer.__wrapped__)):
             raise TypeError(f"{name} has a cache, but what it returns can run only once. Fix: remove the cache.")
     if inspect.isclass(function):
-        has_callable_objects = any("__call__" in vars(base) for base in function.__mro__)
-        if has_callable_objects or not resolve_signature(function).parameters:
+        instances_are_callable = any("__call__" in vars(base) for base in function.__mro__)
+        if instances_are_callable or not resolve_signature(function).parameters:
             raise TypeError(f"{name} is a class, so a call only creates an object. Fix: pass an object, or its method.")
 
 

@@ -15,8 +15,9 @@ STABLE_S = 60.0
 def build_module_command(name: str) -> list[str]:
     """Return the command that runs a module in a child process: `python -P -m name`.
 
-    Without -P, a file such as `secrets.py` in the current folder would replace a module. The flag is left out only if
-    this process has found RedBroker itself there, as with `python -m` in a checkout: then the child must, too.
+    -P keeps the current folder out of `sys.path`. Otherwise a user's file such as `secrets.py` would hide the module of
+    that name. The flag is left out if this process has imported RedBroker from the current folder, as with `python -m`
+    in a checkout, because the child must find RedBroker there, too.
     """
     package_parent = Path(__file__).parents[2]
     is_checkout = sys.path[0] in ("", str(package_parent)) and package_parent.samefile(".")
@@ -42,10 +43,11 @@ class RestartBackoff:
     def next_delay_s(self, started_s: float) -> float:
         """Count a death of the process that started at `started_s` (monotonic), and return the delay of its restart.
 
-        There is none after the first death, or if the process ran for `STABLE_S`. Then it is 1 s, and doubles.
+        The delay is 0 after the first death, or if the process ran for more than `STABLE_S`. With each further death in
+        quick succession it grows: 1 s, 2 s, 4 s and so on, up to `RESTART_S_MAX`.
         """
         was_stable = time.monotonic() - started_s > STABLE_S
-        self.count = 1 if was_stable else min(self.count + 1, 100)
+        self.count = 1 if was_stable else min(self.count + 1, 100)  # the cap keeps the power below finite
         if self.count <= 1:
             return 0.0
         return min(RESTART_S_MAX, 2.0 ** (self.count - 2))

@@ -35,8 +35,8 @@ class DurationError(TypeError, ValueError):
 def to_ms(name: str, duration: Duration, *, min_ms: int = 0, max_ms: int = JOB_WAIT_MS_MAX) -> int:
     """Convert the argument `name` to whole milliseconds. A number is in seconds.
 
-    Raises `DurationError` if it is no duration, or outside of the limits. Less than 1 ms can become 0, because programs
-    compute durations, as in `delay=due - now`.
+    Raises `DurationError` if it is not a duration, or outside of the limits. A duration of less than 1 ms is no error,
+    although it may be rounded to 0: programs can get such a value when they compute `delay=due - now`.
     """
     return round(_argument_to_ms(name, duration, number_unit="seconds", min_ms=min_ms, max_ms=max_ms))
 
@@ -58,13 +58,15 @@ def to_seconds(name: str, duration: Duration, *, above_zero: bool = False) -> fl
 
     Raises `DurationError` if it is no duration, if it is negative, or if it is 0 and `above_zero` is set.
     """
-    if isinstance(duration, bool):  # as in `drain_s=waits and 10`
+    if isinstance(duration, bool):  # `drain_s=should_wait and 10` can give False, which counts as 0
         duration = int(duration)
     max_ms = TIMEDELTA_MS_MAX if isinstance(duration, str) else math.inf
     ms = _argument_to_ms(name, duration, number_unit="seconds", min_ms=0, max_ms=max_ms)
     if above_zero and not ms:
         raise _make_error(name, duration, "expected more than 0")
-    return ms / 1000 if isinstance(duration, Span) else duration
+    if isinstance(duration, Span):  # a string or a timedelta
+        return ms / 1000
+    return duration
 
 
 def parse_time_limit_s(timeout_s: Duration | None) -> float | None:
@@ -78,7 +80,7 @@ def parse_wait_s(name: str, duration: Duration) -> float:
     A number is in milliseconds if the name ends with `_ms`, and else in seconds. A negative number or timedelta comes
     from a deadline that has passed, and gives 0. A negative string is an error.
     """
-    if isinstance(duration, bool):
+    if isinstance(duration, bool):  # `should_wait and 10` can give False, which counts as 0
         duration = int(duration)
     unit = "milliseconds" if name.endswith("_ms") else "seconds"
     if isinstance(duration, str):
@@ -87,14 +89,16 @@ def parse_wait_s(name: str, duration: Duration) -> float:
         ms = _argument_to_ms(name, duration, number_unit=unit, min_ms=-math.inf, max_ms=math.inf)
     if isinstance(duration, Span) or unit == "milliseconds":
         return max(0, ms / 1000)
-    return max(0, duration)
+    return max(0, duration)  # a number of seconds needs no conversion
 
 
 def convert_to_unit(value: Any, unit: str, *, whole_ms: bool = True) -> Any:
     """Convert a setting such as `"2h"` or a timedelta to a number of `unit`, which is an int if possible.
 
-    Other values, also strings with only a number, are returned unchanged: the setting checks them. With `whole_ms`, the
-    duration is rounded to milliseconds, and must not become 0 by that. Raises ValueError with only the reason.
+    Other values, also strings with only a number, are returned unchanged, for the caller to validate. With `whole_ms`,
+    the duration is first rounded to milliseconds, and it is an error if that turns it into 0.
+
+    Raises ValueError. Its message does not name the setting, so that the caller can add the name.
     """
     if not isinstance(value, Span) or is_bare_number(value):
         return value
@@ -116,13 +120,15 @@ def _argument_to_ms(name: str, duration: Duration, *, number_unit: str | None, m
 
 
 def _to_ms(duration: Any, *, number_unit: str | None, min_ms: float, max_ms: float) -> float:
-    """Convert a duration to milliseconds, and check its limits. Raises ValueError with only the reason.
+    """Convert a duration to milliseconds, and check its limits.
 
-    A number is in `number_unit`. If that is None, numbers are rejected.
+    A number is in `number_unit`. If that is None, numbers are rejected. Raises ValueError with a message that does not
+    name the argument, so that the caller can add the name.
     """
     ms: Any = None
     if isinstance(duration, timedelta):
-        ms = duration / ONE_MS if duration % ONE_MS else duration // ONE_MS
+        has_fraction = bool(duration % ONE_MS)
+        ms = duration / ONE_MS if has_fraction else duration // ONE_MS  # an int if possible
     elif isinstance(duration, str):
         ms = parse_exact_ms(duration.removeprefix("-"))
         if ms and duration.startswith("-"):

@@ -100,7 +100,10 @@ GONE = (
 
 
 class EarlierPaths:
-    """An import finder and loader for earlier module paths. Python uses it in packages that `keep_import_paths`."""
+    """An import finder and loader that lets programs import modules by the paths of earlier versions.
+
+    A package installs it by calling `keep_import_paths`.
+    """
 
     def find_spec(self, name: str, target: object = None) -> ModuleSpec | None:
         """Return a spec that this object loads if `name` is an earlier module path, and else None."""
@@ -113,7 +116,12 @@ class EarlierPaths:
         """Return None, so that Python creates an ordinary empty module."""
 
     def exec_module(self, module: ModuleType) -> None:
-        """Replace a moved module by its successor. Make any other one a package with the names of `redbroker`."""
+        """Fill in the module that a program has imported by a path of an earlier version.
+
+        If the module has moved, put the module at its present path into `sys.modules` in its place. If it no longer
+        exists, make it a package that offers the public names of `redbroker`. Its `__path__` is this file, which makes
+        Python ask this finder for its submodules, too.
+        """
         present_by_earlier = {f"redbroker.{earlier}": f"redbroker.{present}" for present, earlier in MOVED.items()}
         if module.__name__ in present_by_earlier:
             sys.modules[module.__name__] = import_module(present_by_earlier[module.__name__])
@@ -127,9 +135,10 @@ def get_earlier_logger_name(module: str) -> str:
 
 
 def keep_import_paths(path: MutableSequence[str]) -> None:
-    """Let programs import the modules that have left the package whose `__path__` this is.
+    """Keep the earlier import paths of modules that have moved out of a package. Pass the package's `__path__`.
 
-    This file becomes the last entry of the path, and `EarlierPaths` the finder for this entry.
+    This appends the name of this file to `path` as a dummy entry, and registers `EarlierPaths` as the finder for that
+    entry. So Python asks `EarlierPaths` only for modules that it does not find in the package's folder.
     """
     sys.path_importer_cache[__file__] = cast("PathEntryFinder", EarlierPaths())
     path.append(__file__)

@@ -16,19 +16,19 @@ class LoggedTracebacks:
     """Remembers which tracebacks were logged, so that each failing line of code logs its traceback once."""
 
     def __init__(self) -> None:
-        self._logged_lines: set[str] = set()
+        self._logged_sites: set[str] = set()
 
     def return_if_new(self, error: BaseException) -> BaseException | None:
         """Return the error if its type was not seen at this line of code before, and remember that. Else return None.
 
         Pass the result as `exc_info` of a log call. An error without a traceback also gives None.
         """
-        line = f"{type(error).__name__}{format_error_location(error)}"
-        if error.__traceback__ is None or line in self._logged_lines:
+        error_site = f"{type(error).__name__}{format_error_location(error)}"
+        if error.__traceback__ is None or error_site in self._logged_sites:
             return None
-        if len(self._logged_lines) >= LINES_MAX:
-            self._logged_lines.clear()
-        self._logged_lines.add(line)
+        if len(self._logged_sites) >= LINES_MAX:
+            self._logged_sites.clear()
+        self._logged_sites.add(error_site)
         return error
 
 

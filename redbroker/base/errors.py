@@ -297,7 +297,8 @@ def has_only_sdk() -> bool:
 def format_install_advice(extra: str = "") -> str:
     """Return the advice for an error message on how to install RedBroker, or an extra of it.
 
-    It names the user's clone, because in a package index the name can belong to another project.
+    The advice is to install from the user's clone of the repository, because in a package index the name `redbroker`
+    can belong to another project. Users who have only the SDK are pointed to its folder, if it has this extra.
     """
     target = "." if extra in ("", "test", "embedded", "reload") else f'".[{extra}]"'
     if extra in ("test", "embedded", "reload", "schemas") and has_only_sdk():

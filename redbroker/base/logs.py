@@ -59,15 +59,17 @@ def escape_controls_in_lines(string: str) -> str:
 def escape_own_logs() -> None:
     """Escape control characters in all future log records of RedBroker, whatever handlers the program has.
 
-    This is for the SDK. Records of other loggers do not change. It patches `Logger.makeRecord`, once, because a filter
-    would apply to only one logger, and programs replace the record factory.
+    The SDK needs this, because there the user's program configures logging. Records of other loggers do not change.
+
+    It patches `Logger.makeRecord`, only at the first call. A logging filter would not do, because it applies to only
+    one logger. Neither would a record factory, because programs replace it with their own.
     """
     make_record = logging.Logger.makeRecord
 
     @functools.wraps(make_record)
     def make_escaped_record(logger: logging.Logger, *args: Any, **kwargs: Any) -> logging.LogRecord:
         record = make_record(logger, *args, **kwargs)
-        if logger.name.startswith("redbroker.") and logger.name != "redbroker.audit":  # that one is JSON
+        if logger.name.startswith("redbroker.") and logger.name != "redbroker.audit":  # the audit log is JSON
             with contextlib.suppress(Exception):  # an argument cannot be formatted: the handler reports that
                 _escape_record(record)
         return record
@@ -78,7 +80,8 @@ def escape_own_logs() -> None:
 def _escape_record(record: logging.LogRecord) -> None:
     """Escape control characters in the message and the traceback of a record, in place.
 
-    A part without any stays as it is: error trackers group records by `msg`, and formatters have their own tracebacks.
+    A message or traceback without control characters is left untouched. That matters because error trackers group
+    records by the template in `msg`, and formatters use their own traceback style only if `exc_text` is not set.
     """
     if record.exc_info:
         parts = format_exception(*record.exc_info)
@@ -92,14 +95,22 @@ def _escape_record(record: logging.LogRecord) -> None:
 
 
 def _escape_traceback_part(part: str) -> str:
-    """Escape one item of `format_exception`. Frames keep their line breaks, and messages only the one at their end."""
+    """Escape the control characters in one item of the list that `traceback.format_exception` returns.
+
+    A stack frame keeps its line breaks. An exception's message keeps only the final one, so that it cannot fake further
+    log lines.
+    """
     if part[0] in " \n":  # frames are indented, and the messages of exceptions are not
         return escape_controls_in_lines(part)
     return escape_controls(part[:-1]) + "\n"
 
 
 def escape_json_for_terminal(stream: TextIO, string: str) -> str:
-    """Return JSON that is safe to write to `stream`: escape U+007F to U+009F if it is a terminal, which obeys them."""
+    """Return the JSON `string` in a form that is safe to write to `stream`.
+
+    JSON allows the control characters U+007F to U+009F unescaped, but a terminal would execute them. So they are
+    escaped if the stream is a terminal.
+    """
     if not stream.isatty():
         return string
     return re.sub("[\x7f-\x9f]", lambda match: f"\\u{ord(match[0]):04x}", string)
@@ -127,21 +138,27 @@ def configure_logging(log_format: str, level: str) -> None:
 
 
 def _escape_event(_logger: object, _method: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-    """Escape control characters: a name that a client chose must not start a new log line."""
+    """Escape control characters in the log message, as a structlog processor.
+
+    A message can contain a name that a client has chosen, and a line break in it would fake a new log line.
+    """
     event["event"] = escape_controls(str(event["event"]))
     return event
 
 
-def report_error(sentence: str) -> None:
-    """Write an error of this command to standard error: as a sentence, or as JSON where logs are JSON."""
+def report_error(message: str) -> None:
+    """Write the error that ends this command to standard error: as JSON if logs are JSON, and else as plain text.
+
+    If logging is not configured yet, the environment variable says which format logs have.
+    """
     handler = next(iter(logging.getLogger().handlers), None)
     log_format = (
         handler.log_format if isinstance(handler, StderrHandler) else os.environ.get("REDBROKER_LOG_FORMAT", "")
     )
-    if "json" in log_format.lower():  # it may have quotes
-        print(json.dumps({"event": sentence, "level": "critical", "logger": "redbroker"}), file=sys.stderr)
+    if "json" in log_format.lower():  # the variable's value may still have quotes around it
+        print(json.dumps({"event": message, "level": "critical", "logger": "redbroker"}), file=sys.stderr)
     else:
-        print("redbroker:", escape_controls_in_lines(sentence), file=sys.stderr)
+        print("redbroker:", escape_controls_in_lines(message), file=sys.stderr)
 
 
 def _build_formatter(log_format: str) -> logging.Formatter:

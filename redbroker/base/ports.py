@@ -13,11 +13,12 @@ def is_ipv6_wildcard(host: str) -> bool:
 def open_port(host: str, port: int, backlog: int | None = None, *, shared: bool = False) -> socket.socket:
     """Return a socket that listens on an address. Raises OSError.
 
-    The host `::` also accepts IPv4, unless `shared` says that another socket has the same port.
+    The host `::` means all addresses, of both IPv6 and IPv4. Pass `shared` if another listener uses the same port
+    number: then `::` takes only IPv6, and leaves the IPv4 addresses free.
     """
     dual_stack = is_ipv6_wildcard(host) and not shared
     if dual_stack and not socket.has_dualstack_ipv6():  # a machine without IPv6
-        host = ""
+        host = ""  # all IPv4 addresses
         dual_stack = False
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     return socket.create_server((host, port), family=family, backlog=backlog, dualstack_ipv6=dual_stack)

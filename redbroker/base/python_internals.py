@@ -49,7 +49,7 @@ def mark_as_async(function: T) -> T:
 
 def lacks_executor(loop: asyncio.AbstractEventLoop) -> bool:
     """Return whether the event loop has no default executor yet. False for a loop that hides this, such as uvloop."""
-    return getattr(loop, "_default_executor", loop) is None
+    return getattr(loop, "_default_executor", "hidden") is None
 
 
 def forget_running_loop() -> None:

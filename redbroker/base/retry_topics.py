@@ -20,10 +20,10 @@ SIMPLE_LENGTH_MAX = 238
 
 
 def choose_retry_topic(topic: str, group: str, attempt: int, existing: Container[str] = ()) -> str:
-    """Return the name of the retry topic for records whose attempt of this number has failed.
+    """Return the name of the topic in which records wait after their attempt number `attempt` has failed.
 
-    No other topic and group share it. It begins with the topic, unless the name that begins with the group is among
-    the `existing` topics.
+    The name is unique to this topic and group. Normally it begins with the topic: `orders.billing.retry-1`. But if the
+    variant that begins with the group, `billing.orders.HASH.retry-1`, is among the `existing` topics, that is used.
     """
     group_first_name = format_group_retry_topic(topic, group, attempt)
     return (
@@ -34,23 +34,24 @@ def choose_retry_topic(topic: str, group: str, attempt: int, existing: Container
 def format_group_retry_topic(topic: str, group: str, attempt: int) -> str:
     """Return the name of a retry topic that begins with the group: `group.topic.HASH.retry-N`.
 
-    This is for a team that reads the topic of another one, and whose own topics must have its prefix. Once this topic
-    exists, all members use it.
+    This is for a team that consumes another team's topic, but may only use topics that begin with its own prefix. Once
+    a topic with this name exists, all members of the group use it instead of `topic.group.retry-N`.
     """
     return f"{_make_group_first_stem(topic, group)}.retry-{attempt}"
 
 
 def build_retry_pattern(topic: str, group: str) -> str:
-    """Return an RE2 pattern for all retry topics of a topic and group, also those of other settings."""
+    """Return an RE2 pattern that matches all retry topics of a topic and group, in any naming scheme and attempt."""
     alternatives = "|".join(re.escape(stem) for stem in sorted(list_retry_stems(topic, group)))
     return f"({alternatives})\\.retry-[0-9]+"
 
 
 def list_retry_stems(topic: str, group: str) -> set[str]:
-    """Return the names of a topic's and group's retry topics, without `.retry-N`.
+    """Return all names that the retry topics of a topic and group can have, without the suffix `.retry-N`.
 
-    Earlier versions used `topic.group` for every group whose name is valid in a topic name. Then several groups could
-    share a retry topic. Therefore readers compare `History.group`.
+    These are the name that begins with the topic, the one that begins with the group, and the `topic.group` that
+    earlier versions used. That last one is ambiguous (topic `a.b` with group `c`, or topic `a` with group `b.c`), so
+    several groups can share such a topic. Its consumers must therefore check each record's `History.group`.
     """
     earlier_stems = [f"{topic}.{group}"] if re.fullmatch(r"[A-Za-z0-9._-]+", group) else []
     return {_make_topic_first_stem(topic, group), _make_group_first_stem(topic, group), *earlier_stems}

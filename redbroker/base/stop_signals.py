@@ -35,8 +35,9 @@ fork_state = threading.local()
 def handle_stop_signals(stop: Callable[[], Any]) -> Iterator[None]:
     """Within this block, call `stop` in the running event loop when SIGTERM or SIGINT arrives.
 
-    A second signal goes to the previous handler, which ends the process at once, unless it follows within
-    `DUPLICATE_SIGNAL_S`. Outside of the main thread, this does nothing.
+    A second signal goes to the previous handler, which normally ends the process at once. But one that arrives within
+    `DUPLICATE_SIGNAL_S` of the first is ignored, because a parent process may have forwarded the same Ctrl-C. Outside
+    of the main thread, this does nothing.
     """
     global has_handlers
     if threading.current_thread() is not threading.main_thread():
@@ -68,32 +69,37 @@ def handle_stop_signals(stop: Callable[[], Any]) -> Iterator[None]:
 
 
 def ignore_stop_signals() -> None:
-    """Ignore SIGTERM and SIGINT from now on, in a child process that its app will end.
+    """Ignore SIGTERM and SIGINT from now on. This is for a child process that its parent, the app, will end itself.
 
-    Processes that this one starts do not ignore them.
+    It installs a handler that does nothing instead of `SIG_IGN`, because programs that this process starts would
+    inherit `SIG_IGN`, and ignore the signals, too.
     """
     global has_handlers
     for signal_number in DEFAULT_STOP_HANDLERS:
-        signal.signal(signal_number, lambda *_: None)  # programs would inherit SIG_IGN
+        signal.signal(signal_number, lambda *_: None)
     has_handlers = True
     signal.pthread_sigmask(signal.SIG_UNBLOCK, DEFAULT_STOP_HANDLERS)
 
 
 def _before_fork() -> None:
-    """Block the stop signals if this module handles them, and remember the previous signal mask."""
+    """Block SIGTERM and SIGINT during a fork, and remember the previous signal mask in `fork_state.mask`.
+
+    The child would otherwise lose a signal that arrives before it has reset its handlers. If this module has installed
+    no handlers, nothing is blocked, and `fork_state.mask` is None.
+    """
     fork_state.mask = signal.pthread_sigmask(signal.SIG_BLOCK, DEFAULT_STOP_HANDLERS) if has_handlers else None
 
 
 def _after_fork() -> None:
     """Restore the signal mask that the thread had before the fork."""
-    if fork_state.mask is not None:
+    if fork_state.mask is not None:  # None: `_before_fork` has blocked nothing
         signal.pthread_sigmask(signal.SIG_SETMASK, fork_state.mask)
 
 
 def _after_fork_in_child() -> None:
     """Give the child the default handlers for the stop signals, and then restore its signal mask."""
     global has_handlers
-    if fork_state.mask is not None:
+    if fork_state.mask is not None:  # None: this module had installed no handlers in the parent
         has_handlers = False
         for signal_number, handler in DEFAULT_STOP_HANDLERS.items():
             signal.signal(signal_number, handler)

@@ -28,7 +28,7 @@ def to_utf8(content: bytes) -> bytes:
 
 def strip_quotes(value: str) -> str:
     """Return `a` for `"a"` and `'a'`, also with the quotes of word processors."""
-    is_quoted = len(value) >= 2 and value[0] + value[-1] in QUOTES
+    is_quoted = len(value) >= 2 and (value[0] + value[-1]) in QUOTES  # pairs of opening and closing quote
     return value[1:-1] if is_quoted else value
 
 

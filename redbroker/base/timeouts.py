@@ -22,6 +22,10 @@ class _Timeout(asyncio.Timeout):  # type: ignore[misc]  # it is final for type c
     async def __aexit__(
         self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        """Raise TimeoutError if the timeout has cancelled the block, but `asyncio.Timeout` has failed to raise it.
+
+        Before Python 3.11.4, that happens in a task that was already cancelled before it entered the block.
+        """
         await super().__aexit__(error_type, error, trace)
         if error_type is not asyncio.CancelledError or not self.expired():
             return

@@ -77,17 +77,20 @@ def _parse_amount(string: str, units: Mapping[str, int]) -> float | None:
 
     The result is an int if it is whole. Return None if the string is malformed, or has an unknown unit.
     """
-    string = " ".join(string.split())  # web pages have other spaces before units
+    string = " ".join(string.split())  # also replaces non-breaking spaces, as in text copied from web pages
     if len(string) > 100 or not re.fullmatch(rf"(?:{NUMBER_AND_UNIT}\s?)+", string, re.ASCII):
         return None
-    billionths = 0  # with floats, 1.1 s would not be a whole number of ms
+    # The sum is an int, in billionths. With floats, 1.1 s would not be a whole number of milliseconds.
+    billionths = 0
     for number, unit_name in re.findall(NUMBER_AND_UNIT, string, re.ASCII):
+        # Case is ignored, except where it changes the meaning: M could be months, and Mb are megabits.
         keeps_case = unit_name in units or CASE_SENSITIVE_UNIT.fullmatch(unit_name)
         unit_size = units.get(unit_name if keeps_case else unit_name.lower())
         if unit_size is None:
             return None
         whole, _, fraction = number.partition(".")
-        billionths += int(whole + fraction.ljust(9, "0")) * unit_size
+        number_billionths = int(whole + fraction.ljust(9, "0"))  # "1.5" becomes 1_500_000_000
+        billionths += number_billionths * unit_size
     return billionths / 10**9 if billionths % 10**9 else billionths // 10**9
 
 

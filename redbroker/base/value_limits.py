@@ -18,9 +18,10 @@ TOO_MANY = (
 
 
 def compute_item_limit(data: bytes) -> int:
-    """Return how many fields and elements this key or value may have. To find out, it is compressed.
+    """Return how many fields and elements this key or value may have when it is decoded.
 
-    So the cost of decoding it is in proportion to what a topic must store for it.
+    The limit is at least `ITEMS_MAX`, and grows with the compressed size of the data, so this compresses them. That
+    way, a producer cannot make consumers use much memory with a record that takes little room in the topic.
     """
     import cramjam
 
@@ -38,9 +39,10 @@ def check_json(data: bytes) -> bytes:
     limit = compute_item_limit(data)
     if estimate <= limit:
         return data
-    # Commas and brackets in strings do not count. Without escapes, every second part between quotes is a string.
+    # The estimate includes commas and brackets inside strings, so count again without the strings. Once the escaped
+    # quotes are removed, splitting at quotes gives parts that are alternately outside and inside of a string.
     without_escapes = data.replace(b"\\\\", b"").replace(b'\\"', b"")
-    if without_escapes.count(b'"') > 4 * limit:  # an item has at most two strings
+    if without_escapes.count(b'"') > 4 * limit:  # an item has at most four quotes: for its key and its value
         raise ValueError(TOO_MANY)
     outside_of_strings = b"".join(without_escapes.split(b'"')[::2])
     if _estimate_items(outside_of_strings) > limit:

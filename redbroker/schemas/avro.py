@@ -82,29 +82,33 @@ class Avro(Schema):
         if _is_raw_bytes(self._type):
             return bytes(prepared)
         data = BytesIO()
+        # The schema from `reduce_schema` wraps the app's type in a record with the one field "value".
         self._fastavro.schemaless_writer(data, self._reduced_schema, {"value": prepared})
         return data.getvalue()
 
     def _build_reader(self, written: WriterSchema, with_names: bool = False) -> Reader:
-        """Return the function that decodes values that were written with this schema, with all logical types."""
+        """Return the function that decodes values of the `written` schema, and applies all logical types."""
         return self._build_readers(written, with_names)[0]
 
     def _build_readers(self, written: WriterSchema, with_names: bool) -> list[Reader]:
         """Return functions that decode values of the `written` schema to the app's schema, if it has one.
 
-        The first applies all logical types. If only the app's or only the writer's schema has some, a further function
-        ignores those, for classes that need the plain value.
+        The caller tries them in order, until the app's class accepts a result. The first applies all logical types, so
+        it returns a date instead of an int, for example. But if only one of the two schemas has a logical type, the
+        class may expect the plain int. So for each schema that has such types, a further function ignores them.
+
+        With `with_names`, decoded records and enums carry the name of their type where it is needed to choose a class.
         """
         writer_type = parse(written.text, written.references.values())
         has_schema = self._text is not None
         reader_type = self._type if has_schema else writer_type
-        names_branches = with_names and (self._has_choices or not has_schema)
-        resolution = Resolution(names_branches)
+        attach_names = with_names and (self._has_choices or not has_schema)
+        resolution = Resolution(attach_names)
         converters = [resolution.build_converter(writer_type, reader_type, self._declared)]
         for side in sorted(resolution.one_sided):
-            plainer_resolution = Resolution(names_branches, ignored_side=side)
+            plainer_resolution = Resolution(attach_names, ignored_side=side)
             converters.append(plainer_resolution.build_converter(writer_type, reader_type, self._declared))
-        if _is_raw_bytes(writer_type):  # there is nothing to decode
+        if _is_raw_bytes(writer_type):  # the data are the value itself, without any Avro encoding
             return converters
         record_name = None
         if with_names and not has_schema and writer_type.kind == "record":
@@ -114,21 +118,22 @@ class Avro(Schema):
     def _build_name_reader(self, written: WriterSchema) -> Reader:
         """Return a function that finds the name of a value's type from its bytes, without decoding the value.
 
-        If the app's schema has a matching type, that one's name is used.
+        If the writer's type matches a type in the app's schema, perhaps by an alias, the name in the app's schema is
+        used.
         """
         writer_type = parse(written.text, written.references.values())
         reader_branches = self._type.branches if self._text else []
         names = [resolve_name(reader_branches, branch) for branch in writer_type.branches]
 
-        def peek(data: bytes) -> str:
+        def read_name(data: bytes) -> str:
             index = 0
             if writer_type.kind == "union":
-                index, _ = read_varint(data, 0)
+                index, _ = read_varint(data, 0)  # a union's value begins with the index of its branch
             if not 0 <= index < len(names):
                 raise ValueError("its bytes do not match its Avro schema")
             return names[index]
 
-        return peek
+        return read_name
 
     def _list_type_names(self) -> list[str] | None:
         """Return the name of the app's type, or those of the branches of its union. None if it has no schema."""
@@ -146,7 +151,7 @@ class Avro(Schema):
         def decode(data: bytes) -> Any:
             try:
                 check_limits(data)
-                wrapper = read(BytesIO(data), schema)
+                wrapper = read(BytesIO(data), schema)  # `reduce_schema` wraps the type in a record
                 value = convert(wrapper["value"])
             except (EOFError, LookupError, KafkaError):
                 raise ValueError("its bytes do not match its Avro schema") from None

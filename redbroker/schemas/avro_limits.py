@@ -24,17 +24,20 @@ SIZES = {"null": 0, "boolean": 1, "float": 4, "double": 8}
 def build_limit_check(root: Type) -> Callable[[bytes], None]:
     """Return a function that raises ValueError if an encoded value of this type has too many items or levels.
 
-    It scans the bytes only if type and size allow more items than the limit.
+    Counting the items is slow. So the function first computes from the type and the size of the value how many items it
+    can have at worst, and counts them only if that exceeds the limit.
     """
-    items_per_byte = 1 + _count_free_items(root, {})
+    # At worst, each byte is an item, and brings along items that need no bytes, such as nulls.
+    items_per_byte = 1 + _count_free_items(root, cache={})
 
     def check(data: bytes) -> None:
         possible_items = items_per_byte * (len(data) + 1)
         limit = BASE_ITEMS + ITEMS_PER_BYTE * len(data)
-        if min(possible_items, limit) > ITEMS_MAX:  # only then, because `compute_item_limit` compresses the data
+        # `compute_item_limit` is slow, and never returns less than ITEMS_MAX. So call it only if it can matter.
+        if min(possible_items, limit) > ITEMS_MAX:
             limit = min(limit, compute_item_limit(data))
         if possible_items > limit:
-            _Scan(data, limit).skip(root, depth=0)
+            _Scan(data, limit).skip(root, depth=0)  # counts the items, and raises if there are too many
 
     return check
 
@@ -42,7 +45,8 @@ def build_limit_check(root: Type) -> Callable[[bytes], None]:
 def _count_free_items(avro_type: Type, cache: dict[Type, float]) -> float:
     """Return how many free items a value of this type can have for each of its bytes, or infinity if there is no bound.
 
-    An item is free if it needs no byte of its own, as a record or a null.
+    An item is free if it takes no byte of its own in the encoding: a null, or a record, which is only its fields. Such
+    items cost memory when they are decoded, although the value stays small.
     """
     if avro_type in cache:
         return cache[avro_type]
@@ -52,12 +56,15 @@ def _count_free_items(avro_type: Type, cache: dict[Type, float]) -> float:
     count: float
     if avro_type.kind == "record":
         count = 1 + sum(child_counts)
-    elif avro_type.kind == "union":  # a simple branch is not free: the number of the branch takes a byte
+    elif avro_type.kind == "union":
+        # The index of the branch takes a byte, so even a null is not free here. Only nested types can have free items.
         nested_counts = [cache[child] for child in children if child.children]
         count = max(nested_counts, default=0)
     elif children:  # an array or a map
-        is_unbounded = child_counts[0] > BASE_ITEMS or _needs_no_bytes(children[0])
-        count = math.inf if is_unbounded else child_counts[0]
+        item_type = children[0]
+        free_per_item = child_counts[0]
+        is_unbounded = free_per_item > BASE_ITEMS or _needs_no_bytes(item_type)
+        count = math.inf if is_unbounded else free_per_item
     else:
         count = 1 if _needs_no_bytes(avro_type) else 0
     cache[avro_type] = count
@@ -110,7 +117,7 @@ class _Scan:
     def _skip_blocks(self, collection: Type, depth: int) -> None:
         """Move past an array or map. Avro writes it as blocks that each begin with their count, and then a 0."""
         while count := self._read_long():
-            if count < 0:  # the size of the block follows
+            if count < 0:  # a negative count means that the block's size in bytes follows
                 self._read_long()
                 count = -count
             for index in range(count):
@@ -118,8 +125,9 @@ class _Scan:
                 if collection.kind == "map":
                     self.skip(Type("string"), depth)  # the key
                 self.skip(collection.children[0], depth)
-                if index == 0:  # the first item shows whether items need bytes, so the whole block is counted now
-                    if self._position == start:
+                if index == 0:
+                    # Check the limits for the whole block now, because looping over a huge count would take too long.
+                    if self._position == start:  # the first item took no bytes, so none of them does
                         self._empty_item_count += count
                     if self._empty_item_count > EMPTY_ITEMS_MAX:
                         raise ValueError(f"its arrays have more than {EMPTY_ITEMS_MAX:,} nulls or empty records")
@@ -130,7 +138,7 @@ class _Scan:
         self._item_count += count
         if self._item_count <= self._item_limit:
             return
-        if self._item_limit >= ITEMS_MAX:
+        if self._item_limit >= ITEMS_MAX:  # a large value, for which the message of the general limit is true
             raise ValueError(TOO_MANY)
         raise ValueError(f"it has too many items for {len(self._data)} bytes")
 

@@ -53,9 +53,11 @@ SAME_FULL_NAME = 4
 class Resolution:
     """Builds the functions that convert values from the writer's schema to the reader's, which is that of the app.
 
-    with_names      records and enums keep their name where a union has several
-    ignored_side    do not apply a logical type that only this side's schema has, except where a class declares a time
-    one_sided       the sides on which such a logical type was found so far
+    A logical type is one-sided if the writer's schema has one for a value and the reader's does not, or vice versa.
+
+    with_names      where a union has several records or enums, attach the name of its type to each value
+    ignored_side    do not apply the one-sided logical types of this schema, unless the app's class declares a time
+    one_sided       the schemas in which one-sided logical types were found so far
     """
 
     def __init__(self, with_names: bool, ignored_side: Side | None = None) -> None:
@@ -69,10 +71,11 @@ class Resolution:
     ) -> Convert:
         """Return the function that converts a value of the writer's type to the reader's.
 
-        If the types are incompatible, only that function raises, because other branches of a union may fit.
+        Incompatible types do not raise here. The returned function raises when it is called, because the type may be a
+        branch of a union that no value uses.
 
         declared      what the app's class expects at this position
-        branch_names  the named types of the writer's union, if `writer` is a branch of one
+        branch_names  the names of the records, enums and fixed types in the writer's union, if `writer` is its branch
         """
         if writer.kind == "union":
             return self._build_union_converter(writer, reader, declared)
@@ -81,6 +84,8 @@ class Resolution:
             return partial(_raise_incompatible, f"{writer.name} cannot be read as {reader.name}")
         convert = self._build_value_converter(writer, target, declared)
         convert = self._add_logical_type(convert, writer, target, declared)
+        # The result may need to show which branch of a union it is: by its name, so that the app can choose a class,
+        # or by remembering the branch, so that it can be sent again although another branch has the same fields.
         other_names = (branch_names | _collect_branch_names(reader)) - {writer.name, target.name}
         if self._with_names and other_names and target.full_name:
             return _chain(convert, partial(attach_name, name=target.name, others=other_names))
@@ -96,10 +101,12 @@ class Resolution:
             converter_by_index = {str(index): convert for index, convert in enumerate(converters)}
 
             def convert_wrapped(wrapper: dict[str, Any]) -> Any:
-                index, value = wrapper.popitem()  # `reduce_schema` makes it {"2": value}
+                """Convert a value that fastavro has read as `{"2": value}`, where 2 is the index of its branch."""
+                index, value = wrapper.popitem()
                 return converter_by_index[index](value)
 
             return convert_wrapped
+        # The union is null or one other type, so the value itself shows its branch.
         if writer.children[0].kind == "null":
             convert_null, convert_other = converters
         else:
@@ -109,10 +116,15 @@ class Resolution:
         return lambda value: convert_null(value) if value is None else convert_other(value)
 
     def _add_logical_type(self, convert: Convert, writer: Type, reader: Type, declared: Declared) -> Convert:
-        """Return a converter that also applies the time unit or logical type of either schema, or else `convert`.
+        """Return a converter that also turns a raw value into a date, decimal and so on, if either schema says so.
 
-        The writer's comes first, because it has the unit or scale of the stored number. It replaces `convert`, while
-        the reader's is applied after it. A logical type that only one side has is noted in `one_sided`.
+        There are two kinds of conversion. `…_logical` is for the logical types that fastavro or this module knows.
+        `…_time` is for numbers in other time units, such as Debezium's, and is used only if the app expects more than a
+        number. `declared.times` has the time types that the app's class expects here.
+
+        The writer's conversion is preferred, because its schema has the unit or scale of the stored number. It replaces
+        `convert`, while the reader's is applied after `convert`. If only one schema has a logical type, this adds that
+        side to `self.one_sided`.
         """
         wants_timedelta = "timedelta" in declared.times
         writer_logical = _build_logical_converter(writer)
@@ -123,7 +135,7 @@ class Resolution:
             return writer_time
         if reader_time and declared.times and not writer_logical:
             return _chain(convert, reader_time)
-        ignored_side = None if declared.times else self._ignored_side
+        ignored_side = None if declared.times else self._ignored_side  # a class that declares a time always gets one
         if writer_logical and reader.logical:
             return writer_logical
         if writer_logical:
@@ -158,11 +170,12 @@ class Resolution:
         Each field comes from the writer's field with its name or an alias, or else from its default.
         """
         # The reader's name of each field, the writer's name (None if it lacks the field), and the converter.
-        steps: list[tuple[str, str | None, Convert]] = []
+        field_steps: list[tuple[str, str | None, Convert]] = []
 
         def convert_record(record: dict[str | None, Any]) -> dict[str, Any]:
             converted = {}
-            for name, written_name, convert in steps:  # a comprehension would need one more frame for each level
+            # Not a comprehension: that would add a stack frame for each level of a deeply nested record.
+            for name, written_name, convert in field_steps:
                 converted[name] = convert(record.get(written_name))
             return converted
 
@@ -175,28 +188,29 @@ class Resolution:
             written_name = next((alias for alias in accepted_names if alias in written_types), None)
             if written_name:
                 convert = self.build_converter(written_types[written_name], field_type, declared.descend(name))
-                steps.append((name, written_name, convert))
+                field_steps.append((name, written_name, convert))
             elif "default" in field:
                 convert = _build_default_converter(field_type, field["default"], declared.descend(name))
-                steps.append((name, None, convert))
+                field_steps.append((name, None, convert))
             else:
                 convert = partial(_raise_incompatible, f"{reader.name}.{name} is missing, and has no default")
-                steps.append((name, None, convert))
-        changes_nothing = steps == [(name, name, _identity) for name in written_types]
+                field_steps.append((name, None, convert))
+        changes_nothing = field_steps == [(name, name, _identity) for name in written_types]
         if changes_nothing:
             self._record_converters[key] = _identity
         return self._record_converters[key]
 
 
 def _build_enum_converter(writer: Type, reader: Type) -> Convert:
-    """Return a function from the writer's index to the symbol, or to the reader's default if it lacks the symbol.
+    """Return a function that converts an enum's index in the writer's schema to its symbol.
 
-    Without a default, that function then raises ValueError.
+    If the reader's enum lacks that symbol, the function returns the reader's default, or raises ValueError if there is
+    no default.
     """
     reader_symbols = set(reader.definition["symbols"])
     default = reader.definition.get("default")
     writer_symbols = writer.definition["symbols"]
-    symbol_by_index = {}  # in a list, a negative index would be valid
+    symbol_by_index = {}  # not a list, which would accept a negative index in malformed data
     for index, symbol in enumerate(writer_symbols):
         symbol_by_index[index] = symbol if symbol in reader_symbols else default
 
@@ -239,7 +253,8 @@ def decode_default(avro_type: Type, default: Any) -> Any:
                 continue
     if avro_type.kind in ("float", "double") and isinstance(default, int | float | str):
         return float(default)
-    if avro_type.kind == "union" or not isinstance(default, JSON_TYPES.get(avro_type.kind, str)):
+    no_branch_fits = avro_type.kind == "union"  # otherwise the loop above has returned
+    if no_branch_fits or not isinstance(default, JSON_TYPES.get(avro_type.kind, str)):
         raise ValueError(f"the default {default!r} is no {avro_type.name}")
     if avro_type.kind == "record":
         record = {}
@@ -258,7 +273,10 @@ def decode_default(avro_type: Type, default: Any) -> Any:
 
 
 def resolve_name(reader_types: list[Type], writer: Type) -> str:
-    """Return the name of the reader's type that matches `writer` best, perhaps by an alias, or else the writer's."""
+    """Return the name of the reader's type that matches `writer` best, or the writer's name if none matches.
+
+    The two names can differ, for example if the reader's type has the writer's name as an alias.
+    """
     matching = [reader for reader in reader_types if _rate_match(writer, reader) != NO_MATCH]
     best = max(matching, key=partial(_rate_match, writer), default=writer)
     return best.name
@@ -281,7 +299,10 @@ def _rate_match(writer: Type, reader: Type) -> int:
 
 
 def _is_confusable(record: Type, branch: Type) -> bool:
-    """Return whether a dict with the fields of `record` could also be sent as `branch`, if that is another type."""
+    """Return whether a dict with the fields of `record` would also fit `branch`, another branch of the same union.
+
+    That is so if the branch is a map, or a different record with the same field names.
+    """
     if branch.kind == "map":
         return True
     if branch.kind != "record" or branch is record or len(branch.children) != len(record.children):

@@ -61,7 +61,7 @@ class Type:
 
     @property
     def is_optional(self) -> bool:
-        """Whether this is a union of null and one other type, so that a value shows its branch."""
+        """Whether this is a union of null and exactly one other type."""
         if self.kind != "union":
             return False
         kinds = [branch.kind for branch in self.children]
@@ -110,16 +110,25 @@ def parse(schema_json: str, references: Iterable[str] = ()) -> Type:
 
 
 def format_branch_name(union: Type, index: int) -> str:
-    """Return the name of the record that wraps a branch of a union in the schema of `reduce_schema`."""
+    """Return a unique name for the branch of a union with this index.
+
+    For fastavro, `reduce_schema` wraps each branch in a record of this name. A value is written with the name to select
+    the branch.
+    """
     return f"b{id(union)}_{index}"
 
 
 def reduce_schema(root: Type) -> dict[str, Any]:
-    """Build a schema for fastavro that has the same bytes as `root`, but no defaults and no logical types.
+    """Build a simpler schema for fastavro, which encodes values to the same bytes as `root`.
 
-    It is a record whose field `value` has the type. An enum becomes its number. In a union that is not optional, each
-    branch is wrapped in a record, so that a value shows its branch: that of branch 2 is read as `{"2": value}`, and
-    written as `(format_branch_name(union, 2), {"2": value})`.
+    fastavro's rules for unions, defaults and logical types differ from Java's. So RedBroker applies these itself, and
+    the simpler schema leaves fastavro nothing to decide:
+
+    - It has no defaults and no logical types, and an enum becomes an int: the index of its symbol.
+    - The whole type is wrapped in a record with the one field `value`.
+    - In a union, each branch is wrapped in a record whose one field is named by the index of the branch. So a value of
+      branch 2 is read as `{"2": value}`, and written as `(format_branch_name(union, 2), {"2": value})`. A union of null
+      and one other type needs no wrappers.
     """
     defined_types: set[Type] = set()
 

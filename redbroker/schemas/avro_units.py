@@ -43,7 +43,7 @@ def build_time_converter(avro_type: Type, wants_timedelta: bool) -> Callable[[An
     unit = UNITS.get(avro_type.logical or str(avro_type.definition.get("connect.name")))
     if unit is None or avro_type.kind not in ("int", "long"):
         return None
-    origin, unit_ns = unit
+    origin, unit_ns = unit  # the value that the number 0 stands for, and the nanoseconds per unit
     return functools.partial(_convert_time, origin, unit_ns, wants_timedelta)
 
 
@@ -55,7 +55,8 @@ def _convert_time(origin: Any, unit_ns: int, wants_timedelta: bool, count: int) 
     elapsed = timedelta(microseconds=total_ns // 1000)
     if not isinstance(origin, time):
         return origin + elapsed
-    if elapsed.days or wants_timedelta:  # MySQL's TIME can be negative, or longer than a day
+    # It is a time of day. But MySQL's TIME can be negative or longer than a day, which only a timedelta can hold.
+    if elapsed.days or wants_timedelta:
         return elapsed
     return (datetime.min + elapsed).time()
 
@@ -67,9 +68,10 @@ def _warn_of_lost_nanoseconds() -> None:
 
 @functools.cache
 def warn_of_no_unit() -> None:
-    """Warn once that a class declares a time for a number without a unit.
+    """Warn once that the app's class declares a time for a number whose Avro schema has no time unit.
 
-    An error would stop the apps whose numbers happen to have the unit that pydantic assumes.
+    Pydantic then guesses the unit. This is only a warning, because an error would also stop the apps for which the
+    guess is right.
     """
     log.warning(
         "A class declares a time for a number whose Avro schema has no unit. Pydantic takes it for seconds, or a large"

@@ -34,7 +34,11 @@ class MismatchError(ValueError):
 
 
 class PreparerBuilder:
-    """Builds the `Prepare` functions for one schema. `has_choices`: it has found a union that is not just optional."""
+    """Builds the functions that check the values of one schema, and convert them to the form that fastavro writes.
+
+    `has_choices` becomes true when it meets a union other than null with one type. Writing a value of such a union
+    requires choosing a branch.
+    """
 
     def __init__(self) -> None:
         self._record_preparers: dict[Type, Prepare] = {}
@@ -56,6 +60,7 @@ class PreparerBuilder:
             encode_logical = import_library("fastavro.write").LOGICAL_WRITERS.get(avro_type.logical)
 
         def prepare(value: Any) -> Any:
+            """Encode the logical type, if any (a date becomes an int), and check and convert the raw value."""
             raw = value
             if encode_logical:
                 try:
@@ -100,7 +105,8 @@ class PreparerBuilder:
     def _build_record_preparer(self, record: Type) -> Prepare:
         """Return and cache the function that prepares each field of a record, and fills in defaults.
 
-        That function raises `MismatchError` if a field is unknown or missing, or if "-type" names another record.
+        That function raises `MismatchError` if a field is unknown or missing. A value may also have the key "-type",
+        with which users name the record that they mean in a union. It is a mismatch if that names another record.
         """
         steps: list[tuple[str, dict[str, Any], Type, Prepare]] = []  # name, JSON, type and function of each field
         allowed_keys = {field["name"] for field, _ in record.fields} | {"-type"}
@@ -131,10 +137,13 @@ class PreparerBuilder:
 
 
 def _prepare_union(union: Type, branch_preparers: list[Prepare], label: str, value: Any) -> Any:
-    """Prepare a value for a branch of a union, and return it with this branch, as fastavro needs it.
+    """Choose the branch of a union for a value, and return the value in the form that fastavro writes.
 
-    If a branch has the name of the value's class, only that one is tried. Otherwise all are, and the best one is used.
-    Raises `MismatchError` if none fits, and ValueError if several records fit equally well.
+    `branch_preparers` has a function for each branch, which converts a value or raises `MismatchError`. If the value
+    carries the name of its class (`Named`) and a branch has this name, only that branch is tried. Otherwise all are
+    tried, and the best one is used.
+
+    Raises `MismatchError` if no branch fits, and ValueError if several records fit equally well.
     """
     if union.is_optional:
         if value is None:
@@ -156,14 +165,18 @@ def _prepare_union(union: Type, branch_preparers: list[Prepare], label: str, val
         expected = " or ".join(branch.name for branch in union.children)
         raise named_branch_error or _make_mismatch_error(label, expected, value)
     chosen = _choose_branch(union, prepared_by_index, label, value)
+    # In fastavro's schema, each branch is a wrapper record. A tuple selects one: (its name, its only field).
     return format_branch_name(union, chosen), {str(chosen): prepared_by_index[chosen]}
 
 
 def _choose_branch(union: Type, indexes: Iterable[int], label: str, value: Any) -> int:
     """Return the index of the best branch among `indexes`, which all accept the value.
 
-    A record that was read keeps its branch, unless its tags have changed. Otherwise the first branch that changes the
-    value least is used. Between equally good records, the value's tags decide. Without tags, this raises ValueError.
+    A tag is a field that names the type of a record, such as {"kind": "order_paid"}. The rules, in order:
+
+    1. A dict that was decoded from this union (`Branch`) keeps its branch, unless its tags have changed since.
+    2. The branch that changes the value least wins. If several do, and they are no records, the first of them wins.
+    3. Between equally good records, the tags decide. If the value has none, this raises ValueError.
     """
     branches = union.children
     if isinstance(value, Branch):
@@ -207,7 +220,8 @@ def _rate_loss(branch: Type, value: Any) -> float:
     """
     logical = branch.definition.get("logicalType", "") if branch.logical else ""
     if branch.kind == "record":
-        return 1 + len(branch.children) - len(value)  # each field that needs its default adds 1
+        defaulted_fields = len(branch.children) - len(value)
+        return 1 + defaulted_fields  # the 1 lets a map win for a plain dict
     if branch.kind == "map":
         is_meant_as_record = isinstance(value, Named) or "-type" in value
         return float("inf") if is_meant_as_record else 0
@@ -215,13 +229,13 @@ def _rate_loss(branch: Type, value: Any) -> float:
         exact_type = "timestamp" if value.tzinfo else "local-timestamp"
         return 0 if logical.startswith(exact_type) else 1
     if isinstance(value, str | bytes | int | float):
-        loss = 4 if logical else 0  # it would be read as another type, such as a date
-        if branch.kind == "float":  # it has only 32 bits
+        loss = 4 if logical else 0  # worst: consumers would get another type, such as a date
+        if branch.kind == "float":  # Avro's float has only 32 bits
             loss += 1
-        if branch.kind in ("float", "double") and isinstance(value, int):
+        if branch.kind in ("float", "double") and isinstance(value, int):  # consumers would get a float
             loss += 1
         return loss
-    return 1 if logical == "time-millis" else 0  # it drops microseconds
+    return 1 if logical == "time-millis" else 0  # time-millis drops the microseconds of a time
 
 
 def _is_number(value: Any, number_class: type) -> bool:

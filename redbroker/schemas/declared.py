@@ -11,19 +11,21 @@ CUSTOM_VALIDATORS = ("function-before", "function-wrap", "function-plain")
 
 
 class Declared:
-    """What the app's class expects at one position of a value, as core schemas of pydantic. A union gives several.
+    """What the app's class expects at one position of a value, for example in the field `order.created`.
 
-    key     equal for positions that have the same schemas
-    times   which of `TIMES` are expected. Empty if a number is accepted, too
+    It holds pydantic's core schemas for that position: one, or several for a union.
+
+    key     a cache key, which is equal for positions that have the same schemas
+    times   which of datetime, date, time and timedelta are expected there. Empty if a number is accepted, too
     """
 
-    def __init__(self, schemas: Iterable[Any] = (), by_ref: dict[str, Any] | None = None) -> None:
+    def __init__(self, schemas: Iterable[Any] = (), schemas_by_ref: dict[str, Any] | None = None) -> None:
         """Collect the schemas that receive the value at this position, and note which time types they expect.
 
-        `by_ref` has the definitions to which a schema can refer, by their `ref`. If a schema accepts a number, no time
-        type counts as expected, because the number may be meant as a number.
+        `schemas_by_ref` has pydantic's shared definitions, to which a schema can refer by their `ref`. If a schema
+        accepts an int or a float, no time type counts as expected, so that a number stays a number.
         """
-        self._by_ref = by_ref or {}
+        self._schemas_by_ref = schemas_by_ref or {}
         self._schemas_by_id: dict[int, Any] = {}
         for schema in schemas:
             for inner in self._unwrap(schema):
@@ -45,17 +47,21 @@ class Declared:
             for name, field in _list_fields(schema):
                 if field_name and field_name in (name, field.get("validation_alias")):
                     child_schemas.append(field)
-        return Declared(child_schemas, self._by_ref)
+        return Declared(child_schemas, self._schemas_by_ref)
 
     def _unwrap(self, schema: Any) -> Iterator[Any]:
-        """Yield the schemas that really receive a value: look through references, wrappers, unions and chains."""
-        if isinstance(schema, tuple):  # a choice with its label
+        """Yield the pydantic core schemas that actually validate a value, without the schemas that only wrap them.
+
+        This follows references, wrappers such as `nullable`, each choice of a union, and the first step of a chain. It
+        stops at a user's validator that gets the raw value, because that may expect anything.
+        """
+        if isinstance(schema, tuple):  # a choice of a union can be (schema, label)
             schema = schema[0]
         choices = schema.get("choices") or schema.get("steps", [])[:1]  # only a chain's first step gets the value
         if isinstance(choices, dict):  # a tagged union
             choices = choices.values()
         inner = (
-            self._by_ref.get(schema.get("schema_ref"))
+            self._schemas_by_ref.get(schema.get("schema_ref"))
             or schema.get("lax_schema")
             or schema.get("python_schema")
             or schema.get("schema")

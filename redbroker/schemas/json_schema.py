@@ -38,7 +38,8 @@ class JsonSchema(Schema):
         definition = json.loads(self._text or "{}")
         try:
             validator_class = validators.validator_for(definition)
-            format_checker = import_library("jsonschema").FormatChecker(())
+            # Of all formats, check only that the schema's patterns compile, with the engine that will run them.
+            format_checker = import_library("jsonschema").FormatChecker(formats=())
             register_regex_check = format_checker.checks("regex", raises=re.error)
             register_regex_check(lambda pattern: not isinstance(pattern, str) or _compile_pattern(pattern))
             validator_class.check_schema(definition, format_checker=format_checker)
@@ -46,7 +47,9 @@ class JsonSchema(Schema):
             reason = getattr(error, "message", error)
             raise ValueError(f"The JSON Schema is wrong: {reason}. Fix: correct it.") from None
         if isinstance(definition, dict):
-            definition.pop("$schema", None)  # at a `$ref` to it, the library would forget the keywords
+            # With "$schema", a `$ref` to the root would make jsonschema switch back to its standard validator class,
+            # which lacks the replaced checks below.
+            definition.pop("$schema", None)
         validator_class = validators.extend(validator_class, _build_keyword_checks(validator_class.VALIDATORS))
         empty_registry = referencing.Registry()  # the default one would download each `$ref`
         self._validator = validator_class(definition, registry=empty_registry)
@@ -64,9 +67,11 @@ class JsonSchema(Schema):
 
 
 def _build_keyword_checks(default_checks: dict[str, Any]) -> dict[str, Any]:
-    """Return replacements for some of jsonschema's checks, by keyword, which agree with pydantic and Java.
+    """Return replacements for some of jsonschema's checks, by keyword, so that they agree with pydantic and Java.
 
-    The library divides floats, and does not know `\\p{L}`. Each check yields the errors that it finds.
+    jsonschema computes `multipleOf` with inexact floats, and matches patterns with Python's `re`, which does not know
+    Unicode classes such as `\\p{L}`. Each check yields the errors that it finds. They need no message, because
+    `JsonSchema._write` builds its own.
     """
     error_class = import_library("jsonschema").ValidationError
 
@@ -114,7 +119,8 @@ def _build_keyword_checks(default_checks: dict[str, Any]) -> dict[str, Any]:
 def _compile_pattern(pattern: str) -> Callable[[str], object]:
     """Return a function whose result is true if a string contains a match of the pattern.
 
-    It uses pydantic's engine, which takes linear time, and Python's if that fails: only Python's has lookarounds.
+    It prefers pydantic's regex engine, which takes linear time. If that cannot compile the pattern, for example because
+    of a lookahead, it uses Python's `re`.
     """
     try:
         return SchemaValidator(core_schema.str_schema(pattern=pattern)).isinstance_python

@@ -8,22 +8,29 @@ TAGS = ("kind", "type", "event_type", "tag")
 
 
 class Named:
-    """A value that carries the `name` of its type. `others` names the other types that the schema allows there."""
+    """A dict or string that carries the `name` of its type, so that it can be matched to a class or a union's branch.
+
+    `others` has the names of the other types that the schema allows at the same position.
+    """
 
     name: str
     others: frozenset[str]
 
 
 class NamedFields(Named, dict[str, Any]):
-    """The fields of a record, with the name of its type. `is_tagged`: one of the fields identifies its class."""
+    """The fields of a record, with the name of its type.
+
+    `is_tagged` is true if they come from a class that identifies itself by a field: a `Literal`, or msgspec's tag.
+    """
 
     is_tagged = False
 
 
 class Branch(dict[str, Any]):
-    """A decoded record whose fields do not show its branch of a union.
+    """A decoded record that remembers its branch of a union, because its fields would also fit another branch.
 
-    `origin` is the full name of the branch, and the tags that the record had when it was read.
+    If it is sent again, it gets the same branch. `origin` is the full name of the branch, and the values that the
+    record's tag fields (such as "kind" or "type") had when it was read.
     """
 
     origin: tuple[str, list[str]]
@@ -34,7 +41,10 @@ class NamedSymbol(Named, str):
 
 
 def attach_name(value: Any, name: str, others: frozenset[str] = frozenset()) -> Any:
-    """Return a copy of a dict or string that carries the name of its type. Other values are returned unchanged."""
+    """Return a copy of a dict or string that carries the name of its type. Other values are returned unchanged.
+
+    `others` has the names of the other types that the schema allows at the value's position.
+    """
     if not isinstance(value, dict | str):
         return value
     named_value = NamedFields(value) if isinstance(value, dict) else NamedSymbol(value)
@@ -44,7 +54,11 @@ def attach_name(value: Any, name: str, others: frozenset[str] = frozenset()) -> 
 
 
 def copy_branch_origin(source: Any, value: Any) -> Any:
-    """Return `value`, a dict made from `source`, so that it remembers the same branch of a union, if `source` does."""
+    """Return `value`, which was made from `source`, and let it remember the same branch of an Avro union.
+
+    If `source` is a `Branch` and `value` a plain dict, the result is a copy of `value` as a `Branch`. Otherwise it is
+    `value` itself.
+    """
     if type(source) is Branch and type(value) is dict:
         value = Branch(value)
         value.origin = source.origin

@@ -58,13 +58,20 @@ class Protobuf(Schema):
         super().__init__(encoded_file, subject, register)
 
     def _copy_for_message_class(self) -> Protobuf:
-        """Return a copy for a topic whose values stay messages, in which unset fields count less for the size limit."""
+        """Return a copy of this schema for a topic whose values stay Protobuf messages, and are not converted to dicts.
+
+        A field that is not set needs far less memory in a message than in a dict. So in the copy, such fields count
+        less towards the limit on the number of items in a value.
+        """
         schema = copy.copy(self)
         schema._unset_weight = UNSET_IN_CLASS
         return schema
 
     def _fetch_prefix(self, client: Any, subject: str) -> bytes:
-        """Register the file, or look it up. Return the bytes before each value: the id, and the message's path."""
+        """Register the message's .proto file, or look it up, and return the bytes that come before each encoded value.
+
+        These are the magic byte, the schema id, and the indexes that say which message of the file the value is.
+        """
         descriptor = self._message.DESCRIPTOR
         schema = self._build_registry_schema(client, descriptor.file, extract_context(subject))
         return self._fetch_id_prefix(client, subject, schema) + encode_path(descriptor)
@@ -80,7 +87,7 @@ class Protobuf(Schema):
                 continue
             schema = self._build_registry_schema(client, dependency, context)
             subject = context + dependency.name
-            self._fetch_id_prefix(client, subject, schema)  # this registers it
+            self._fetch_id_prefix(client, subject, schema)  # called only to register the imported file
             version = client.lookup_schema(subject, schema).version
             references.append(self._package.SchemaReference(dependency.name, subject, version))
         return self._package.Schema(encode_file(file), self._format, references)
@@ -99,11 +106,12 @@ class Protobuf(Schema):
         """Return a function that finds the name of a value's message from its bytes, without decoding the message."""
         file = self._parse_file(written)
 
-        def peek(data: bytes) -> str:
+        def read_name(data: bytes) -> str:
             path, _ = read_path(data)
-            return resolve_path(file, path)[-1]
+            nested_names = resolve_path(file, path)  # the outermost message first
+            return nested_names[-1]
 
-        return peek
+        return read_name
 
     def _list_type_names(self) -> list[str] | None:
         """Return a list with the name of the app's message, or None if the app has no class and reads all messages."""
@@ -112,8 +120,9 @@ class Protobuf(Schema):
     def _parse_file(self, written: WriterSchema) -> Any:
         """Return the descriptor of the writer's .proto file.
 
-        If the registry has returned only its source, the result has only the names of the messages. That is enough if
-        the app has a class. Otherwise this raises ValueError.
+        Some registries cannot return the compiled descriptor, but only the file's source. Then the result has only the
+        names of the messages. That is enough if the app has a message class to decode with. Otherwise this raises
+        ValueError.
         """
         try:
             return decode_file(written.text, name="written.proto")
@@ -127,8 +136,8 @@ class Protobuf(Schema):
     def _build_reader(self, written: WriterSchema, with_names: bool = False) -> Reader:
         """Return a function that decodes values of the `written` schema to messages.
 
-        They have the app's class, and a message with another name raises ValueError. If the app has no class, classes
-        are generated from the schema.
+        If the app has passed a message class, values are decoded to that class, and a value of a message type with
+        another name raises ValueError. Otherwise the classes are generated from the `written` schema.
         """
         file = self._parse_file(written)
         pool = None
@@ -138,9 +147,9 @@ class Protobuf(Schema):
 
         @functools.lru_cache(MESSAGES_MAX)
         def get_decoder(path: tuple[int, ...]) -> Reader:
-            """Return the decoder for the message at this path in the file."""
+            """Return the decoder for the message type that `path` selects in the file, by an index for each level."""
             names = resolve_path(file, path)
-            if pool is not None:
+            if pool is not None:  # the app has no class
                 full_name = ".".join(part for part in (file.package, *names) if part)
                 descriptor = pool.FindMessageTypeByName(full_name)
                 message_class = import_library("google.protobuf.message_factory").GetMessageClass(descriptor)

@@ -34,8 +34,10 @@ def decode_file(encoded: str, name: str) -> Any:
 
 def parse_outline(source: str) -> Any:
     """Parse the source of a .proto file to a `FileDescriptorProto` with only the names and nesting of its messages."""
-    file = decode_file(encoded="", name="")  # an empty one
-    open_blocks = [file.message_type]  # the list of nested messages of each, or None if the block is no message
+    file = decode_file(encoded="", name="")  # an empty descriptor
+    # One entry for the file and for each open `{`: the list to which the messages in that block are added, or None if
+    # the block is no message (an enum, for example). Comments and strings also match BLOCKS, but fill neither group.
+    open_blocks = [file.message_type]
     for message_name, brace in BLOCKS.findall(source):
         if message_name:
             message = open_blocks[-1].add(name=message_name)
@@ -70,7 +72,11 @@ def build_pool(file: Any, imported_files: dict[str, Any]) -> Any:
 
 
 def resolve_path(file: Any, path: tuple[int, ...]) -> list[str]:
-    """Return the name of the message at each level of a path, the outermost first. Raises ValueError if none exists."""
+    """Return the names of the nested messages that `path` selects in a .proto file, the outermost first.
+
+    The path has an index for each level: (2, 0) is the first message inside the file's third message. Raises ValueError
+    if there is no such message.
+    """
     names = []
     messages = file.message_type
     for index in path:
@@ -82,9 +88,10 @@ def resolve_path(file: Any, path: tuple[int, ...]) -> list[str]:
 
 
 def encode_path(descriptor: Any) -> bytes:
-    """Encode the path of a message in its file as varints: the number of indexes, and then the indexes.
+    """Encode which message of its .proto file `descriptor` is, as Confluent's serializers do after the schema id.
 
-    The path of the first message is shortened to a single 0.
+    The path has an index for each level: (2, 0) is the first message inside the file's third message. It is encoded as
+    varints: the number of indexes, and then the indexes. The path (0,) is shortened to a single zero byte.
     """
     file = decode_file(encode_file(descriptor.file), name="")
     name_in_package = descriptor.full_name.removeprefix(file.package).lstrip(".")
@@ -100,8 +107,12 @@ def encode_path(descriptor: Any) -> bytes:
 
 
 def read_path(data: bytes) -> tuple[tuple[int, ...], int]:
-    """Read the path at the start of a value, and return it with the position of the message. Raises ValueError."""
-    if data[:1] == b"\0":  # short for the first message
+    """Read the indexes at the start of a value, which say which message of the .proto file it is.
+
+    Returns them, one for each level of nesting, and the position at which the message's bytes begin. Raises ValueError
+    if they are malformed.
+    """
+    if data[:1] == b"\0":  # short for the path (0,): the first message of the file
         return (0,), 1
     path = []
     try:

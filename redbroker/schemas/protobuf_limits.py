@@ -30,17 +30,18 @@ CONTINUATION_BYTES = bytes(range(128, 256))
 def build_limit_check(descriptor: Any, unset_weight: float = 1) -> Callable[[bytes], bytes]:
     """Return a function that raises ValueError if an encoded message has too many items, and else returns its bytes.
 
-    It scans only values that are large enough for that. `unset_weight` is how much a field counts that is not set.
+    Counting the items is slow, so the function does it only if the value is large enough to exceed the limit. A field
+    that is not set counts as `unset_weight` items.
     """
     message_types = [descriptor]
     for message_type in message_types:  # the list grows, until it has all types that the message can contain
         field_types = {field.message_type for field in message_type.fields}
         message_types.extend(field_types - {None, *message_types})
-    most_fields = max(len(message_type.fields) for message_type in message_types)
+    max_field_count = max(len(message_type.fields) for message_type in message_types)
 
     def check(data: bytes) -> bytes:
-        # The worst case is an empty message of the widest type in every two bytes.
-        possible_items = len(data) * (most_fields * unset_weight + 2) / 2
+        # At worst, every two bytes are an empty message of the type with the most fields, all of them unset.
+        possible_items = len(data) * (max_field_count * unset_weight + 2) / 2
         if possible_items <= ITEMS_MAX:
             return data
         limit = compute_item_limit(data)
@@ -61,15 +62,17 @@ def _check_item_count(descriptor: Any, data: bytes, unset_weight: float, limit: 
     KafkaError.
     """
     item_count = 0.0
-    # The unread parts of the open messages, the innermost last: (type, position, end). Each turn reads one field.
+    # The stack has the unread part of each message that is being scanned, the innermost last: (type, position, end).
+    # Each iteration reads one field of the innermost message, and pushes back the rest.
     stack = [(descriptor, 0, len(data))]
     while stack:
         message_type, position, end = stack.pop()
         if position >= end:
             continue
         tag, position = _read_unsigned(data, position)
-        field = message_type.fields_by_number.get(tag >> 3)
-        wire_type = tag & 7
+        field_number = tag >> 3
+        wire_type = tag & 0b111
+        field = message_type.fields_by_number.get(field_number)  # None if the schema lacks it
         size = FIXED_SIZES.get(wire_type, 0)
         if wire_type == VARINT:
             _, position = _read_unsigned(data, position)
@@ -86,13 +89,16 @@ def _check_item_count(descriptor: Any, data: bytes, unset_weight: float, limit: 
             raise ValueError(TOO_MANY)
 
         if nested_type and wire_type == GROUP_START:
-            # A group has no size. So its parent gets `end` as a placeholder, until the group's end tag is found.
+            # A group is a nested message that has an end tag instead of a size. Where its parent continues is not
+            # known yet, so the parent's position is `end` as a placeholder.
             stack.append((message_type, end, end))
             stack.append((nested_type, position, end))
         elif wire_type == GROUP_END and stack and stack[-1][1] == end:
-            parent_type = stack[-1][0]
+            # The group has ended, and its parent has the placeholder as its position: let the parent continue here.
+            parent_type, _, _ = stack[-1]
             stack[-1] = (parent_type, position, end)
         else:
+            # Continue after this field. If it is a nested message, scan that first.
             stack.append((message_type, position + size, end))
             if nested_type and size:
                 nested_end = position + size if wire_type == LENGTH_DELIMITED else end
@@ -103,7 +109,8 @@ def _count_packed_numbers(field: Any, data: bytes, start: int, size: int) -> int
     """Return how many numbers a packed repeated field has in the `size` bytes at `start`."""
     if width := PACKED_WIDTHS.get(field.type):
         return size // width
-    last_bytes = data[start : start + size].translate(None, delete=CONTINUATION_BYTES)  # each varint has one
+    # The numbers are varints. Only the last byte of each is below 128, so delete all other bytes and count the rest.
+    last_bytes = data[start : start + size].translate(None, delete=CONTINUATION_BYTES)
     return len(last_bytes)
 
 

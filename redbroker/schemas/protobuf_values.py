@@ -24,8 +24,9 @@ VALUE_FIELDS = {bool: "bool_value", str: "string_value", dict: "struct_value", l
 def message_to_plain(message: Any, plain_structs: bool = False) -> Any:
     """Convert a message to a dict. Unset optional fields become None, enums names, and timestamps datetimes.
 
-    plain_structs   `Struct`, `ListValue` and `Value` become values of JSON, instead of dicts of their fields. None is
-                    then the null of a `Value`, so one that is not set is left out
+    With `plain_structs`, the well-known types `Struct`, `ListValue` and `Value` become the JSON values that they stand
+    for, instead of dicts of their fields. None then means JSON's null. So a field of type `Value` that is not set is
+    left out of the dict, instead of becoming None.
     """
     type_name = message.DESCRIPTOR.full_name
     convert = _ITEM_TO_PLAIN[plain_structs]
@@ -48,7 +49,7 @@ def message_to_plain(message: Any, plain_structs: bool = False) -> Any:
         elif not (plain_structs and _is_value_field(field)):
             plain[field.name] = None
     if plain_structs and type_name in (STRUCT, LIST):
-        _, content = plain.popitem()  # their only field
+        _, content = plain.popitem()  # both types have only one field, which is the dict or list
         return content
     return plain
 
@@ -80,12 +81,12 @@ def build_message(descriptor: Any, plain: Any, plain_structs: bool = False) -> A
     fields = descriptor.fields_by_name
     for name, value in plain.items():
         if name not in fields or fields[name].message_type is None:
-            continue  # the constructor accepts or rejects it as it is
+            continue  # only nested messages need converting; the constructor checks the other fields
         field = fields[name]
         none_is_json_null = plain_structs and _is_value_field(field)
         if value is None and not none_is_json_null:
-            continue
-        if field.has_presence:
+            continue  # the constructor leaves the field unset
+        if field.has_presence:  # a single message, not a list or map
             arguments[name] = convert(field, value)
         else:
             arguments[name] = _convert_items(field, value, convert)
@@ -93,16 +94,17 @@ def build_message(descriptor: Any, plain: Any, plain_structs: bool = False) -> A
 
 
 def _to_struct_fields(descriptor: Any, plain: Any, plain_structs: bool) -> Mapping[str, Any]:
-    """Return the fields of a `Struct`, `ListValue` or `Value` for a plain value.
+    """Return the fields, by name, from which a Protobuf `Struct`, `ListValue` or `Value` is built.
 
-    With `plain_structs`, that is a value of JSON. Otherwise it must be these fields already, or this raises TypeError.
+    With `plain_structs`, `plain` is the JSON value that the message shall hold. Otherwise `plain` must already be a
+    dict of the message's fields, or this raises TypeError.
     """
     if not plain_structs:
         if isinstance(plain, Mapping) and plain.keys() <= set(descriptor.fields_by_name):
             return plain
         raise TypeError(f"a {descriptor.name} is read as a dict of its fields. Fix: Protobuf(…, plain_structs=True)")
     if descriptor.full_name != VALUE:
-        return {descriptor.fields[0].name: plain}  # its only field
+        return {descriptor.fields[0].name: plain}  # Struct and ListValue have only one field
     if plain is None:
         return {"null_value": 0}  # the only member of the enum NullValue
     for python_type, field_name in VALUE_FIELDS.items():

@@ -31,11 +31,12 @@ class _Failure(NamedTuple):
 class ReaderCache:
     """Caches a decoder for each schema id. `load` waits for the registry, and `read` never does.
 
-    A prefix is the magic byte and the id with which a key or value begins.
+    The caches are keyed by prefix: the magic byte and the schema id with which a key or value begins.
 
-    build_reader   is called in a thread, once per schema
-    subject        that of the records. Each context of a registry counts its own ids
-    lag_s          for this time, an unknown id counts as a failure of the registry: a server may not have it yet
+    build_reader   builds the decoder for a schema. It is called in a thread, once per schema
+    subject        the subject of the records. It selects the registry's context, and each context has its own ids
+    lag_s          how long a new schema may take to reach all servers of the registry. For this time, an unknown id
+                   counts as a failure of the registry, and not as an error of the record
     """
 
     def __init__(
@@ -57,7 +58,10 @@ class ReaderCache:
         self._wait_until_s: dict[bytes, float] = {}  # for unknown ids that the registry may still get
 
     def needs_loading(self, data: Any) -> bool:
-        """Return whether a key or value needs `load` before `read`: its schema is not loaded, nor failed recently."""
+        """Return whether `load` must be called for a key or value before `read`.
+
+        That is so if it has a schema id whose schema is not loaded, unless loading has failed within `UNKNOWN_RETRY_S`.
+        """
         if not isinstance(data, bytes):
             return False
         prefix = read_id_prefix(data)
@@ -75,10 +79,11 @@ class ReaderCache:
         schema_id = _parse_id(prefix)
         try:
             self._readers[prefix] = await self._registry.run_in_thread(lambda: self._fetch_reader(schema_id))
-        except RejectedError as error:
+        except RejectedError as error:  # the registry does not know the id
             if self._should_wait_for(prefix):
                 raise self._registry.make_unavailable_error(f"it does not know the id {schema_id} yet") from None
             if self._lag_s and self._readers:
+                # Before blaming the record, make sure that the registry still has schemas that it returned earlier.
                 newest_prefixes = list(self._readers)[-RECENT_IDS:]
                 await self._registry.run_in_thread(lambda: self._check_registry_has_any(newest_prefixes))
             self.give_up(data, f"is not in the registry {self._registry.name}: {error}")
@@ -113,9 +118,10 @@ class ReaderCache:
         raise ValueError(f"its schema {_parse_id(prefix)} {reason}")
 
     def _check_registry_has_any(self, loaded_prefixes: list[bytes]) -> None:
-        """Raise `UnavailableError` if the registry has none of these schemas, which it had before. It blocks.
+        """Raise `UnavailableError` if the registry has none of these schemas, which it has returned before. It blocks.
 
-        Such a registry has lost its data, so it does not prove that another id is wrong.
+        A registry that has lost its data calls every id unknown. So its response must not be taken as proof that a
+        record has a wrong id.
         """
         for prefix in loaded_prefixes:
             with contextlib.suppress(RejectedError):
@@ -124,9 +130,13 @@ class ReaderCache:
         raise self._registry.make_unavailable_error("it has lost schemas that it had. Fix: restore them")
 
     def _should_wait_for(self, prefix: bytes) -> bool:
-        """Return whether an id that the registry does not know may still arrive there. The first call starts `lag_s`.
+        """Return whether to keep waiting for a schema id that the registry does not know.
 
-        No wait starts for an id that has failed before, or if several others have failed recently.
+        A new schema may not have reached all servers of the registry yet. So this returns True for `lag_s` seconds from
+        the first call for an id.
+
+        There is no wait if this id was given up before, or if `RECENT_IDS` others were within `RECENT_S`. The topic
+        then probably has data that only happen to begin with the magic byte, and each record would cause a wait.
         """
         now_s = self._now_s()
         if prefix not in self._wait_until_s:

@@ -72,7 +72,10 @@ def import_client_library() -> Any:
 
 
 def get_mock_client(url: str | None = None) -> Any:
-    """Return the client of the registry in memory that has this URL, and create it if needed. No URL: a new one."""
+    """Return the client of the in-memory registry with this URL, which is created at its first use.
+
+    Without a URL, return the client of a new, empty registry that is not shared.
+    """
     if url in MOCKS:
         return MOCKS[url]
     config = {"url": "mock://", "ssl.ca.location": False}  # otherwise each one loads all CA certificates
@@ -104,9 +107,10 @@ def _build_client_configs(urls: str, timeout_s: float) -> list[dict[str, Any]]:
 
 
 class Registry:
-    """One registry, with one URL or several. `name` is these without users and passwords.
+    """A client for one schema registry, which can have several servers: `url` may be a comma-separated list.
 
-    mock   the client of a registry in memory, to use instead of the URL
+    name   the URLs without users and passwords, for messages
+    mock   the client of an in-memory registry, to use instead of the URLs
     """
 
     def __init__(self, url: str, timeout_s: float, mock: Any = None) -> None:
@@ -119,13 +123,13 @@ class Registry:
     async def run_in_thread(self, work: Callable[[], T]) -> T:
         """Run a function that sends blocking requests in a new thread, and return its result.
 
-        Raises `UnavailableError` if too many threads are running, or if it takes too long. The thread then continues,
-        but does not delay the exit of the process.
+        Raises `UnavailableError` if too many threads are running, or if the function takes too long. After such a
+        timeout the thread keeps running, but as a daemon it does not delay the exit of the process.
         """
         if not self._thread_slots.acquire(blocking=False):
             raise self.make_unavailable_error(f"{THREADS_MAX} requests wait for it")
         result: Future[T] = Future()
-        result.set_running_or_notify_cancel()
+        result.set_running_or_notify_cancel()  # now a timeout cannot cancel it, so the thread can always set it
 
         def run() -> None:
             try:
@@ -147,10 +151,12 @@ class Registry:
             raise self.make_unavailable_error("its response does not end") from None
 
     def send_request(self, request: Callable[[Any], T]) -> T:
-        """Call `request(client)` for each URL until one succeeds, and return its result. It blocks.
+        """Call `request(client)` for each server of the registry until one succeeds, and return its result. It blocks.
 
-        This URL is tried first next time. A schema is missing (`RejectedError`) only if all say so, because one server
-        may not have a new one yet. If any has failed in another way, this raises `UnavailableError`.
+        The server that succeeds is tried first next time. If none does, this raises `UnavailableError` if any server
+        was unavailable, and else `RejectedError`. So a schema only counts as missing if all servers say so: a single
+        one may not have a new schema yet. `SchemaRefusedError` is raised at once, because the other servers would
+        refuse the schema, too.
         """
         errors: list[Exception] = []
         for config in self._configs:
@@ -188,7 +194,8 @@ class Registry:
     def _translate_error(self, error: Any) -> Exception:
         """Return the `RejectedError` or `UnavailableError` for an HTTP error of Confluent's client.
 
-        Only a registry's own error codes are rejections. A proxy's 404 is none, and neither is a wrong password.
+        An error counts as a rejection only if it has one of the registry's own error codes. Anything else, such as a
+        proxy's 404 or a wrong password, says nothing about the schema, so the registry counts as unavailable.
         """
         status = error.http_status_code
         code = error.error_code
@@ -196,7 +203,7 @@ class Registry:
         if isinstance(code, int):
             if status == 404 and code // 100 == 404:  # such as 40403, "schema not found"
                 return RejectedError(message.rstrip("."))
-            if status in (409, 422) and code > 0:  # it is incompatible, or invalid
+            if status in (409, 422) and code > 0:  # the schema is incompatible (409) or invalid (422)
                 return SchemaRefusedError(message.rstrip("."))
         return self.make_unavailable_error(f"HTTP {status}: {message}")
 
@@ -222,7 +229,8 @@ class Registry:
 
             try:
                 return self.send_request(fetch_serialized)
-            except (UnavailableError, RejectedError):  # Karapace fails if the file imports another one
+            except (UnavailableError, RejectedError):
+                # The registry Karapace cannot compile a file that imports another one. Fall back to the source.
                 return WriterSchema("PROTOBUF", schema.schema_str, references={})
         if not schema.references:
             return WriterSchema(schema.schema_type or "AVRO", schema.schema_str, references={})
@@ -232,10 +240,13 @@ class Registry:
             raise UnreadableError(f"a schema that it refers to is missing: {error}. Fix: restore it") from None
 
     def _find_schema(self, schema_id: int | str, subject: str | None, client: Any) -> tuple[Any, str | None]:
-        """Request a schema in `subject`, and then in its whole context. Return it with the subject that worked.
+        """Request a schema in `subject`, and if it is not there, in the whole context of that subject.
 
-        With the record-name strategies, a schema has another subject than its topic. If it is not found, this raises
-        the client's 404, or `UnavailableError` if the registry has no schemas at all.
+        The second attempt is needed because producers can name subjects after the record instead of the topic. Returns
+        the schema, and the subject or context in which it was found (None for the default context).
+
+        If it is not found, this raises the client's 404 error. But if the registry has no schemas at all, it has lost
+        its data or is the wrong one, and this raises `UnavailableError`.
         """
         candidates = [subject]
         context = extract_context(subject or "") or None
@@ -247,13 +258,13 @@ class Registry:
             except import_library("confluent_kafka.schema_registry").SchemaRegistryError as error:
                 if error.http_status_code != 404:
                     raise
-                not_found = error
+                not_found_error = error
         is_empty = False
-        with contextlib.suppress(Exception):  # a user may lack the permission to list them
+        with contextlib.suppress(Exception):  # a user may lack the permission to list the subjects
             is_empty = not self.name.startswith("mock://") and client.get_subjects() == []
         if is_empty:
             raise self.make_unavailable_error("it has no schemas at all. Fix: restore them, or correct the URL")
-        raise not_found
+        raise not_found_error
 
     def make_unavailable_error(self, reason: str) -> UnavailableError:
         """Return an `UnavailableError` that names this registry and the reason."""
@@ -285,10 +296,11 @@ def _changes_values(schema: Any) -> bool:
 
 
 def _fetch_with_references(client: Any, root: Any, root_context: str, schema_format: str | None = None) -> WriterSchema:
-    """Request all schemas that `root` refers to, also indirectly, and return it with them.
+    """Request all schemas that `root` refers to, also indirectly, and return `root` together with them.
 
-    A reference is in the context of the schema that has it, unless its subject names another one. Raises
-    `UnreadableError` if there are more than `REFERENCES_MAX`.
+    A context is a namespace of subjects in the registry, such as `:.shop:`. A reference is looked up in the context of
+    the referring schema, unless its subject begins with a context. Raises `UnreadableError` if there are more than
+    `REFERENCES_MAX` references.
     """
     text_by_name: dict[str, str] = {}
     seen_names: set[str] = set()

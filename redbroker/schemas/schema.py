@@ -20,7 +20,7 @@ class Schema(ABC):
     _format: ClassVar[str]
     """Its name in the registry."""
     _has_choices = False
-    """Whether `_write` needs the names of classes."""
+    """Whether the schema has a union in which `_write` needs the name of a value's class to choose the branch."""
 
     def __init__(self, text: str | None, subject: str | None, register: bool) -> None:
         if subject is not None and not (isinstance(subject, str) and subject):
@@ -40,7 +40,8 @@ class Schema(ABC):
             schema_id = client.register_schema(subject, schema)
         else:
             schema_id = client.lookup_schema(subject, schema).schema_id
-        return b"\0" + int(schema_id).to_bytes(4)
+        magic_byte = b"\0"
+        return magic_byte + int(schema_id).to_bytes(4)
 
     @abstractmethod
     def _write(self, value: Any) -> bytes:
@@ -48,21 +49,28 @@ class Schema(ABC):
 
     @abstractmethod
     def _build_reader(self, written: WriterSchema, with_names: bool = False) -> Reader:
-        """Return the function that decodes the records of another schema, or of this one. Raises if it is unreadable.
+        """Return the function that decodes values that were written with the schema `written`.
 
-        with_names   where records can be of several types, each has its name: see `named.py`
+        Raises if that schema cannot be used. With `with_names`, a decoded record carries the name of its type wherever
+        several types are possible, so that the app can choose the class with that name.
         """
 
     def _build_readers(self, written: WriterSchema, with_names: bool) -> list[Reader]:
-        """Return the usual decoder for a schema, and then any that give other forms of the value for a class."""
+        """Return the decoders for values of the `written` schema, to be tried until the app's class accepts a result.
+
+        By default there is only one. Avro adds decoders that leave out logical types.
+        """
         return [self._build_reader(written, with_names)]
 
     def _build_name_reader(self, written: WriterSchema) -> Reader:
-        """Return the function that finds the name of a value's record or message. JSON has none, and stays as it is."""
+        """Return the function that finds the name of the Avro record or Protobuf message in an encoded value.
+
+        This default is for JSON, which has no such name: its function returns the encoded value unchanged.
+        """
         return bytes
 
     def _list_type_names(self) -> list[str] | None:
-        """Return the names of the records or messages that it reads. None if it reads all."""
+        """Return the names of the Avro records or Protobuf messages that this schema can decode. None means any."""
         return None
 
     def _build_own_reader(self, with_names: bool) -> Reader:

@@ -9,14 +9,20 @@ def read_repeated(
     newest_ms: int,
     /,
 ) -> tuple[list[bytes | bytearray | memoryview], list[int], int]:
-    """Read the leading frames that repeat an earlier Produce request with another batch.
+    """Read frames from the start of the list, for as long as each equals an earlier Produce request but for its batch.
 
-    Returns their batches, their correlation ids, and the number of records. Either all batches have a producer id, or
-    none has.
+    Only the correlation id and the batch may differ. Returns the batches, the correlation ids, and the number of
+    records. Either all returned batches have a producer id, or none has.
 
-    `repeat` contains: api key and version; the bytes between correlation id and batch; whether the version is flexible;
-    whether each record must have a key; a bit for each codec that is allowed; the largest size of a batch; the first
-    producer id that needs a transaction; the function for checksums.
+    `repeat` describes the earlier request and what a batch must satisfy. Its items are:
+    - the bytes of the api key and version
+    - the bytes between the correlation id and the batch
+    - whether the version is flexible
+    - whether each record must have a key
+    - a bit for each codec that is allowed
+    - the largest size of a batch
+    - the first producer id that needs a transaction
+    - the function for checksums
     """
 
 def encode_responses(

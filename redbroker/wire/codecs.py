@@ -46,7 +46,11 @@ TOO_SMALL = "write whole buffer"  # in cramjam's error when the output does not 
 
 
 def _compress_gzip(data: bytes, level: int | None) -> bytes:
-    """Compress with gzip. Only level 1 uses the faster package isal, whose other levels are not those of zlib."""
+    """Compress with gzip, at zlib's default level if `level` is None.
+
+    Level 1 uses the faster package isal if it is installed. The other levels use zlib, because isal's levels do not
+    correspond to zlib's.
+    """
     make_compressor = fast_zlib.compressobj if level == 1 else zlib.compressobj
     if level is None:
         level = zlib.Z_DEFAULT_COMPRESSION
@@ -73,11 +77,14 @@ def make_too_large_error(bytes_max: int) -> KafkaError:
 
 
 def _decompress_gzip(data: Buffer, bytes_max: int) -> bytes:
-    """Decompress all gzip members. Raises CORRUPT_MESSAGE if they are malformed, too many, or exceed `bytes_max`."""
+    """Decompress gzip data, which can be several gzip streams (members) one after another.
+
+    Raises CORRUPT_MESSAGE if they are malformed, if there are too many members, or if the result exceeds `bytes_max`.
+    """
     parts: list[bytes] = []
     bytes_left = bytes_max
     rest = bytes(data)
-    while rest or not parts:
+    while rest or not parts:  # at least once, so that empty data are rejected
         member = fast_zlib.decompressobj(GZIP_WINDOW)
         try:
             part = member.decompress(rest, bytes_left + 1)  # one more byte shows that the limit is exceeded
@@ -100,12 +107,15 @@ def _compress_snappy(data: bytes, _level: int | None) -> bytes:
     parts = [XERIAL_HEAD]
     for start in range(0, max(1, len(data)), XERIAL_BLOCK_BYTES):  # some readers need at least one block
         block = bytes(cramjam.snappy.compress_raw(data[start : start + XERIAL_BLOCK_BYTES]))
-        parts += SIZE.pack(len(block)), block
+        parts += [SIZE.pack(len(block)), block]
     return b"".join(parts)
 
 
 def _decompress_snappy(data: Buffer, bytes_max: int) -> bytes:
-    """Decompress xerial or raw snappy. Raises CORRUPT_MESSAGE if it is malformed, or exceeds `bytes_max`."""
+    """Decompress snappy: one raw block, or the format of Java's xerial library, in which each block follows its size.
+
+    Raises CORRUPT_MESSAGE if the data are malformed, or if the result exceeds `bytes_max`.
+    """
     view = memoryview(data)
     if view[: len(XERIAL_MAGIC)] != XERIAL_MAGIC:
         return _decompress_raw_snappy(view, bytes_max)

@@ -64,7 +64,8 @@ def read_subscription(data: bytes) -> Subscription:
 def read_topics(data: bytes) -> tuple[str, ...]:
     """Decode only the topics of a subscription, as Kafka does to find the groups that read a topic.
 
-    This also works for clients that send version 1 without its new fields.
+    It reads every subscription as version 0. So it also works for clients that state version 1, but leave out the
+    fields which that version has added.
     """
     _, message = _decode_versioned(SUBSCRIPTION, data, max_version=0)
     return tuple(message.topics)
@@ -110,5 +111,5 @@ def _decode_versioned(definition: Struct, data: bytes, max_version: int = NEWEST
     if version < 0:
         raise MalformedMessage(f"{version} is not a version")
     decode = get_decoder(definition, min(version, max_version), flexible=False)
-    message, _ = decode(data, 2)
+    message, _ = decode(data, 2)  # from position 2, after the version
     return version, message

@@ -56,16 +56,16 @@ def read_request_header(buf: Buffer, flexible: bool) -> tuple[RequestHeader, int
     Raises `MalformedMessage`. If the version is `flexible`, the header ends with tagged fields, which are skipped.
     """
     try:
-        key, version, correlation_id, client_id_bytes = REQUEST_HEAD.unpack_from(buf)
+        key, version, correlation_id, client_id_length = REQUEST_HEAD.unpack_from(buf)
         pos = REQUEST_HEAD.size
         client_id = None
-        if client_id_bytes >= 0:
-            client_id_end = pos + client_id_bytes
+        if client_id_length >= 0:
+            client_id_end = pos + client_id_length
             if client_id_end > len(buf):
                 raise MalformedMessage("the client id is longer than the request")
             client_id = str(buf[pos:client_id_end], "utf-8")
             pos = client_id_end
-        elif client_id_bytes != -1:  # -1 is null
+        elif client_id_length != -1:  # -1 is null
             raise MalformedMessage("the client id has a negative length")
         if flexible:
             pos = skip_tags(buf, pos)

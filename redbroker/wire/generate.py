@@ -28,7 +28,11 @@ ITEMS_MAX = 200_000
 
 
 class Encoded:
-    """The encoded items of an array. Encoders accept it instead of a list of structs. Iterating it yields nothing."""
+    """An array of `count` structs that are already encoded in `data`. Encoders accept it instead of a list.
+
+    A generated encoder writes `data` as it is, and then loops over the array as usual. Therefore iterating yields
+    nothing, although `len` gives the count.
+    """
 
     __slots__ = ("count", "data")
 
@@ -162,10 +166,11 @@ class DecoderSource(Source):
         for field in fields:
             variable_by_field[field.name] = self.make_name(field.name)
             self.emit(depth, f"{variable_by_field[field.name]} = {self.format_default(field)}")
-        self.emit(depth, "if buf[pos] == 0: pos += 1")
+        self.emit(depth, "if buf[pos] == 0: pos += 1")  # the usual case: the number of tagged fields is 0
         if not fields:
             self.emit(depth, "else: pos = skip_tags(buf, pos)")
             return
+        # Each tagged field is its tag, its size and its value. `stop` becomes the position at which the value ends.
         tag = self.make_name("tag")
         stop = self.make_name("stop")
         self.emit(depth, "else:")
@@ -200,9 +205,10 @@ class DecoderSource(Source):
                 self.emit_array(depth + 1, field, size, target)
 
     def emit_length(self, depth: int, field: Field, size: str, target: str) -> None:
-        """Emit code that reads a length or count into the variable `size`, and the `if` that handles null.
+        """Emit code that reads a length or count into the variable `size`, followed by `if size < 0:` for null.
 
-        Null sets `target` to None, or is rejected. The caller emits the `else`.
+        That branch sets the variable `target` to None, or rejects the message if the field cannot be null. The caller
+        must emit the `else:` branch, which reads the value.
         """
         if self.flexible:
             self.emit(depth, f"{size} = buf[pos]", "pos += 1")
@@ -223,13 +229,17 @@ class DecoderSource(Source):
 
     def emit_string_or_bytes(self, depth: int, field: Field, size: str, target: str) -> None:
         """Emit code that reads as many bytes as the variable `size` says into `target`, as a string or as a view."""
-        self.emit(depth, f"{size} += pos")
+        self.emit(depth, f"{size} += pos")  # from here on, the variable holds the position at which the value ends
         self.emit(depth, f"if {size} > end: reject('{field.name} is longer than the message')")
         read = f"str(buf[pos:{size}], 'utf-8')" if field.type == "str" else f"view[pos:{size}]"
         self.emit(depth, f"{target} = {read}", f"pos = {size}")
 
     def emit_array(self, depth: int, field: Field, count: str, target: str) -> None:
-        """Emit code that reads as many items as the variable `count` says into the list `target`, within the limits."""
+        """Emit code that reads an array into the variable `target`. The variable `count` has its number of items.
+
+        The code rejects a count that the remaining bytes cannot hold. Items other than fixed-width numbers also count
+        towards `ITEMS_MAX`, the limit for the whole message, of which `items_left` has the rest.
+        """
         item = field.item
         nbytes_min = max(1, item.compute_min_size(self.version, self.flexible))
         self.emit(depth, f"if {count} * {nbytes_min} > end - pos: reject('{field.name} has more items than bytes')")
@@ -249,7 +259,7 @@ class DecoderSource(Source):
     def emit_single_struct(self, depth: int, field: Field, definition: Struct, target: str) -> None:
         """Emit code that reads a struct outside of an array into the variable `target`.
 
-        If it can be null, it begins with a byte: -1 null, 1 present (KIP-893).
+        A nullable struct begins with a marker byte (KIP-893): -1, which reads as 255, means null, and 1 means present.
         """
         if field.is_nullable(self.version):
             self.emit(depth, "pos += 1", f"if buf[pos - 1] == 255: {target} = None")
@@ -295,10 +305,11 @@ class EncoderSource(Source):
     def emit_tagged_section(self, depth: int, fields: list[Field], source: str, write: str) -> None:
         """Emit code that writes the tagged section of the struct `source`.
 
-        Fields with their default value are left out, because librdkafka before 2.2 misreads them.
+        Fields that have their default value are left out, because librdkafka before 2.2 misreads them. The section
+        begins with the number of fields, and each value follows its size, so the code first collects them in lists.
         """
         if not fields:
-            self.emit(depth, f"{write}(b'\\0')")
+            self.emit(depth, f"{write}(b'\\0')")  # the number of tagged fields
             return
         encoded_fields = self.make_name("bag")
         self.emit(depth, f"{encoded_fields} = []")
@@ -319,13 +330,13 @@ class EncoderSource(Source):
 
         A struct is compared only in the fields that this version has.
         """
-        if field.is_array or field.type in ("bytes", "records"):
+        if field.is_array or field.type in ("bytes", "records"):  # their default is null or empty
             if field.default is None:
                 return f"{source} is not None"
             return f"({source} is None or len({source}))" if field.is_nullable(self.version) else f"len({source})"
-        if field.struct is None:
+        if field.struct is None:  # a number, bool, string or uuid
             return f"{source} != {self.format_constant(field.default)}"
-        if not defaults_to_struct(field):
+        if not defaults_to_struct(field):  # a nullable struct, whose default is null
             return f"{source} is not None"
         members = field.struct.list_untagged_fields(self.version, self.flexible)
         members += field.struct.list_tagged_fields(self.version, self.flexible)
@@ -365,7 +376,7 @@ class EncoderSource(Source):
 
     def encode_null(self, field: Field) -> bytes:
         """Return the bytes that stand for null in this field: -1 as its length or marker, or 0 as a flexible length."""
-        if field.type == "{}":
+        if field.type == "{}":  # a single struct has a marker byte instead of a length
             return b"\xff"
         if self.flexible:
             return b"\0"
@@ -374,7 +385,9 @@ class EncoderSource(Source):
     def format_length_prefix(self, field: Field, length: str) -> str:
         """Return an expression that encodes the length prefix of a string, bytes or an array.
 
-        In flexible versions, that is the varint of the length + 1. Short ones come from a table.
+        `length` is an expression for the length. Flexible versions write length + 1 as a varint, which the generated
+        code looks up in the table `short` if it is below 1024. Other versions write an i16 for strings, and else an
+        i32.
         """
         if self.flexible:
             return f"(short[{length} + 1] if {length} < 1023 else uvarint({length} + 1))"
@@ -393,7 +406,11 @@ class EncoderSource(Source):
         self.emit(depth + 1, f"{write}({length_prefix})", f"{write}({value})")
 
     def emit_array(self, depth: int, field: Field, value: str, write: str) -> None:
-        """Emit code that writes the length and items of the array `value`. An `Encoded` array is written as it is."""
+        """Emit code that writes the length and the items of the array `value`.
+
+        Instead of a list of structs, the array can be an `Encoded`, whose bytes are written as they are. Iterating it
+        yields nothing, so the loop over the items needs no `else`.
+        """
         item = field.item
         element = self.make_name(field.name)
         length_prefix = self.format_length_prefix(field, f"len({value})")

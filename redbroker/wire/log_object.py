@@ -36,7 +36,7 @@ unpack_timestamp = struct.Struct(">q").unpack_from
 
 
 class DamagedObject(KafkaError):
-    """An object is not as it was written."""
+    """An object in the storage bucket is corrupt: its format, size or checksum is wrong."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(ErrorCode.KAFKA_STORAGE_ERROR, f"An object in the bucket is damaged: {reason}.")
@@ -44,7 +44,7 @@ class DamagedObject(KafkaError):
 
 
 class Block(NamedTuple):
-    """Neighbouring batches in an object. `position` counts from the beginning of the object."""
+    """A run of consecutive batches in a bucket object, with one checksum. `position` is its byte offset there."""
 
     first_offset: int
     position: int
@@ -89,9 +89,9 @@ class Head(NamedTuple):
 
 
 class ObjectWriter:
-    """Builds an object. Call `add` for each batch, in order, and then `finish`.
+    """Builds the bytes of an object for the storage bucket. Call `add` for each batch, in order, and then `finish`.
 
-    `buffer` can be used again for the next object: that is faster than new memory.
+    Pass the same `buffer` for one object after another to reuse its memory, which is faster than allocating it anew.
     """
 
     def __init__(self, topic_id: UUID, partition: int, leader_epoch: int, buffer: bytearray | None = None) -> None:
@@ -113,7 +113,11 @@ class ObjectWriter:
         return self._end - HEAD_BYTES
 
     def add(self, batch: Buffer, base_offset: int, next_offset: int) -> None:
-        """Append a batch from Redis, with its offset and leader epoch written into it. Begin a new block if needed."""
+        """Append a batch from Redis to the object, and write its base offset and leader epoch into the copy.
+
+        `next_offset` is the offset after its last record. Batches are grouped in blocks, each with a checksum and an
+        entry in the index. If this batch would make the current block exceed `BLOCK_BYTES`, it begins a new one.
+        """
         if self._end - self._block_start + len(batch) > BLOCK_BYTES:
             self._close_block()
         buffer = self._buffer
@@ -122,7 +126,7 @@ class ObjectWriter:
         self._end = end
         if end > len(buffer):
             buffer += bytes(max(end - len(buffer), len(buffer) // 4))  # grows in place, by at least a quarter
-        if self._block_first_offset < 0:
+        if self._block_first_offset < 0:  # this is the first batch of the block
             self._block_first_offset = base_offset
         buffer[start:end] = batch
         OFFSET_AND_EPOCH.pack_into(buffer, start, base_offset, len(batch) - LENGTH_END, self._leader_epoch)
@@ -139,19 +143,19 @@ class ObjectWriter:
         crc = crc32c(memoryview(self._buffer)[start:end])
         self._blocks.append(Block(self._block_first_offset, start, end - start, self._block_max_timestamp, crc))
         self._block_start = end
-        self._block_first_offset = -1
+        self._block_first_offset = -1  # the next block is still empty
         self._block_max_timestamp = NO_TIMESTAMP
 
     def finish(self, aborted: Sequence[AbortedRange] = ()) -> tuple[memoryview, Head]:
-        """Write the head before the batches, and return a view of the whole object, and the head.
+        """Write the head, which is the object's index, before the batches. Return the object's bytes, and the head.
 
-        `aborted` are the aborted transactions that have records in the object.
+        `aborted` are the aborted transactions that have records in the object. The bytes are a view of the buffer.
         """
         self._close_block()
         used_bytes = HEAD_START.size + BLOCK.size * len(self._blocks) + ABORTED.size * len(aborted) + CRC.size
         shift = max(0, used_bytes - HEAD_BYTES)
         if shift:  # the head needs more room than was reserved, so the batches move
-            self._buffer[:0] = bytes(shift)
+            self._buffer[:0] = bytes(shift)  # inserts zeros at the front
             self._blocks = [block._replace(position=block.position + shift) for block in self._blocks]
         head = Head(
             topic_id=self._topic_id,
@@ -187,9 +191,10 @@ def _encode_head(head: Head, head_bytes: int) -> bytes:
 
 
 def read_head(data: Buffer) -> Head | int:
-    """Decode the head at the beginning of an object. If `data` has only a part of it, return its size instead.
+    """Decode the head, which is the index at the beginning of an object in the bucket.
 
-    Raises KAFKA_STORAGE_ERROR if this is not an object of RedBroker, or it is damaged.
+    If `data` has only a part of the head, return the head's full size in bytes instead, so that the caller can read
+    that much and call again. Raises KAFKA_STORAGE_ERROR if this is not an object of RedBroker, or it is damaged.
     """
     if len(data) < HEAD_START.size or bytes(data[: len(MAGIC)]) != MAGIC:
         raise DamagedObject("it does not begin like an object of this version of RedBroker")

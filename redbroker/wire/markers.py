@@ -18,8 +18,12 @@ VALUE = struct.Struct(">hi")
 
 
 def _encode_marker_record(marker_type: int) -> bytes:
-    """Encode the only record of a marker. Both versions and the coordinator epoch are 0."""
-    record = Record(offset=0, timestamp=0, key=KEY.pack(0, marker_type), value=VALUE.pack(0, 0))
+    """Encode the only record of a transaction marker. `marker_type` is 0 for an abort, and 1 for a commit."""
+    version = 0
+    coordinator_epoch = 0
+    key = KEY.pack(version, marker_type)
+    value = VALUE.pack(version, coordinator_epoch)
+    record = Record(offset=0, timestamp=0, key=key, value=value)
     payload, *_ = join_records([record], base_offset=0)
     return bytes(payload)
 
@@ -43,5 +47,8 @@ def build_marker_batch(producer_id: int, producer_epoch: int, *, commits: bool, 
 
 
 def build_filler_batch(time_ms: int) -> bytes:
-    """Build a control batch without a producer. It takes one offset, ends no transaction, and consumers skip it."""
+    """Build a batch that only uses up one offset, and that consumers skip.
+
+    It is an abort marker without a producer id, so it ends no transaction.
+    """
     return build_batch_from_payload(ABORT, count=1, last_delta=0, first_ms=time_ms, max_ms=time_ms, flags=CONTROL)

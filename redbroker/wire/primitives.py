@@ -41,7 +41,7 @@ def read_uvarint(buf: bytes | bytearray | memoryview, pos: int) -> tuple[int, in
         return low, pos + 1
     high = buf[pos + 1]
     if high < 0x80:
-        return low + ((high - 1) << 7), pos + 2  # the - 1 removes the top bit of `low`
+        return low + ((high - 1) << 7), pos + 2  # (low - 0x80) + (high << 7), in one step less
     value = 0
     for shift in range(0, 7 * UVARINT_BYTES_MAX, 7):
         byte = buf[pos]
@@ -87,7 +87,7 @@ def skip_tags(buf: bytes | bytearray | memoryview, pos: int) -> int:
     """Skip the tagged section at `pos`, and return the position after it. Raises `MalformedMessage` or IndexError."""
     count, pos = read_tag_count(buf, pos)
     for _ in range(count):
-        _, pos = read_uvarint(buf, pos)
+        _tag, pos = read_uvarint(buf, pos)
         size, pos = read_uvarint(buf, pos)
         pos += size
         if pos > len(buf):

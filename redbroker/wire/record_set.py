@@ -80,7 +80,7 @@ def read_varint(data: bytes, pos: int) -> tuple[int, int]:
         return (low >> 1) ^ -(low & 1), pos + 1
     high = data[pos + 1]
     if high < 0x80:
-        low += (high - 1) << 7  # the - 1 removes the top bit of `low`
+        low += (high - 1) << 7  # (low - 0x80) + (high << 7), in one step less
         return (low >> 1) ^ -(low & 1), pos + 2
     zigzag = 0
     for shift in range(0, 7 * VARLONG_BYTES_MAX, 7):
@@ -128,7 +128,9 @@ def append_record(
     headers: Sequence[tuple[str, bytes | None]],
 ) -> None:
     """Encode a record, and append it to `records`. The deltas are relative to the first record of the batch."""
-    # This runs for each record, so it has the body of `to_varint` inline. `head` is all before the value's bytes.
+    # This runs for each record, so `to_varint` is inlined: VARINTS is a table of the encoded small numbers.
+    # A record is its size, `head`, the value's bytes and `tail`. `head` has the attributes (a zero byte), both deltas,
+    # the key and the value's length. `tail` has the headers. NULL is the length -1.
     head = b"\0" + (VARINTS[delta_ms] if 0 <= delta_ms < VARINTS_MAX else _encode_varint(delta_ms))
     head += VARINTS[offset_delta] if offset_delta < VARINTS_MAX else _encode_varint(offset_delta)
     head += NULL if key is None else to_varint(len(key)) + key
@@ -139,7 +141,7 @@ def append_record(
     else:
         nbytes = len(value)
         head += VARINTS[nbytes] if nbytes < VARINTS_MAX else _encode_varint(nbytes)
-    tail = _encode_headers(headers) if headers else b"\0"  # no headers
+    tail = _encode_headers(headers) if headers else b"\0"  # a header count of 0
     nbytes += len(head) + len(tail)
     records += (VARINTS[nbytes] if nbytes < VARINTS_MAX else _encode_varint(nbytes)) + head
     records += value
@@ -153,13 +155,15 @@ def encode_columns(
     since: Sequence[int],
     times_ms: Sequence[int],
 ) -> bytes | bytearray:
-    """Encode records from columns. The speed of a producer depends on this function.
+    """Encode records whose fields are given as separate lists. The speed of a producer depends on this function.
 
-    keys             None if no record has a key
-    headers          by the index of the record
-    since, times_ms  `times_ms[i]` is the timestamp of the records from index `since[i]` up to `since[i + 1]`
+    values           the value of each record
+    keys             the key of each record, or None if no record has one
+    headers          the headers of those records that have any, by the index of the record
+    since, times_ms  the timestamps, as runs of records with the same one: run `i` begins with the record at index
+                     `since[i]`, and has the timestamp `times_ms[i]`
     """
-    if hasattr(compiled, "encode_records"):
+    if hasattr(compiled, "encode_records"):  # the C module is available
         encoded_headers = {index: _encode_headers(pairs) for index, pairs in headers.items() if pairs}
         return compiled.encode_records(values, keys, encoded_headers, since, times_ms)
     joined = bytearray()
@@ -177,8 +181,11 @@ def _encode_headers(headers: Sequence[tuple[str, bytes | None]]) -> bytes:
     parts = [to_varint(len(headers))]
     for name, value in headers:
         encoded_name = name.encode()
-        parts += to_varint(len(encoded_name)), encoded_name
-        parts += (NULL,) if value is None else (to_varint(len(value)), value)
+        parts += (to_varint(len(encoded_name)), encoded_name)
+        if value is None:
+            parts += (NULL,)  # the length -1
+        else:
+            parts += (to_varint(len(value)), value)
     return b"".join(parts)
 
 
@@ -200,7 +207,7 @@ def iter_decoded_records(
     data = bytes(data)
     pos = 0
     end = len(data)
-    if count > end // RECORD_BYTES_MIN:  # before anything is allocated for them
+    if count > end // RECORD_BYTES_MIN:  # reject a false count before any record is built
         raise make_malformed_error("there are fewer bytes than records take")
     try:
         for _ in range(count):
@@ -225,7 +232,7 @@ def iter_decoded_records(
                 headers, pos = _read_headers(data, pos)
             else:
                 pos += 1
-            if pos != record_end:  # also finds each length that was too large
+            if pos != record_end:  # this also catches a key or value whose length reaches past the record
                 raise make_malformed_error("a record has not the size it states")
             offset = base_offset + offset_delta
             timestamp = first_ms + delta_ms if append_time_ms is None else append_time_ms
@@ -275,13 +282,13 @@ def newest_time(data: Buffer, count: int, first_ms: int) -> int:
 
 def count_headers(data: Buffer) -> int:
     """Return how many headers the records state in total, up to the first malformed record. Creates no objects."""
-    if hasattr(compiled, "count_headers"):
+    if hasattr(compiled, "count_headers"):  # the C module is available
         return compiled.count_headers(data)
     data = bytes(data)
     total = 0
     record_end = 0
     with contextlib.suppress(IndexError, KafkaError):
-        while True:
+        while True:  # at the end of the data, `read_varint` raises IndexError
             size, pos = read_varint(data, record_end)
             record_end = pos + size
             if not pos < record_end <= len(data):
@@ -290,7 +297,7 @@ def count_headers(data: Buffer) -> int:
             _, pos = read_varint(data, pos)  # the offset delta
             for _field in ("key", "value"):
                 size, pos = read_varint(data, pos)
-                pos += max(0, size)
+                pos += max(0, size)  # -1 is null
             count, pos = read_varint(data, pos)
             if not 0 <= count <= len(data) - pos:
                 break

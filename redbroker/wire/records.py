@@ -168,9 +168,10 @@ def count_records(batches: Iterable[Buffer]) -> int:
 
 
 def with_offset(batch: Buffer, base_offset: int, leader_epoch: int) -> list[Buffer]:
-    """Return a batch as consumers receive it, with its offset and leader epoch, as one or two segments to send.
+    """Return a stored batch with its base offset and leader epoch filled in, as consumers must receive it.
 
-    The records of a large batch are not copied: the second segment is a view of them.
+    The result is a list of buffers to send one after another. A small batch is copied into one buffer. A large one
+    gives two, to avoid the copy: the new first fields of the header, and a view of the rest.
     """
     head = OFFSET_AND_EPOCH.pack(base_offset, len(batch) - LENGTH_END, leader_epoch)
     if len(batch) <= COPY_BYTES_MAX:
@@ -184,10 +185,13 @@ def with_append_time(batch: Buffer, now_ms: int) -> bytes:
 
 
 def with_max_timestamp(batch: Buffer, max_ms: int, timestamp_type: int = 0) -> bytes:
-    """Return a copy of the batch with this maxTimestamp and timestamp type (0: CreateTime)."""
+    """Return a copy of the batch with this maxTimestamp and timestamp type, and with a new checksum.
+
+    `timestamp_type` is the bit in the attributes: `LOG_APPEND_TIME`, or 0 for CreateTime.
+    """
     changed = bytearray(batch)
     (attributes,) = struct.unpack_from(">h", changed, ATTRIBUTES_AT)
-    struct.pack_into(">h", changed, ATTRIBUTES_AT, attributes & ~LOG_APPEND_TIME | timestamp_type)
+    struct.pack_into(">h", changed, ATTRIBUTES_AT, (attributes & ~LOG_APPEND_TIME) | timestamp_type)
     struct.pack_into(">q", changed, MAX_TIMESTAMP_AT, max_ms)
     struct.pack_into(">I", changed, CRC_AT, crc32c(memoryview(changed)[CRC_END:]))
     return bytes(changed)
@@ -233,17 +237,19 @@ def decode_batch(
 
 
 def read_payload(batch: Buffer, header: BatchHeader, bytes_max: int) -> tuple[Buffer, int | None]:
-    """Return the decompressed records of a batch, and their timestamp if the broker has set it (else None).
+    """Return the decompressed records of a batch, and its LogAppendTime, which is None for a batch with CreateTime.
 
-    Raises CORRUPT_MESSAGE if they exceed `bytes_max`, or if the decoded records and headers would need more memory than
-    both `bytes_max` and `RECORDS_BYTES_MAX`.
+    Raises CORRUPT_MESSAGE if the decompressed records exceed `bytes_max`. It also does so if there are so many records
+    and headers that, at `ITEM_BYTES` each, decoding them would need more memory than both `bytes_max` and
+    `RECORDS_BYTES_MAX`.
     """
     if header.nbytes > len(batch):
         raise make_corrupt_error(f"{len(batch)} bytes of a record batch of {header.nbytes}")
     payload: Buffer = memoryview(batch)[HEADER_BYTES : header.nbytes]
     if header.codec or len(payload) > bytes_max:  # if it is too large, `decompress` raises
         payload = decompress(header.codec, payload, bytes_max)
-    if len(payload) > 2 * RECORDS_BYTES_MAX // ITEM_BYTES:  # an item has two bytes or more, so less is always safe
+    # Each record or header takes at least two bytes, so a smaller payload cannot have too many and is not counted.
+    if len(payload) > 2 * RECORDS_BYTES_MAX // ITEM_BYTES:
         items_max = max(bytes_max, RECORDS_BYTES_MAX) // ITEM_BYTES
         if header.count > items_max or header.count + count_headers(payload) > items_max:
             raise make_corrupt_error(
@@ -271,10 +277,12 @@ def build_batch(
     transactional: bool = False,
     control: bool = False,
 ) -> bytes:
-    """Build a batch of records, or of tuples with the same five fields. Their offsets grow and begin at `base_offset`.
+    """Build a batch of records, or of tuples with the same five fields.
 
-    Producers number records from zero. Compaction can leave gaps, so it passes the `last_offset_delta` of the old
-    batch. `codec` is a name in `compression.CODECS`.
+    The records' offsets must ascend, from `base_offset` on. Producers number their records from zero.
+    `last_offset_delta` overrides that field of the header: compaction passes the old batch's, because it may have
+    removed the last records. `codec` is a name in `compression.CODECS`. For leader epoch, producer and sequence, -1 is
+    Kafka's "none".
     """
     payload, count, last_delta, first_ms, max_ms = join_records(records, base_offset)
     if last_offset_delta is not None:
@@ -327,7 +335,7 @@ def build_batch_from_payload(
     after_crc = AFTER_CRC.pack(
         codec_number | flags, last_delta, first_ms, max_ms, producer_id, producer_epoch, base_sequence, count
     )
-    crc = crc32c(payload, crc32c(after_crc))
+    crc = crc32c(payload, crc32c(after_crc))  # the checksum of `after_crc + payload`, without joining them
     length = HEADER_BYTES - LENGTH_END + len(payload)
     magic = 2
     up_to_crc = BEFORE_CRC.pack(base_offset, length, leader_epoch, magic, crc)

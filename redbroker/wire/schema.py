@@ -1,11 +1,11 @@
 """Compiles encoders and decoders for Kafka messages from text tables.
 
     REQUEST = parse("groups []str", "DeleteGroupsRequest")
-    decode = decoder(REQUEST, version=2, flexible=True)
+    decode = get_decoder(REQUEST, version=2, flexible=True)
     request, pos = decode(frame, pos)                       # REQUEST.cls(groups=["a", "b"])
 
     parts: list[bytes] = []
-    encode = encoder(REQUEST, version=2, flexible=True)
+    encode = get_encoder(REQUEST, version=2, flexible=True)
     encode(REQUEST.cls(groups=["a"]), parts.append)
 
 `tables` parses the text, and `generate` writes the functions. A codec is compiled at its first use (about 1 ms) and

@@ -17,7 +17,10 @@ GUID_PREFIX_BYTES = 17
 
 
 class DataWithHeaderId(bytes):
-    """A key or value with its schema id header put before it. Only then does a leading 0x01 mean a GUID."""
+    """A key or value with the schema id from its record's header put before it.
+
+    Only a header can have a GUID as its id. So a leading 0x01 means a GUID in bytes of this class, but not in others.
+    """
 
 
 def prepend_header_id(data: bytes | None, headers: Headers, part: str) -> bytes | None:
@@ -34,7 +37,8 @@ def prepend_header_id(data: bytes | None, headers: Headers, part: str) -> bytes 
 def remove_id_header(headers: Headers, part: str) -> Headers:
     """Return the headers without the schema id of the key or value (`part`).
 
-    If the headers of a decoded record are sent on with other bytes, consumers must not use the old schema.
+    A decoded record may be sent on with its headers, but with a newly encoded key or value. The old header would then
+    make consumers decode the new bytes with the wrong schema.
     """
     if not headers:
         return headers
@@ -45,9 +49,10 @@ def remove_id_header(headers: Headers, part: str) -> Headers:
 def read_id_prefix(data: bytes) -> bytes:
     """Return the magic byte and the schema id or GUID with which the data begin, or empty bytes if there are none.
 
-    Ids are below 2**31. A registry would respond to others as to a wrong URL, and the record would wait forever.
+    An id of 2**31 or more does not count as one. A registry would respond to it as it does to a wrong URL, which looks
+    like an outage, so the consumer would retry the record forever.
     """
-    if len(data) >= ID_PREFIX_BYTES and data[0] == ID_MAGIC and data[1] < 0x80:
+    if len(data) >= ID_PREFIX_BYTES and data[0] == ID_MAGIC and data[1] < 0x80:  # the id is below 2**31
         return data[:ID_PREFIX_BYTES]
     if type(data) is DataWithHeaderId and len(data) >= GUID_PREFIX_BYTES and data[0] == GUID_MAGIC:
         return data[:GUID_PREFIX_BYTES]

@@ -49,9 +49,11 @@ def iter_slices(payload: bytes, count: int) -> Iterator[Slice]:
                 key = payload[pos : pos + key_size]
                 pos += key_size
             value_size, pos = read_varint(payload, pos)
-            if pos + max(0, value_size) >= stop:  # the number of headers must follow
+            value_end = pos + max(0, value_size)  # a size of -1 is null
+            if value_end >= stop:  # there must be room for the number of headers
                 raise make_malformed_error("a record has not the size it states")
-            yield new_tuple(Slice, (start, stop, offset_delta, delta_ms, key, value_size < 0))
+            is_tombstone = value_size < 0
+            yield new_tuple(Slice, (start, stop, offset_delta, delta_ms, key, is_tombstone))
             pos = stop
     except IndexError as error:
         raise make_malformed_error(str(error)) from error

@@ -71,7 +71,10 @@ class Struct:
         return self.get_nested_struct(path).cls
 
     def get_nested_struct(self, path: str) -> Struct:
-        """Return the struct at a dotted path of field names. It has encoders of its own. Raises KeyError."""
+        """Return the definition of a nested struct, by a dotted path of field names: `"topics.partitions"`.
+
+        The result can be passed to `get_encoder`, to encode only that part of a message. Raises KeyError.
+        """
         current = self
         for name in path.split("."):
             inner = next((field.struct for field in current.fields if field.name == name), None)
@@ -81,7 +84,10 @@ class Struct:
         return current
 
     def list_untagged_fields(self, version: int, flexible: bool) -> list[Field]:
-        """Return the fields that this version writes in their order. Unless it is flexible, tags are ignored."""
+        """Return the fields that this version writes one after another, outside of the tagged section.
+
+        A version that is not flexible has no tagged section, so there this includes the fields that have a tag.
+        """
         fields = [field for field in self.fields if version in field.versions]
         if not flexible:
             return fields
@@ -122,7 +128,7 @@ class Field:
     @property
     def item(self) -> Field:
         """The type of the items of an array, as a field."""
-        item_type = self.type[2:] or "{}"
+        item_type = self.type.removeprefix("[]") or "{}"  # "[]i32" has "i32" items, and "[]" alone has structs
         return Field(self.name, item_type, default=EMPTY_VALUES.get(item_type, 0), struct=self.struct)
 
     def is_nullable(self, version: int) -> bool:
@@ -135,10 +141,12 @@ class Field:
         if self.type == "uuid":
             return 16
         if self.struct is not None and not self.is_array:
-            return 1 if self.is_nullable(version) else self.struct.compute_min_size(version, flexible)
+            if self.is_nullable(version):
+                return 1  # the byte that marks a struct as null
+            return self.struct.compute_min_size(version, flexible)
         if flexible:
-            return 1
-        return 2 if self.type == "str" else 4
+            return 1  # the length as a varint
+        return 2 if self.type == "str" else 4  # the length as an i16 or i32
 
 
 class Message:
@@ -218,7 +226,11 @@ def _split_lines(text: str) -> Iterator[tuple[int, list[str]]]:
 
 
 def _parse_field(words: list[str], parent_name: str) -> Field:
-    """Parse the words of one line: name, type and options. Raises ValueError or LookupError if they are wrong."""
+    """Parse the words of one line of a table: name, type and options. Raises ValueError or LookupError.
+
+    The type `{}` is a struct, and `[]` an array of structs. The options are `#1` for a tag, `?2+` for the versions in
+    which the field can be null, `=x` for its default, and a bare range such as `4+` for the versions that have it.
+    """
     field = Field(words[0], words[1])
     item_type = field.type.removeprefix("[]")
     if field.type in ("[]", "{}"):

@@ -40,11 +40,11 @@ FRESH_MS = 60_000
 """Records are not from the future, so a maxTimestamp of the last minute is wrong by less than a minute."""
 BYTES_MAX = (1 << 31) - 1
 """The largest value of max.message.bytes."""
-COUNT_READ = 10_000
-RATIO_READ = 50
+TRUSTED_COUNT_MAX = 10_000
+TRUSTED_RATIO_MAX = 50
 """A compressed batch is read if it states more records, or so many that its compression ratio would be higher. With a
 false count, it would take offsets that share groups must acquire, although there are no records. `_repeated.c` has the
-same two limits."""
+same two limits, as COUNT_READ and RATIO_READ."""
 MAGIC_AT = 16
 
 
@@ -116,7 +116,10 @@ def _make_format_error(batch: Buffer) -> KafkaError:
 
 
 def _make_length_error(stated_bytes: int, nbytes: int) -> KafkaError:
-    """Return the error for `nbytes` of data whose first batch states another size. If that is less, more follow."""
+    """Return the error for produced data of `nbytes` bytes whose batch header states a different size.
+
+    If the header states a smaller size that is valid, the producer has sent further batches after the first one.
+    """
     if HEADER_BYTES <= stated_bytes < nbytes:
         return _make_invalid_error("there is more than one for a partition")
     return make_corrupt_error(f"a record batch whose length field is {stated_bytes} instead of {nbytes}")
@@ -132,24 +135,32 @@ def _make_attributes_error(attributes: int) -> KafkaError:
 
 
 def is_plausible(header: BatchHeader, now_ms: int) -> bool:
-    """Return whether the count and maxTimestamp of a batch can be accepted without reading its records."""
+    """Return whether the count and maxTimestamp of a batch can be accepted without reading its records.
+
+    A producer could state a false count in a compressed batch, so a count that is high, in itself or for the batch's
+    size, is not accepted. Some clients send no maxTimestamp, or a wrong one.
+    """
     payload_bytes = header.length + LENGTH_END - HEADER_BYTES
-    if header.codec and header.count > min(COUNT_READ, payload_bytes * RATIO_READ // RECORD_BYTES_MIN):
-        return False
+    if header.codec:
+        trusted_count_max = min(TRUSTED_COUNT_MAX, payload_bytes * TRUSTED_RATIO_MAX // RECORD_BYTES_MIN)
+        if header.count > trusted_count_max:
+            return False
     first_ms = header.first_timestamp
     max_ms = header.max_timestamp
     if max_ms < max(0, first_ms):
         return False
     if header.count == 1:
         return max_ms == first_ms
-    # Some clients send the first timestamp as the largest. If that is recent, it cannot be far off.
+    # If both are equal, the client may just have sent the first timestamp as the largest. That is still accepted if it
+    # is recent: the true largest one is not in the future, so it cannot be much later.
     return max_ms > first_ms or max_ms >= now_ms - FRESH_MS
 
 
 def find_max_timestamp(batch: Buffer, header: BatchHeader, now_ms: int) -> int:
     """Return the correct maxTimestamp of a batch. Raises INVALID_RECORD if its records are read and are malformed.
 
-    A plausible header is trusted if reading the records is slow: if they are compressed, or without the C module.
+    Reading the records is slow if they are compressed, or if the C module is missing. In these cases the header's
+    maxTimestamp is returned unchecked, if it looks plausible.
     """
     is_slow_to_read = header.codec or not is_compiled()
     if is_slow_to_read and is_plausible(header, now_ms):
@@ -198,7 +209,10 @@ def _decompress_records(batch: Buffer, header: BatchHeader) -> Buffer:
 
 
 def _read_max_timestamp(payload: Buffer, header: BatchHeader) -> int:
-    """Return the largest timestamp of the records, at least -1. Raises INVALID_RECORD if they are malformed."""
+    """Return the largest timestamp of the records, or Kafka's -1 for "none" if all are negative.
+
+    Raises INVALID_RECORD if the records are malformed.
+    """
     try:
         return max(NO_TIMESTAMP, newest_time(payload, header.count, header.first_timestamp))
     except KafkaError as error:

@@ -18,16 +18,20 @@ MASK = 2**64 - 1
 
 
 def find_heaviest_in_python(key_hash: int, seeds: bytes) -> int:
-    """Return the index of the seed that has the highest weight for a key. `seeds` has at least one 64-bit number."""
+    """Return the index of the worker that owns a key by rendezvous hashing: the one with the highest weight for it.
+
+    `seeds` has one 64-bit hash for each worker, and at least one. A weight is a mix of a seed and `key_hash`.
+    """
     seed_values = memoryview(seeds).cast("Q")
     weights = list(_compute_weights(key_hash, seed_values))
     return weights.index(max(weights))
 
 
 def is_heaviest_in_python(key_hash: int, seeds: bytes, index: int) -> bool:
-    """Return whether no seed has a higher weight for a key than the one at `index`.
+    """Return whether the worker at `index` owns a key by rendezvous hashing: no other has a higher weight for it.
 
-    This stops at the first higher weight, which is usually among the first few.
+    `seeds` has one 64-bit hash for each worker. This stops at the first higher weight, which is usually among the first
+    few.
     """
     seed_values = memoryview(seeds).cast("Q")
     (candidate_weight,) = _compute_weights(key_hash, [seed_values[index]])
@@ -35,8 +39,9 @@ def is_heaviest_in_python(key_hash: int, seeds: bytes, index: int) -> bool:
 
 
 def _compute_weights(key_hash: int, seeds: Iterable[int]) -> Iterator[int]:
-    """Yield the weight of each seed for a key: a 64-bit mix of both."""
-    # After only one round of multiply and fold, the weights of two workers would be correlated.
+    """Yield the rendezvous weight of each worker's seed for a key: a 64-bit hash of both."""
+    # Multiply by a large odd constant, fold the high half into the low one, and multiply again. Without the second
+    # multiplication, the weights of two workers would be correlated.
     for seed in seeds:
         mixed = ((key_hash ^ seed) * 0x9E3779B97F4A7C15) & MASK
         folded = mixed ^ (mixed >> 32)
