@@ -111,7 +111,8 @@ def __getattr__(name: str) -> Any:
     """Import a public name at its first use, and keep it in this module."""
     if name == "__all__":  # for `from redbroker import *`
         return sorted(HOMES)
-    if name in ("config", "errors", "types"):  # 0.7.0 imported these modules with each public name
+    # In version 0.7.0, code could use these submodules without importing them. That must keep working.
+    if name in ("config", "errors", "types"):
         return importlib.import_module(f"redbroker.{name}")
     module_name = HOMES.get(name)
     if module_name is None:

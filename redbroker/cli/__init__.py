@@ -37,14 +37,15 @@ SHOWN_CHARS_MAX = 250
 def main(words: list[str] | None = None) -> NoReturn:
     """Run one command line and exit: 0 for success, 1 for a failure, 2 for a wrong command line, 130 for Ctrl-C."""
     command_line = login.move_server_flag_first(sys.argv[1:] if words is None else words)
-    login.remember({})
+    login.remember({})  # forgets the login options of an earlier call in this process
     try:
         if not all(map(str.isascii, command_line)):
             check_pasted(command_line)
-        signal.signal(signal.SIGINT, signal.default_int_handler)  # `redbroker.__main__` ignores it during imports
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # from now on, Ctrl-C raises KeyboardInterrupt
         run(command_line)
     except SystemExit as system_exit:
-        if system_exit.code == 2:  # typer's error can be about a word of Kafka's tools
+        # Typer exits with 2 for a wrong command line. If that has a flag of Kafka's tools, suggest our own flag.
+        if system_exit.code == 2:
             suggestion = suggest_replacement(system_exit.__context__)
             if suggestion:
                 report_error(suggestion)
@@ -81,7 +82,7 @@ def require_expected_error(failure: Exception) -> Exception:
     reason = failure
     while isinstance(reason, ExceptionGroup) and len(reason.exceptions) == 1:
         reason = reason.exceptions[0]
-    if isinstance(reason, UnicodeEncodeError) and reason.encoding == "utf-8":  # from the command line
+    if isinstance(reason, UnicodeEncodeError) and reason.encoding == "utf-8":  # an argument with invalid bytes
         escaped_input = reason.object.encode(errors="backslashreplace").decode()[:SHOWN_CHARS_MAX]
         return UsageError(f"{escaped_input} is not UTF-8; fix: let your terminal use UTF-8, or correct the script")
     if not isinstance(reason, UsageError | KafkaError | SettingsError | OSError):

@@ -100,9 +100,9 @@ def add(
     acls = build_acls(
         user, producer=producer, consumer=consumer, operations=operation, resources=resources, hosts=host, deny=deny
     )
-    "".join(map(str, acls)).encode()  # raises for bytes that are not UTF-8
+    "".join(map(str, acls)).encode()  # only a check: raises if an argument had bytes that are not UTF-8
     for resource in resources:
-        warn(check_resource(*resource))
+        warn(check_resource(*resource))  # raises for an impossible name, and returns a warning for an unusual one
     user_name = parse_user_name(user)
 
     async def store_acls(cluster: Cluster) -> bool:
@@ -123,7 +123,8 @@ def add(
     print_acls(acls, output)
     _note_unused_resources(resources, acls)
     is_certificate_subject = "=" in user_name
-    if lacks_password and not is_certificate_subject and user_name not in ("*", "ANONYMOUS"):
+    may_need_password = not is_certificate_subject and user_name not in ("*", "ANONYMOUS")
+    if lacks_password and may_need_password:
         print_note(
             f"there is no password for {user_name} yet. Users with tokens need none. The name of a client certificate"
             f" is its whole subject, such as CN={user_name},O=Acme."
@@ -165,7 +166,7 @@ def list_acls(
             resource = resource._replace(pattern=PatternType.MATCH)
         patterns.append(resource)
     filters = build_filters(user, patterns)
-    if user:
+    if user:  # the ACLs for all users apply to this user, too
         filters += build_filters("*", patterns)
     settings = load_cluster_settings(storage)
     acls = run_with_cluster(settings, lambda cluster: load_matching_acls(cluster, filters))
@@ -208,6 +209,7 @@ def remove(
     settings = load_cluster_settings(storage)
 
     async def find_acls(cluster: Cluster) -> list[AclBinding]:
+        """Return the stored ACLs to remove. With flags of `acl add`, these are only those that it would create."""
         acls = await load_matching_acls(cluster, build_filters(user, resources))
         if not has_flags_of_add:
             return acls
@@ -231,11 +233,11 @@ def remove(
 
 
 USUAL_FLAGS = {"GROUP": "--consumer", "TRANSACTIONAL_ID": "--producer"}
-"""What allows the usual operations on a type of resource that the other flag does not use."""
+"""By resource type, the flag of `acl add` that allows the usual operations on such a resource."""
 
 
 def overrides(denying: AclBinding, acl: AclBinding) -> bool:
-    """Return True if an ACL that denies applies to the user, name and operation of another one."""
+    """Return True if the DENY ACL `denying` applies to the resource, the user and an operation of `acl`."""
     return (
         AclFilter(acl.resource_type, PatternType.MATCH, acl.name).matches(denying)
         and denying.principal in (acl.principal, "User:*")
@@ -244,7 +246,10 @@ def overrides(denying: AclBinding, acl: AclBinding) -> bool:
 
 
 def requires_existing_user(name: str) -> bool:
-    """Return True if the name looks like a list or a pattern (`a,b`, `a*`), so `add` needs a user with that name."""
+    """Return True if a user name looks like a list or a pattern (`a,b`, `a*`), and is not the wildcard `*`.
+
+    Such a name is probably a mistake, so `acl add` accepts it only if a user with exactly this name exists.
+    """
     try:
         check_one_name(name, "acl add")
     except UsageError:

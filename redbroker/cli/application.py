@@ -52,7 +52,11 @@ HELP_WIDTH_MAX = 1_000
 
 
 def run(words: list[str]) -> None:
-    """Run a command line. Raises `SystemExit`."""
+    """Run a command line. This always ends with an exception: `SystemExit`, unless the command raises another.
+
+    Each command is first registered as a placeholder with only its name and summary. For a fast start, `_LazyGroup`
+    then imports only the command that `words` name.
+    """
     root: Any = get_command(_build_empty_app(_LazyGroup))
     for name, summary in COMMANDS.items():
         root.add_command(TyperCommand(name, short_help=summary))
@@ -60,10 +64,13 @@ def run(words: list[str]) -> None:
 
 
 class _LazyGroup(TyperGroup):
-    """The root command, with only the names and summaries of its commands. It imports one when a line names it."""
+    """The root command `redbroker`. Its subcommands are placeholders, until a command line names one of them."""
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Import the command in `args[0]`, and replace its placeholder. Typer also calls this for completion."""
+        """Import the command that `args[0]` names, register it, and let typer look it up as usual.
+
+        Until now, the group had only a placeholder for that command. Typer also calls this for shell completion.
+        """
         if args[0] in COMMANDS:
             loaded_root: Any = get_command(build_application(args))
             command = loaded_root.commands[args[0]]
@@ -73,7 +80,10 @@ class _LazyGroup(TyperGroup):
 
 
 def _fill_short_help(command: Any) -> None:
-    """Use the first paragraph of the help as the summary of a command and its subcommands. Typer would cut it off."""
+    """Set the summary of a command, and of each of its subcommands, to the whole first paragraph of its help.
+
+    By default, typer would shorten the summary.
+    """
     first_paragraph, _, _ = (command.help or "").partition("\n\n")
     command.short_help = " ".join(first_paragraph.split())
     for subcommand in getattr(command, "commands", {}).values():
@@ -83,7 +93,8 @@ def _fill_short_help(command: Any) -> None:
 def build_application(words: list[str]) -> typer.Typer:
     """Build the typer application with the command that `words` begin with, or else with all commands."""
     app = _build_empty_app(TyperGroup)
-    names = words[:1] if words and words[0] in COMMANDS else list(COMMANDS)
+    begins_with_command = bool(words) and words[0] in COMMANDS
+    names = [words[0]] if begins_with_command else list(COMMANDS)
     for name in names:
         if name in NAMES:  # a command of `redbroker.app.commands`
             app.command(name)(build_typer_command(name))
@@ -91,7 +102,7 @@ def build_application(words: list[str]) -> typer.Typer:
         module = import_module(f"redbroker.cli.{name}")
         if hasattr(module, "app"):  # it has subcommands
             app.add_typer(module.app, name=name)
-        else:
+        else:  # a single command; its module may have a class `Command` that parses the arguments in its own way
             app.command(name, cls=getattr(module, "Command", None))(module.command)
     return app
 

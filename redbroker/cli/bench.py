@@ -90,9 +90,8 @@ async def _time_batched_appends(producer: Producer, topic: Topic, value: bytes, 
     with show_progress("append", total=count) as advance:
         for start in range(0, count, records_per_chunk):
             chunk_size = min(records_per_chunk, count - start)
-            await send(
-                producer, topic, [(index % topic.partitions, record) for index in range(chunk_size)], deliveries=[]
-            )
+            chunk: list[tuple[int | None, Record]] = [(index % topic.partitions, record) for index in range(chunk_size)]
+            await send(producer, topic, chunk, deliveries=[])
             advance(chunk_size)
     return time.perf_counter() - started_s
 

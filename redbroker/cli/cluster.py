@@ -92,7 +92,8 @@ def init(
         log_change(load_redis_settings(url), "create cluster", voters=voters)
     if output is Format.JSON:
         warnings = [str(finding) for finding in plan.findings]
-        shown_url = url if url == voters else format_storage_name(url)  # no passwords from the environment
+        # Unless the user typed the whole URL, it can have a password from the environment, which must not be printed.
+        shown_url = url if url == voters else format_storage_name(url)
         print_json({"cluster_id": plan.state.cluster_id, "storage_url": shown_url, "warnings": warnings})
         return
     from redbroker.cli.cluster_view import render_findings
@@ -126,9 +127,9 @@ def status(
         async def load_json() -> dict[str, Any]:
             return build_status_json(await read_overview(settings))
 
-        run(watch(load_json, render=str, every_s=every_s, output=output))
+        run(watch(load_json, render=str, every_s=every_s, output=output))  # never returns; JSON needs no `render`
     elif watching:
-        run(watch(lambda: read_overview(settings), render, every_s, output))
+        run(watch(lambda: read_overview(settings), render, every_s, output))  # never returns
     cluster_overview = run(read_overview(settings))
     if output is Format.JSON:
         print_json(build_status_json(cluster_overview))
@@ -193,7 +194,8 @@ def elect(
     address = parse_address(copy, REDIS_PORT)
     settings = load_redis_settings(storage)
     shard_state, _ = run(check_forced_election(settings, shard, address))
-    in_sync_copies = ", ".join(other for other in shard_state.in_sync if other != address) or "it"
+    other_in_sync_copies = [other for other in shard_state.in_sync if other != address]
+    in_sync_copies = ", ".join(other_in_sync_copies) or "it"  # without others, the messages refer to the copy itself
     loss = f"{address} may lack acknowledged writes that {in_sync_copies} had, and they are lost then"
     if dry_run:
         print(f"dry run: {loss}")
@@ -246,7 +248,10 @@ def remove_voter(voter: Voter, storage: StorageOption = None) -> None:
 
 
 def print_voters(state: QuorumState) -> None:
-    """Print the voters that `storage_url` should name. Until workers restart, they use those that they know."""
+    """Print the addresses of the current voters, with the advice to put them into `storage_url`.
+
+    That can wait until the next restart: running workers keep using the voters that they know.
+    """
     voters = list(state.voters.values())
     print(f"at the next restart of workers and apps, change the voters in storage_url to {','.join(voters)}")
     warn_of_even_voter_count(len(voters))

@@ -40,7 +40,10 @@ def build_status_json(overview: Overview) -> dict[str, Any]:
 
 
 def _build_voter_rows(overview: Overview) -> list[dict[str, Any]]:
-    """Return a JSON object for each voter. `newest` is True if it has replied, and no other has a newer state."""
+    """Return a JSON object for each voter. `newest` is True if it has replied, and no other has a newer state.
+
+    `report.voters` has only the voters that replied. The `entry` of a voter is its version of the cluster's state.
+    """
     report = overview.report
     newest_entry = max((voter.entry for voter in report.voters.values()), default=None)
     return [
@@ -106,7 +109,10 @@ def render(overview: Overview) -> RenderableType:
 
 
 def _render_voters(overview: Overview) -> RenderableType:
-    """Return a table with a row for each voter: whether it replies, leads, and has the newest state."""
+    """Return a table with a row for each voter: whether it replies, leads, and has the newest state.
+
+    `report.voters` has only the voters that replied. The `entry` of a voter is its version of the cluster's state.
+    """
     report = overview.report
     table = _make_grid()
     newest_entry = max((voter.entry for voter in report.voters.values()), default=None)
@@ -152,6 +158,7 @@ def _describe_lag(copy: Copy, epoch: int) -> str:
 
 
 def _choose_colour(copy: Copy) -> str:
+    """Return the colour for a Redis server: red if it does not reply, green if it is in sync, and else yellow."""
     if not copy.replies:
         return "red"
     return "green" if copy.in_sync else "yellow"
@@ -183,6 +190,7 @@ def render_findings(findings: Sequence[Finding]) -> RenderableType:
 
     warnings = []
     for finding, servers in group_alike_findings(findings):
-        details = f"  {', '.join(servers)}: {finding.sentence}: {finding.loses}\n         fix: {finding.fix}"
+        consequence = finding.loses
+        details = f"  {', '.join(servers)}: {finding.sentence}: {consequence}\n         fix: {finding.fix}"
         warnings.append(Text.assemble(("warning", "yellow"), details))
     return Lines(*warnings)

@@ -78,7 +78,7 @@ def _find_completions(ctx: typer.Context, incomplete: str, load_names: NameLoade
         async with timeout(TIMEOUT_MS / 1_000):
             return await load_names(cluster)
 
-    logging.disable()
+    logging.disable()  # log lines would appear in the middle of the command line
     try:
         login.remember(ctx.find_root().params)
         settings = load_cluster_settings(ctx.params.get("storage"), storage_timeout_ms=TIMEOUT_MS)
@@ -99,4 +99,6 @@ def _can_connect_silently(settings: Settings) -> bool:
     if settings.bootstrap_server is not None:
         needs_password = bool(settings.kafka_username) or settings.kafka_mechanism == "OAUTHBEARER"
         return not needs_password or bool(settings.kafka_password_file)
-    return not is_embedded(settings.storage_url) or embedded_directory(settings.storage_url).exists()
+    if is_embedded(settings.storage_url):
+        return embedded_directory(settings.storage_url).exists()
+    return True

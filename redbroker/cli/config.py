@@ -66,6 +66,7 @@ def command(
         check_unquoted(group, "--group")
 
     async def change_configs(engine: Engine) -> dict[str, str]:
+        """Change the configs of the group, or else those of the broker. Return all that are set afterwards."""
         if group is None:
             return await _change_broker_configs(engine, changes, unset, dry_run=dry_run)
         after = _preview_change(engine.topics.configs.get_group_configs(group), without_units(changes), unset)
@@ -101,6 +102,10 @@ def configure_cluster(
     changes |= parse_pairs(assignments, "--set")
 
     async def change_configs(engine: Engine) -> tuple[dict[str, str], dict[str, str], Values]:
+        """Change the broker configs, and return them as they were before and as they are after the change.
+
+        The third result lists the running processes that have a value for such a config in their own settings.
+        """
         before = _hide_unknown_values(engine.topics.configs.broker)
         process_settings = await engine.own_rules.read()
         after = await _change_broker_configs(engine, changes, unset, dry_run=dry_run)
@@ -119,7 +124,10 @@ def configure_cluster(
 
 
 def _format_rule(rule: RuleRow, *, with_own_settings: bool) -> dict[str, object]:
-    """Return a rule as a table row. `with_own_settings` adds the values that processes have in their own settings."""
+    """Return the table row for a rule, which is a broker config that applies to all workers and apps.
+
+    With `with_own_settings`, a last column lists the values that running processes have for it in their own settings.
+    """
     from redbroker.operations.rules import format_process_names
 
     row = dict(rule)
@@ -131,7 +139,7 @@ def _format_rule(rule: RuleRow, *, with_own_settings: bool) -> dict[str, object]
 
 
 def _load_config_file(path: Path, settings: Settings, *, storage_is_given: bool) -> dict[str, str]:
-    """Return the configs of the cluster in a file, and print a note about its other entries.
+    """Read a file for `--load`, and return its broker configs. Print a note about its other entries, which are ignored.
 
     Raises `UsageError` if the file has only other entries, or if it names another storage and --storage is not given.
     """
@@ -153,7 +161,10 @@ def _load_config_file(path: Path, settings: Settings, *, storage_is_given: bool)
 
 
 def _report_ignored_names(names: list[str]) -> None:
-    """Print the names of a file that are not loaded, and warn of those that look like a misspelt config."""
+    """Print which entries of a config file are not loaded, and warn of those that look like a misspelt config.
+
+    The note only counts strings that do not look like names, because they can be parts of passwords.
+    """
     from redbroker.operations.config_files import looks_like_name
 
     shown_names = [name for name in names if looks_like_name(name)]
@@ -182,7 +193,8 @@ async def _change_broker_configs(
     changes = parse_broker_configs(raw_changes)
     unset = [to_config_name(name) for name in unset]
     after = _preview_change(engine.topics.configs.broker, changes, unset)
-    for name in changes.keys() - BROKER_CONFIGS.keys():  # Kafka's clients may set them, for plugins
+    # The engine accepts unknown names, because Kafka's clients set them for plugins. This command rejects the first.
+    for name in changes.keys() - BROKER_CONFIGS.keys():
         raise KafkaError(
             ErrorCode.INVALID_CONFIG, f"{name} is not a broker config{suggest_similar_name(name, BROKER_CONFIGS)}"
         )
@@ -193,8 +205,9 @@ async def _change_broker_configs(
         for name, topic in sorted(engine.topics.all().items()):
             await warn_of_effects(cluster, "configure", name, after=replace(topic, defaults=defaults))
     await engine.topics.configs.change_broker(changes, unset, validate_only=dry_run)
-    changes_rules = changes.keys() & CLUSTER_RULE_CONFIGS.keys()
-    older_workers = list_older_workers(engine) if changes_rules else []
+    # Workers of older versions take some configs from their own settings, and ignore the values in the cluster.
+    changed_rule_names = changes.keys() & CLUSTER_RULE_CONFIGS.keys()
+    older_workers = list_older_workers(engine) if changed_rule_names else []
     if older_workers:
         worker_names = format_process_names(older_workers)
         print(f"warning: these workers use their own settings until you update them: {worker_names}", file=sys.stderr)
@@ -202,7 +215,7 @@ async def _change_broker_configs(
 
 
 def _hide_unknown_values(configs: Mapping[str, str]) -> dict[str, str]:
-    """Return the configs without the values of unknown ones: those of plugins can be passwords."""
+    """Return the configs with a placeholder for the value of each unknown one: a plugin's config can be a password."""
     return {name: value if name in BROKER_CONFIGS else HIDDEN for name, value in configs.items()}
 
 

@@ -42,16 +42,21 @@ class Command(TyperCommand):
     """`--key` without a value prints the keys, as in earlier versions."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Parse the arguments, after replacing each `--key` that has no value by `--keys`."""
+        """Parse the arguments, after replacing each `--key` that has no value by `--keys`.
+
+        In earlier versions, `--key` was the flag that is now called `--keys`. It counts as having no value if it is the
+        last word, if an option follows it, or if the word after it is needed as the topic.
+        """
         options: set[str] = set()
         for param in self.get_params(ctx):
             options.update(flag for flag in param.opts if flag.startswith("-"))
         words = []
-        for word, next_word in pairwise([*args, "--keys"]):  # the added option marks the end
+        for word, next_word in pairwise([*args, "--keys"]):  # so that the last word is followed by an option, too
             next_is_option = next_word.split("=")[0] in options or JOINED_SHORT_OPTIONS.fullmatch(next_word)
             words.append("--keys" if word == "--key" and next_is_option else word)
         parsed_values, _, _ = self.make_parser(ctx).parse_args([*words])
-        if not isinstance(parsed_values.get("name"), str):  # `--key` has taken the topic as its value
+        has_topic = isinstance(parsed_values.get("name"), str)
+        if not has_topic:  # in this trial parse, `--key` has taken the topic as its value
             words = ["--keys" if word == "--key" else word for word in words]
         return super().parse_args(ctx, words)
 
@@ -135,7 +140,7 @@ def command(
         reader = Reader(cluster, topic, starts, ends)
         await _print_records(reader, formatter, matches, schemas, count_max=count)
         report_open_transactions(reader)
-        if reader.is_done and until is None:
+        if reader.is_done and until is None:  # report records between the high watermark and the log end
             _, unreplicated_count = await wait_for_log_ends(cluster, topic, starts, RETRY_S)
             if unreplicated_count:
                 records = format_count(unreplicated_count, "record")
@@ -145,7 +150,7 @@ def command(
 
 
 def _build_default_format(*, keys: bool, headers: bool) -> str:
-    """Return the format string if there is no -f: the key and the headers if asked for, and the value, with tabs."""
+    """Return the format string to use without the option -f: the key, the headers and the value, separated by tabs."""
     columns = []
     if keys:
         columns.append("%k")
@@ -185,7 +190,8 @@ def add_schema_decoding(
 ) -> tuple[Formatter, RecordFilter]:
     """Return a formatter and a filter that first decode keys and values that have a schema.
 
-    For JSON, the formatter stays as it is: it keeps the bytes, so that `produce --json` can copy them.
+    For JSON output, only the filter is wrapped. That output must keep the original bytes, so that `produce --json` can
+    copy the records.
     """
 
     def format_decoded(partition: int, record: Record) -> bytes:
@@ -200,7 +206,7 @@ def add_schema_decoding(
 
 
 def warn_of_registry(problem: str) -> None:
-    """Print why records are not decoded."""
+    """Warn that records are printed undecoded, because of this problem with the schema registry."""
     print(f"warning: {escape_for_terminal(problem.encode()).decode()} Records are printed as bytes.", file=sys.stderr)
 
 
@@ -212,7 +218,7 @@ def build_decoded_fields(schemas: SchemaValues, record: Record) -> dict[str, Any
     for part in ("key", "value"):
         if decoded := schemas.decode(record, part):
             single_line = decoded.json.translate(None, delete=b"\r\n")
-            fields[f"decoded_{part}"] = orjson.Fragment(single_line)  # not parsed, so numbers keep their digits
+            fields[f"decoded_{part}"] = orjson.Fragment(single_line)  # inserted unparsed: no number is rounded
     return fields
 
 
@@ -254,11 +260,14 @@ def build_text_formatter(topic: str, format_string: str) -> Formatter:
     }
     if format_string == "%s\\n":
         return lambda partition, record: _or_null(record.value) + b"\n"  # the default, three times as fast
-    # Each part is literal bytes, or the formatter of a field. Pairs save a call for each literal of each record.
-    parts = [
-        (part, None) if isinstance(part, bytes) else (b"", field_formatters[part])
-        for part in _split_format(format_string)
-    ]
+    # Each part is a pair (literal, field formatter), of which only one is used. Wrapping literals in formatters, too,
+    # would be simpler, but would cost a call for each literal of each record.
+    parts: list[tuple[bytes, Formatter | None]] = []
+    for part in _split_format(format_string):
+        if isinstance(part, bytes):
+            parts.append((part, None))
+        else:
+            parts.append((b"", field_formatters[part]))
     return lambda partition, record: b"".join(
         field(partition, record) if field else literal for literal, field in parts
     )
@@ -271,7 +280,7 @@ def _or_null(data: bytes | None) -> bytes:
 def build_terminal_formatter(formatter: Formatter, output: Format) -> Formatter:
     """Wrap a formatter so that it escapes the control characters of records, which must not control the terminal.
 
-    Those of the format string stay, because the user has chosen them.
+    Control characters in the format string itself are not escaped, because the user has chosen them.
     """
     if output is Format.JSON:
         return lambda partition, record: escape_json_for_terminal(

@@ -58,6 +58,7 @@ def command(
     from redbroker.operations.records.reader import Reader
 
     async def copy_topic(cluster: OverRedis) -> dict[str, Any]:
+        """Create the new topic and copy the records, or in a dry run only count them. Return the JSON result."""
         topic = get_topic(cluster, source)
         starts = await resolve_position(cluster, topic, Position("start"), range(topic.partitions))
         ends = await wait_for_readable_ends(cluster, topic)
@@ -67,6 +68,7 @@ def command(
             target_engine = source_engine
             if to_storage is not None:
                 target_engine = await stack.enter_async_context(Engine.open(load_redis_settings(to_storage)))
+                # The audit log of the other storage must also name this user and this command.
                 target_engine.changes.author = source_engine.changes.author
                 target_engine.changes.api = source_engine.changes.api
             new_topic = await target_engine.topics.create(name, topic.partitions, topic.configs, validate_only=dry_run)
@@ -124,11 +126,11 @@ async def copy_batches(reader: Reader, writer: BatchWriter, advance: Progress) -
         batches: list[tuple[int, bytes]] = []
         for fetched in await reader.read_batches():
             batch = bytes(fetched.stored.batch)
-            if fetched.start > fetched.stored.base_offset:
+            if fetched.start > fetched.stored.base_offset:  # its first records are deleted
                 records = reader.decode_records(fetched)
                 renumbered = [record._replace(offset=index) for index, record in enumerate(records)]
                 batch = build_batch(renumbered, CODEC_NAMES[fetched.header.codec]) if renumbered else b""
-            if batch:
+            if batch:  # empty if no record is left
                 batches.append((fetched.partition, batch))
         count_before = writer.count
         await writer.store(batches)
@@ -184,7 +186,8 @@ class BatchWriter:
 def _split_off_chunk(pending: list[Append]) -> tuple[list[Append], list[Append]]:
     """Return the batches to append now, and the rest.
 
-    The chunk has at most `DEDUPLICATED_BATCHES` for each partition, so that the log recognises all in a retry.
+    The first list has at most `DEDUPLICATED_BATCHES` batches for each partition. The log remembers only so many batches
+    of a producer, so with more, it could not recognise all duplicates when an append is retried.
     """
     chunk: list[Append] = []
     rest: list[Append] = []

@@ -16,13 +16,18 @@ if TYPE_CHECKING:
 
 
 async def serve_cluster(settings: Settings, copies: int) -> None:
-    """Run the servers, the voters and a worker. All stop when the worker does, or if anything fails."""
+    """Run a local cluster: `copies` embedded Redis servers, the voters that select their master, and a worker.
+
+    All of them stop when the worker does, or if anything fails.
+    """
     configure_logging(settings.log_format, settings.log_level)
     task = asyncio.current_task()
     assert task is not None
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)  # until the worker handles it
+    # During the start, SIGTERM cancels this task. `serve` later replaces this handler by its own.
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     cluster = LocalCluster(embedded_directory(settings.storage_url) / "cluster", copies)
-    no_login = dict.fromkeys(("storage_username", "credential_provider"))
+    # The local cluster has its own password, which replaces any login that is configured for another Redis.
+    no_login = {"storage_username": None, "credential_provider": None}
     password_files = dict.fromkeys(PASSWORD_SETTINGS, cluster.password_file)
     settings = settings.model_copy(update={"storage_url": cluster.url, **no_login, **password_files})
     async with cluster.running(settings):

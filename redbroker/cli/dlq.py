@@ -204,7 +204,8 @@ def _format_page(dead_letter: DeadLetter, record: Record) -> Iterator[str]:
     yield from (f"header     {name}={_decode_or_null(value)}" for name, value in dead_letter.headers)
     for part in (_decode_or_null(record.value), dead_letter.get_failure_header("traceback")):
         if part:
-            yield from ("", *part.split("\n"))
+            yield ""  # an empty line before the value, and before the traceback
+            yield from part.split("\n")
 
 
 def _decode_or_null(data: bytes | None) -> str:
@@ -266,7 +267,7 @@ def resend(
     the next --all may send up to 100 dead letters twice.
     """
     chosen_positions = {_parse_position(position) for position in positions or ()}
-    if resend_all == bool(chosen_positions):
+    if resend_all == bool(chosen_positions):  # both are given, or neither
         raise UsageError("name dead letters as PARTITION:OFFSET, or choose all with --all")
     if value is not None and len(chosen_positions) != 1:
         raise UsageError("--value corrects one dead letter: name it as PARTITION:OFFSET")
@@ -293,6 +294,7 @@ def resend(
     async def resend_selected() -> ResendOutcome:
         async with open_sender(settings, name) as sender:
             with show_progress(f"resend {name}", total=count) as advance:
+                # Dead letters that the user names are sent even if they were resent before.
                 selection = Selection(frozenset(chosen_positions), again=bool(chosen_positions), corrected=corrected)
                 return await resend(sender, selection, advance)
 

@@ -54,12 +54,13 @@ def command(
     from redbroker.operations.doctor.findings import examine
     from redbroker.operations.doctor.interpreter import describe_interpreter
 
-    settings_findings = check_settings(settings)  # before Redis is asked: a wrong listener is an error
+    settings_findings = check_settings(settings)  # first, so that a wrong listener is reported even without Redis
     if forget_worker is not None:
         _forget_worker(settings, forget_worker)
     facts, storage_findings = run(examine(settings))
     facts["python"] = describe_interpreter()
-    findings = sorted([*storage_findings, *settings_findings], key=lambda finding: finding.level != "risk")
+    findings = [*storage_findings, *settings_findings]
+    findings.sort(key=lambda finding: finding.level != "risk")  # risks first
     risks = [finding for finding in findings if finding.level == "risk"]
     if output is Format.JSON:
         rows = [_build_json_row(finding) for finding in findings]
@@ -126,7 +127,8 @@ def _print_report(facts: StorageFacts, findings: list[Finding], *, strict: bool)
     for finding, servers in grouped_findings:
         mark = ("✗ risk", "red") if finding.level == "risk" else (f"· {finding.level}", "yellow")
         screen.print(Text.assemble(mark, f"  {', '.join(servers)}: {finding.sentence}"))
-        screen.print(f"        {finding.loses}")
+        consequence = finding.loses
+        screen.print(f"        {consequence}")
         if finding.fix:
             screen.print(Text.assemble("        fix: ", (finding.fix, "bold")))
     if any(finding.fix.startswith("CONFIG SET") for finding, _ in grouped_findings):
@@ -149,7 +151,7 @@ def _format_facts(facts: StorageFacts) -> list[str]:
     from redbroker.engine.metadata.durability import KNOWN_FROM
 
     values = dict(facts)
-    if source := facts.get("replicas_known_from"):
+    if source := facts.get("replicas_known_from"):  # this fact is shown in the line of the replicas
         values["replicas"] = f"{facts['replicas']} ({KNOWN_FROM[source]})"
         del values["replicas_known_from"]
     lines = []

@@ -38,10 +38,15 @@ class Grep:
         self._is_searching = False
         self._searched_chars = 0
         self._slow_ticks = 0
+        # After each `TICK_S` of processor time, a timer checks that no search is stuck in backtracking.
         signal.signal(signal.SIGVTALRM, self._check_speed)
         signal.setitimer(signal.ITIMER_VIRTUAL, TICK_S, TICK_S)
 
     def __call__(self, record: Record) -> bool:
+        """Return True if the regular expression matches the value, the key or a header value of the record.
+
+        This also notes its progress for `_check_speed`, which a timer calls to interrupt a search that is too slow.
+        """
         for data in (record.value, record.key, *(value for _, value in record.headers)):
             if data is not None:
                 string = bytes(data).decode(errors="replace")

@@ -114,7 +114,7 @@ def seek(
     """Change the committed offsets of a group. Stop its members first."""
     from redbroker.admin import groups
 
-    if (to is None) == (by is None):
+    if (to is None) == (by is None):  # both are given, or neither
         raise UsageError("choose the new offsets with --to WHERE or --by N")
     if to is None:
         position = Position("shift", by or 0)
@@ -122,11 +122,12 @@ def seek(
     else:
         position = Position.parse(to)
         destination = f"to {to}"
-    empties_backlog = position.kind == "end"
+    empties_backlog = position.kind == "end"  # for a job queue, this also removes the delayed jobs
     settings = load_cluster_settings(storage)
 
     async def plan_moves(cluster: Cluster) -> list[groups.Move]:
-        await groups.require_no_streams(cluster, name, f"streams reset {name} --to {to or 'start'}")
+        """Return the current and the new offset of each partition, and print notes on the effects. Change nothing."""
+        await groups.require_no_streams(cluster, name, fix_command=f"streams reset {name} --to {to or 'start'}")
         partitions, retry_topics = await groups.select_partitions(cluster, name, topic)
         if retry_topics:
             print(f"retry topics are not moved: {', '.join(retry_topics)}", file=sys.stderr)
@@ -142,7 +143,8 @@ def seek(
         return moves
 
     moves = run_with_cluster(settings, plan_moves)
-    if all(move["from"] is None for move in moves):  # a new group
+    is_new_group = all(move["from"] is None for move in moves)  # it has no committed offsets
+    if is_new_group:
         check_unquoted(name, "group seek")
     if output is Format.TEXT:
         print_rows(moves, output)

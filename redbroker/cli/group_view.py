@@ -54,9 +54,10 @@ def render(group: GroupSnapshot, history: Sequence[str] = ()) -> RenderableType:
 
 
 def render_details(group: GroupSnapshot) -> list[RenderableType]:
-    """Return the group's problem, if any, the table of its partitions, and the members that this table lacks.
+    """Return the lines below a group's headline: its problem, if any, its partitions, and its standby and idle members.
 
-    A share group gets a second table for its members, because several can read one partition.
+    The table of partitions names the member that reads each one. In a share group, several members can read one
+    partition, so they get a second table instead.
     """
     is_share_group = group["type"] == "share"
     lines: list[RenderableType] = []
@@ -123,7 +124,7 @@ async def watch_group(cluster: Cluster, name: str, every_s: float, output: Forma
         nonlocal before
         group = await load_snapshot(cluster, name)
         history.extend(f"{time.strftime('%H:%M:%S')}  {change}" for change in describe_changes(before, group))
-        del history[:-CHANGES_SHOWN]
+        del history[:-CHANGES_SHOWN]  # keeps only the newest changes
         before = group
         return group
 

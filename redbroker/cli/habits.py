@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
+from itertools import pairwise
 
 from redbroker.base.errors import UsageError
 
@@ -67,12 +68,14 @@ def check_pasted(words: list[str]) -> None:
     Raises `UsageError` for a flag such as `–partitions`, which would be taken as the name of a topic. Other such
     characters get only a warning, because they may be meant.
     """
-    for previous_word, word in zip(["", *words], words, strict=False):
+    for previous_word, word in pairwise(["", *words]):
         if match := PASTED_CHARACTER.search(word):
-            character = match[0][-1]
+            character = match[0][-1]  # the match can also include a `=` before it
             finding = f"the command has the character U+{ord(character):04X} {character!r}"
             sentence = f"{finding} of a word processor or web page; fix: type -, ' or a space instead"
-            if re.match(f"{DASH}+-?[a-z]", word) and not previous_word.startswith("-"):
+            looks_like_flag = re.match(f"{DASH}+-?[a-z]", word)
+            may_be_option_value = previous_word.startswith("-")
+            if looks_like_flag and not may_be_option_value:
                 raise UsageError(sentence)
             print(f"warning: {sentence}, unless it is meant.", file=sys.stderr)
             return

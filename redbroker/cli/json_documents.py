@@ -23,12 +23,16 @@ class JsonSplitter:
         self._nbytes = 0
 
     def feed(self, line: bytes, line_number: int) -> list[bytes]:
-        """Take the next line, and return the objects that end in it. Raises ValueError for wrong input."""
+        """Take the next line of input, and return the JSON objects that end in it, still unparsed.
+
+        A line can be a part of a pretty-printed object, a whole object, or a whole array of objects. Raises ValueError
+        for wrong input.
+        """
         stripped = line.strip().removeprefix(codecs.BOM_UTF8)
-        if self.open_line_number or stripped == b"{":
+        if self.open_line_number or stripped == b"{":  # it continues or begins a pretty-printed object
             indent = len(line) - len(line.lstrip())
             return self._add_to_open_object(stripped, indent, line_number)
-        if stripped in (b"", b"[", b"]"):  # the elements of an array are in the lines between
+        if stripped in (b"", b"[", b"]"):  # an empty line, or a bracket of an array that spans several lines
             return []
         stripped = stripped.removesuffix(b",")
         return split_array(stripped) if stripped.startswith(b"[") else [stripped]
@@ -46,13 +50,14 @@ class JsonSplitter:
         self._lines.append(stripped)
         self._nbytes += len(stripped)
         if self._nbytes > OBJECT_BYTES_MAX:
-            self.require_closed()  # raises
-        if stripped not in (b"}", b"},") or indent != self._indent:
+            self.require_closed()  # always raises here, because the object is still open
+        is_last_line = stripped in (b"}", b"},") and indent == self._indent
+        if not is_last_line:
             return []
         self.open_line_number = None
         return [b"\n".join(self._lines).removesuffix(b",")]
 
     def require_closed(self) -> None:
-        """Raise ValueError if an object is still open."""
+        """Raise ValueError if a pretty-printed object has begun, and its closing brace has not been read."""
         if self.open_line_number:
             raise ValueError("the object that begins here has no end; fix: jq -c . FILE")

@@ -26,11 +26,12 @@ EXCERPT_CHARS = 20
 def parse_record(line: bytes, headers: Headers, default_partition: int | None) -> tuple[int | None, Record]:
     """Parse a JSON object, and return its partition and its record. Raises ValueError or TypeError.
 
-    `headers` come before those of the object. An object with an offset counts as exported by another tool, whose names
-    of fields and form of bytes are accepted, too.
+    The record gets `headers`, followed by the headers in the object. An object with a field `offset` counts as exported
+    from a topic. It may also use the field names of other tools, such as kcat's `payload`, and their forms of bytes.
     """
     fields = _parse(line)
-    # orjson rounds long numbers, and drops all but the last of equal names. Lines without them come back as they were.
+    # Keys, values and headers must be stored exactly, but orjson rounds long numbers and drops repeated names. If
+    # serializing `fields` reproduces the line, nothing was lost. Otherwise, a slower parser reads the line again.
     exact_fields = fields if orjson.dumps(fields) == line else _parse_exactly(line)
     is_exported = isinstance(fields, dict) and "offset" in map(str.lower, fields)
     if is_exported and "value" not in fields:
@@ -41,7 +42,8 @@ def parse_record(line: bytes, headers: Headers, default_partition: int | None) -
             'expected an object with "value"; fix: jq -c "{value: .}" FILE, or for an array, ".[] | {value: .}"'
         )
     time_ms = fields.get("timestamp")
-    if not (is_exported and isinstance(time_ms, int)):  # others can have another unit
+    # An exported integer is in milliseconds already. Any other timestamp can have another unit, or be a string.
+    if not (is_exported and isinstance(time_ms, int)):
         time_ms = _parse_timestamp(time_ms)
     to_bytes = _exported_to_bytes if is_exported else _to_bytes
     key = to_bytes(exact_fields.get("key"))
@@ -56,7 +58,7 @@ def parse_record(line: bytes, headers: Headers, default_partition: int | None) -
 def list_unused_fields(line: bytes) -> list[str]:
     """Return the quoted names of the fields of a JSON object that are not stored in a record.
 
-    An object with an offset has none: it was exported by another tool, and these always write more fields.
+    The list is empty for an object with a field `offset`. It was exported from a topic, so extra fields are expected.
     """
     names = _parse(line)
     if "offset" in map(str.lower, names):
@@ -66,7 +68,7 @@ def list_unused_fields(line: bytes) -> list[str]:
 
 def split_array(line: bytes) -> list[bytes]:
     """Return each element of a JSON array as JSON. Raises ValueError."""
-    _parse(line)  # only for its error, which names a fix
+    _parse(line)  # only validates: its error message names a fix, and that of `_parse_exactly` does not
     return [orjson.dumps(element) for element in _parse_exactly(line)]
 
 
@@ -79,10 +81,14 @@ def _parse(line: bytes) -> Any:
 
 
 def _parse_exactly(line: bytes) -> Any:
-    """Parse JSON so that `orjson.dumps` returns each number, and equal names in a value, as they are in the line."""
+    """Parse JSON without losing the digits of numbers, or the repeated names in nested objects.
+
+    Numbers and such objects become `orjson.Fragment`s: pieces of JSON that `orjson.dumps` writes out unchanged. Raises
+    ValueError if the outermost object repeats a name, because its fields would be ambiguous.
+    """
 
     def build_object(members: list[tuple[str, Any]]) -> Any:
-        """Return a dict, or finished JSON if a name is repeated: a dict would keep only its last value."""
+        """Return an object's members as a dict, or as serialized JSON if a name is repeated, so that none is lost."""
         fields = dict(members)
         if len(fields) == len(members):
             return fields
@@ -90,13 +96,17 @@ def _parse_exactly(line: bytes) -> Any:
         return orjson.Fragment(b"{%s}" % b",".join(encoded_members))
 
     document = json.loads(line, object_pairs_hook=build_object, parse_float=orjson.Fragment, parse_int=orjson.Fragment)
-    if isinstance(document, orjson.Fragment) and line.startswith(b"{"):
+    has_repeated_field = isinstance(document, orjson.Fragment) and line.startswith(b"{")
+    if has_repeated_field:
         raise ValueError("it has the same field twice")
     return document
 
 
 def _rename_fields(fields: dict[str, Any]) -> dict[str, Any]:
-    """Return the fields of another tool with our names. Headers with a list of values become one pair per value."""
+    """Return a record that another tool has exported with our field names, such as `value` for kcat's `payload`.
+
+    Headers in the form `{name: [value, …]}` become one `[name, value]` pair for each value.
+    """
     renamed = {FIELD_ALIASES.get(name.lower(), name.lower()): value for name, value in fields.items()}
     headers = renamed.get("headers")
     if isinstance(headers, dict) and all(isinstance(values, list) for values in headers.values()):
@@ -113,7 +123,8 @@ def _parse_timestamp(value: Any) -> int:
     is_whole_float = isinstance(value, float) and value.is_integer()
     word = str(int(value)) if is_whole_float else str(value)
     try:
-        if len(word) < 10 and word.lstrip("-").isdecimal():  # few digits are milliseconds: topics for tests have them
+        # A short number is taken as milliseconds, without guessing its unit: test data often has timestamps like 1000.
+        if len(word) < 10 and word.lstrip("-").isdecimal():
             return int(word)
         return parse_time_ms(word)
     except ValueError:
@@ -147,6 +158,7 @@ def _parse_headers(headers: Any) -> Iterable[tuple[str, Any]]:
             pairs = [*zip(headers[::2], headers[1::2], strict=True)]
     if not pairs or not all(isinstance(name, str | int | orjson.Fragment) for name, _ in pairs):
         raise ValueError('expected headers as {"name": "value"} or [["name", "value"]]')
+    # A name that is a number becomes a string. Depending on the parser, a number is an int or an `orjson.Fragment`.
     return [(name if isinstance(name, str) else orjson.dumps(name).decode(), value) for name, value in pairs]
 
 
@@ -164,7 +176,8 @@ def _to_bytes(value: Any) -> bytes | None:
 def _exported_to_bytes(value: Any) -> bytes | None:
     """Convert a JSON value of an exported record to bytes, also Node.js's `{"type": "Buffer", "data": [1, 2]}`."""
     if isinstance(value, dict) and value.keys() == {"type", "data"} and value["type"] == "Buffer":
-        return bytes(orjson.loads(orjson.dumps(value["data"])))  # the numbers can be unparsed fragments
+        # The numbers can be unparsed `orjson.Fragment`s. Serializing and parsing them again turns them into ints.
+        return bytes(orjson.loads(orjson.dumps(value["data"])))
     return _to_bytes(value)
 
 
@@ -182,5 +195,6 @@ def _explain_error(line: bytes, error: orjson.JSONDecodeError) -> str:
     if not rest:
         return "the JSON continues in the next line; fix: jq -c . FILE"
     if rest.lstrip("-").startswith(("NaN", "Infinity")):
-        return f"{rest.split(',')[0].rstrip('}] ')} is not JSON; fix: use null or a string"
+        invalid_number = rest.split(",")[0].rstrip("}] ")
+        return f"{invalid_number} is not JSON; fix: use null or a string"
     return f"{error.msg}: {rest[:EXCERPT_CHARS]}"

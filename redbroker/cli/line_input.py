@@ -28,7 +28,9 @@ FIX_BY_FILE_SIGNATURE = {
 async def read_line_chunks(
     descriptor: int, line_bytes_max: int, advance: Callable[[int], None]
 ) -> AsyncIterator[list[bytes]]:
-    """Yield the lines of a file descriptor in chunks, as soon as they are there. `advance` gets the bytes read.
+    """Yield lists of complete lines from a file descriptor, as soon as they arrive.
+
+    `advance` is called with the number of bytes of each read, for a progress bar.
 
     Raises `UsageError` for a line that is too long, before it is read to its end.
     """
@@ -44,7 +46,7 @@ async def read_line_chunks(
         unfinished_line += tail
         if len(unfinished_line) > line_bytes_max:
             fix = "one record per line"
-            if b"\r" in unfinished_line[:-1]:
+            if b"\r" in unfinished_line[:-1]:  # a CR at the very end can be the first half of a CRLF
                 fix += f" (if they end in CR: {CR_FIX})"
             raise UsageError(
                 f"line {line_number} has more than {line_bytes_max:,} bytes, and the topic does not accept such"
@@ -55,12 +57,16 @@ async def read_line_chunks(
 
 
 async def _read_utf8_chunks(descriptor: int, advance: Callable[[int], None]) -> AsyncIterator[bytes]:
-    """Yield the input in UTF-8 without a byte order mark. PowerShell writes UTF-16, and Notepad may write the mark."""
+    """Yield the input in chunks of UTF-8, and call `advance` with the number of bytes of each read.
+
+    A byte order mark, as Notepad may write it, is removed. UTF-16, as PowerShell writes it, is converted. Raises
+    `UsageError` if the input begins like a compressed or binary file.
+    """
     chunk = await _read_first_chunk(descriptor)
     for signature, fix in FIX_BY_FILE_SIGNATURE.items():
         if chunk.startswith(signature):
             raise UsageError(f"the input is not text, but a compressed or binary file; fix: {fix}")
-    mark = next((mark for mark in BYTE_ORDER_MARKS if chunk.startswith(mark)), b"")
+    mark = next((mark for mark in BYTE_ORDER_MARKS if chunk.startswith(mark)), b"")  # empty if there is none
     encoding = BYTE_ORDER_MARKS.get(mark, "utf-8")
     decoder = None if encoding == "utf-8" else codecs.getincrementaldecoder(encoding)()
     content = chunk[len(mark) :]
@@ -77,6 +83,7 @@ async def _read_first_chunk(descriptor: int) -> bytes:
     """Read the start of the input: enough bytes to see whether it has a byte order mark or a file signature."""
     signatures = (*BYTE_ORDER_MARKS, *FIX_BY_FILE_SIGNATURE)
     chunk = await _read_chunk(descriptor)
+    # Read on while the bytes so far are only the beginning of a signature.
     while chunk and any(len(chunk) < len(signature) and signature.startswith(chunk) for signature in signatures):
         next_chunk = await _read_chunk(descriptor)
         if not next_chunk:

@@ -54,9 +54,10 @@ class LineParser:
         self._first_blank_line: int | None = None  # only the end of the input may have blank lines
 
     def parse(self, lines: list[bytes]) -> Iterator[tuple[int | None, Record]]:
-        """Yield the partition and the record for the next lines. The offset of a record is its line number.
+        """Convert the next lines of the input, and yield (partition, record) pairs. None means any partition.
 
-        Raises `UsageError` for a wrong line.
+        The offset of a record is its line number. A key or value that equals `null_marker` becomes None. Raises
+        `UsageError` for a wrong line.
         """
         for line in lines:
             self.line_number += 1
@@ -71,6 +72,7 @@ class LineParser:
             if self.separator is None and line == NULL and self.null_marker is None:
                 self._warn_once("NULL, which is stored as text. If the value is missing, add --null-marker NULL")
             if self.separator is not None:
+                # A blank line is skipped. It becomes an error only if another record follows it.
                 if self.separator not in line and not line.strip():
                     self._first_blank_line = self._first_blank_line or self.line_number
                     continue
@@ -101,6 +103,7 @@ class LineParser:
         _, carriage_return, after_cr = line.partition(b"\r")
         if not carriage_return:
             return
+        # If another key and value follow a CR in the first line, then CR is the line end of this file.
         if self.line_number == 1 and self.separator and self.separator in after_cr:
             raise UsageError(f"the lines end in CR, so they would be one record; fix: {CR_FIX}, or use --json")
         self._warn_once(f"a CR, which is stored, too. If it ends a line: {CR_FIX}")
@@ -111,7 +114,7 @@ class LineParser:
         try:
             for document in self._json_splitter.feed(line, self.line_number):
                 partition, record = parse_record(document, self.headers, self.partition)
-                if not self._has_json_record:  # only the first record is checked
+                if not self._has_json_record:  # look for unused fields only in the first record
                     self._warn_of_unused_fields(document)
                 self._has_json_record = True
                 yield partition, record._replace(offset=first_line)
@@ -144,13 +147,14 @@ class LineParser:
             )
         if self.line_number == 1 and [key.lower(), value.lower()] == [b"key", b"value"]:
             self._warn_once("the names of columns, which are stored as a record. To leave them out: tail -n +2 FILE")
+        # In a line such as `"a,b",c`, the quoted first field is longer than `key`: the line was split inside of it.
         quoted = QUOTED_FIELD.match(line) if key.startswith(b'"') else None
         if quoted and quoted.end() > len(key) and line.startswith(separator, quoted.end()):
             raise UsageError(
                 f"line {self.line_number} has the key separator inside quotes: {quoted[0].decode(errors='replace')};"
                 " fix: choose another separator, or use --json"
             )
-        if self.null_marker is None:
+        if self.null_marker is None:  # the user has not said how a missing key or value is written
             if NULL in (key, value):
                 raise UsageError(
                     f"line {self.line_number} has NULL, as `redbroker consume` prints a missing key or value; fix: add"

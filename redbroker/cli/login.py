@@ -15,18 +15,19 @@ if TYPE_CHECKING:
 
 SERVER_FLAG = "--bootstrap-server"
 SEARCH_FLAGS = ("--grep", "-g", "--key")
-"""Any string can follow these options."""
+"""Options whose value can be any string, even `--bootstrap-server`."""
 TERMINAL = "/dev/tty"
-"""Standard input can have the records."""
+"""Where the password is asked for. Standard input cannot be used, because it may supply records."""
 
 flag_settings: dict[str, Any] = {}
 """The settings that the options of this command line have set."""
 
 
 def remember(options: Mapping[str, Any]) -> None:
-    """Store the options before the command in `flag_settings`, and forget a password that was read before.
+    """Store the login options of the command line in `flag_settings`, and forget any cached password.
 
-    The names of `options` are those of the settings.
+    These are the options before the command name, such as --bootstrap-server and --user. The keys of `options` are
+    names of settings, except for `version`, which is left out.
     """
     flag_settings.clear()
     flag_settings.update({name: value for name, value in options.items() if name != "version" and value is not None})
@@ -34,12 +35,15 @@ def remember(options: Mapping[str, Any]) -> None:
 
 
 def move_server_flag_first(words: list[str]) -> list[str]:
-    """Return the command line with --bootstrap-server before the command. Users of Kafka's tools write it after it."""
+    """Return the command line with --bootstrap-server and its value moved to the front.
+
+    Typer accepts this option only before the command name, but users of Kafka's tools write it after the name.
+    """
     for index, word in enumerate(words):
         if word == "--":
             break
         is_server_flag = word.partition("=")[0] == SERVER_FLAG
-        is_searched_string = index > 0 and words[index - 1] in SEARCH_FLAGS
+        is_searched_string = index > 0 and words[index - 1] in SEARCH_FLAGS  # as in `--grep --bootstrap-server`
         end = index + 1 if "=" in word else index + 2  # after the value of the flag
         if is_server_flag and not is_searched_string and end <= len(words):
             return [*words[index:end], *words[:index], *words[end:]]
@@ -65,9 +69,10 @@ def _read_once(file: Path | None, user: str | None) -> str:
 
     if file is not None:
         return read_password(file)
-    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)  # the event loop does not run meanwhile
+    # The prompt blocks the event loop, which therefore cannot handle Ctrl-C. Python's default handler does it instead.
+    previous_handler = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
-        with open(TERMINAL, "rb"):
+        with open(TERMINAL, "rb"):  # fails without a terminal, where `getpass` would read standard input
             return getpass.getpass(f"Password of {user}: " if user else "Token: ")
     except OSError:
         fix = "add --password-file FILE before the command"

@@ -69,10 +69,10 @@ def _format_headline(report: MemoryReport) -> str:
 
 
 def _build_row(part: MemoryRow, used_bytes: int | None) -> dict[str, str]:
-    """Return the table row of a part, with its share of `used_bytes` if that is known."""
+    """Return the table row for one part of the memory, such as a topic, with its share of `used_bytes` if known."""
     from redbroker.admin.reports.memory import KINDS
 
-    label = part["kind"]  # a later worker can report a kind that this version does not know
+    label = part["kind"]  # stays as it is if a worker of a newer version reports an unknown kind
     if label in KINDS:
         label, _ = KINDS[label]
     names = [name for name in (part["name"], part["store"]) if name]

@@ -162,9 +162,8 @@ def _run_with_engine_and_kafka(
     """
     from redbroker.base.logs import configure_logging
 
-    if any(
-        address.strip().isdigit() for address in servers.split(",")
-    ):  # h:9,092: the login would go to the address 92
+    # With a stray comma, as in `host:9,092`, the number would be taken as a host, and the login would be sent there.
+    if any(address.strip().isdigit() for address in servers.split(",")):
         raise UsageError(f"{servers!r} has a number where an address is expected; fix: write HOST:PORT,HOST:PORT")
     settings = load_redis_settings(storage)
     configure_logging(settings.log_format, settings.log_level)

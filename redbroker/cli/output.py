@@ -54,6 +54,7 @@ CONTROL_CHARACTER = re.compile("[\0-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\udc80-\udc9f]
 def escape_for_terminal(data: bytes) -> bytes:
     """Return the data of a record with its control characters escaped (`\\x1b`), because they can hide text."""
     decoded = bytes(data).decode(errors="surrogateescape")
+    # An invalid byte was decoded as the surrogate U+DCxx. `& 0xFF` gives the original byte again.
     escaped = CONTROL_CHARACTER.sub(lambda match: f"\\x{ord(match[0]) & 0xFF:02x}", decoded)
     return escaped.encode(errors="surrogateescape")
 
@@ -72,7 +73,8 @@ def make_console(*, stderr: bool = False) -> Console:
         def render_str(self, text: str, **options: Any) -> Text:
             return super().render_str(escape_controls(text), **options)
 
-        def render(self, *renderable: Any) -> Iterator[Segment]:  # also of `Text`, which has no `render_str`
+        def render(self, *renderable: Any) -> Iterator[Segment]:
+            """Escape control characters in all rendered text: `Text` objects do not pass through `render_str`."""
             for text, style, control in super().render(*renderable):
                 yield Segment(text if control else escape_controls_in_lines(text), style, control)
 
@@ -135,7 +137,7 @@ async def watch(
 ) -> NoReturn:
     """Read and print a value every `every_s` seconds: as a live page on a terminal, else one after another.
 
-    After the first value, a retriable error is only a warning.
+    This runs until it is cancelled. A retriable error is raised by the first read, but only a warning for later ones.
     """
     from rich.live import Live
 
@@ -155,7 +157,7 @@ async def watch(
 
 
 async def _read_next_value(read: Callable[[], Awaitable[T]], every_s: float) -> T:
-    """Read after `every_s` seconds. After a retriable error, warn once, and retry at this interval."""
+    """Wait `every_s` seconds, and return the result of `read`. After retriable errors, warn once and keep trying."""
     import asyncio
 
     has_warned = False

@@ -127,7 +127,10 @@ def _unescape(separator: str) -> str:
 
 @asynccontextmanager
 async def open_producer(settings: Settings, acks: str, codec: str) -> AsyncIterator[tuple[Cluster, AnyProducer]]:
-    """Connect, and yield the cluster and a producer: that for the Kafka port if there is one, else the SDK's."""
+    """Connect, and yield the cluster and a producer.
+
+    With `bootstrap_server`, both use the Kafka port. Otherwise they use Redis, and the producer is that of the SDK.
+    """
     if settings.bootstrap_server is not None:
         from redbroker.admin.remote.producer import PortProducer
 
@@ -163,7 +166,7 @@ async def send_input(
         async for lines in read_line_chunks(descriptor, line_bytes_max, advance):
             records = list(parser.parse(lines))
             deliveries = []
-            if topic is None:  # not before a first good line: the input can be a wrong file
+            if topic is None:  # created only after lines were parsed, so that a wrong file leaves no topic behind
                 topic = await create_topic(topic_name, cluster)
             if not expiry_warning:
                 expiry_warning = describe_expiry(topic, records)
@@ -173,7 +176,7 @@ async def send_input(
             count += len(records)
             next_line = parser.next_record_line
         parser.require_complete()
-        if topic is None:
+        if topic is None:  # the input was empty
             await create_topic(topic_name, cluster)
     except (UsageError, KafkaError) as error:
         with suppress(KafkaError):
@@ -181,9 +184,10 @@ async def send_input(
         stored_flags = [is_stored(delivery) for delivery in deliveries]
         line_numbers = [record.offset for _, record in records]
         resume_line, duplicate_count = _find_resume_line(line_numbers, stored_flags, next_line)
-        may_be_done = isinstance(error, KafkaError) and (error.may_be_done or error.code is ErrorCode.NETWORK_EXCEPTION)
-        stored_by_topic = producer.counts()[0]
+        stored_by_topic, _ = producer.counts()
         stored_count = stored_by_topic.get(topic_name, 0)
+        # After some errors, such as a lost connection, a record can be stored although its delivery has failed.
+        may_be_done = isinstance(error, KafkaError) and (error.may_be_done or error.code is ErrorCode.NETWORK_EXCEPTION)
         is_unsure = may_be_done and not all(stored_flags)
         error.add_note(format_resume_note(stored_count, resume_line, duplicate_count, is_unsure=is_unsure))
         raise
@@ -193,8 +197,9 @@ async def send_input(
 def _find_resume_line(line_numbers: list[int], stored_flags: list[bool], next_line: int) -> tuple[int, int]:
     """Return the line at which to continue after an error, and how many records would be stored twice then.
 
-    `line_numbers` has the line of each record of the last chunk. `stored_flags` says whether it is stored, and ends at
-    the last record that was sent. The result is the line of the first record that is not stored, else `next_line`.
+    `line_numbers` has the input line of each record in the last chunk. `stored_flags` says which of these records are
+    stored; it is shorter if not all were sent. The user continues at the first record that is not stored, or at
+    `next_line` if all are. Stored records from that line on would be sent again.
     """
     first_unstored = stored_flags.index(False) if False in stored_flags else len(stored_flags)
     resume_line = line_numbers[first_unstored] if first_unstored < len(line_numbers) else next_line
@@ -206,7 +211,7 @@ def _find_resume_line(line_numbers: list[int], stored_flags: list[bool], next_li
 
 
 async def create_topic(name: str, cluster: Cluster) -> Topic:
-    """Create the topic. This is printed, because the name may be misspelt."""
+    """Create the topic, and say so on standard error, so that the user notices a misspelt name."""
     topic = await cluster.ensure_topic(name)
     print(f"created {name} with {format_count(topic.partitions, 'partition')}", file=sys.stderr)
     return topic
@@ -215,7 +220,9 @@ async def create_topic(name: str, cluster: Cluster) -> Topic:
 def describe_expiry(topic: Topic, records: list[tuple[int | None, Record]]) -> str:
     """Return a warning if retention will soon delete some records, such as old exported ones, else an empty string."""
     timestamps = [record.timestamp for _, record in records if record.timestamp > 0]
-    if not timestamps or not topic.deleting or topic.log_append_time or topic.retention_ms < 0:
+    # With LogAppendTime, the log replaces the timestamps of records. A negative retention means forever.
+    expires_by_record_time = topic.deleting and not topic.log_append_time and topic.retention_ms >= 0
+    if not timestamps or not expires_by_record_time:
         return ""
     if min(timestamps) > time.time() * 1_000 - topic.retention_ms:
         return ""
@@ -275,8 +282,8 @@ async def send(
                 )
                 break
             except BufferFullError:
-                await producer.ready()
+                await producer.ready()  # waits for room in the buffer
         deliveries.append(delivery)
     await producer.flush()
     for delivery in deliveries:
-        delivery.result()
+        delivery.result()  # raises if the record was not stored

@@ -191,7 +191,8 @@ def run(
     async def start_job(cluster: Cluster) -> None:
         await run_job(cluster, name, job)
         print_result(output, f"{escape_controls(job)} is due now", {"due": job})
-        with suppress(KafkaError):  # after an error, a script would repeat the change
+        # The rest only prints notes. It must not fail the command, or a script would start the job a second time.
+        with suppress(KafkaError):
             queue = await queue_snapshot(cluster, name)
             if queue["paused"]:
                 print_note(format_pause_note(name))
@@ -265,7 +266,10 @@ def render_summary(rows: Sequence[QueueRow]) -> RenderableType:
 
 
 def render_jobs(state: str, jobs: Sequence[JobRow]) -> RenderableType:
-    """Return a table of the jobs in one state, without the columns that are empty."""
+    """Return a table of the jobs in one state, without the columns that are empty.
+
+    Values that say nothing, such as the normal priority or attempt 0, become None, so that their columns can be empty.
+    """
     rows = [
         {
             f"{state} job": job["name"],

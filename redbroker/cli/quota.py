@@ -62,6 +62,7 @@ def set_quotas(
         check_one_name(user, "--user")
     if client_id and client_id != DEFAULT_ENTITY:
         check_one_name(client_id, "--client-id", allow_commas=True)
+    # The options are listed in the order of the quota keys in `FLAG_BY_QUOTA_KEY`.
     arguments = zip(FLAG_BY_QUOTA_KEY, (produce, fetch, request_time, topic_changes, connections), strict=True)
     values = {key: parse_quota(argument, key) for key, argument in arguments if argument is not None}
     if not values:
@@ -98,12 +99,13 @@ def remove_quotas(
 
 
 def change_quotas(entity: QuotaEntity, values: Mapping[str, float], storage: str | None, output: Format) -> None:
-    """Store new quotas of an entity, and print all that it has then.
+    """Store new quotas of an entity (a user, a client id or an address), and print all quotas that it has afterwards.
 
-    With empty `values`, remove all its quotas, also those that only a later version knows.
+    With empty `values`, remove all its quotas instead, including kinds of quotas that only a newer version knows.
     """
 
     async def store_quotas(cluster: Cluster) -> Mapping[str, float]:
+        """Store `values`, or remove all quotas of the entity if there are none. Return its quotas afterwards."""
         security = cluster.security
         all_quotas = await security.load_quotas()
         stored_values = all_quotas.get(entity, {})
@@ -125,7 +127,10 @@ def change_quotas(entity: QuotaEntity, values: Mapping[str, float], storage: str
 
 
 def build_row(entity: QuotaEntity, values: Mapping[str, float], output: Format) -> dict[str, Any]:
-    """Return the row of an entity. JSON has Kafka's keys and numbers, a table has the flags' names and units."""
+    """Return the row with the quotas of an entity: a user, a client id or an address. A default entity is shown as `*`.
+
+    For JSON, the row has Kafka's quota keys and plain numbers. For a table, it has the names of the flags, and units.
+    """
     names = {field: DEFAULT_ENTITY if name == DEFAULT else name for field, name in entity._asdict().items()}
     if output is Format.JSON:
         return {**names, **{key: values.get(key) for key in FLAG_BY_QUOTA_KEY}}

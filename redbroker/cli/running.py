@@ -23,8 +23,11 @@ T = TypeVar("T")
 def load_cluster_settings(storage: str | None, **overrides: Any) -> Settings:
     """Load the settings of a command that works over Redis, or through the Kafka port if `bootstrap_server` is set.
 
-    Flags override the environment, which overrides the file. So `--storage` overrides the setting `bootstrap_server`.
-    Without that setting, a storage URL with `kafka://` has the addresses. Raises `UsageError` for flags that conflict.
+    `storage` is the value of --storage, and `login.flag_settings` has --bootstrap-server and the login options. Flags
+    override the environment and the settings file, so --storage replaces a `bootstrap_server` from there.
+
+    A storage URL that begins with `kafka://` also selects the Kafka port: its addresses become `bootstrap_server`,
+    unless that is set and --storage is not given. Raises `UsageError` for flags that conflict.
     """
     from redbroker.engine.storage_url import is_kafka
     from redbroker.settings.config import Settings
@@ -37,6 +40,7 @@ def load_cluster_settings(storage: str | None, **overrides: Any) -> Settings:
             )
     settings = Settings.load(storage_url=storage, **login.flag_settings, **overrides)
     if is_kafka(settings.storage_url) and (storage is not None or settings.bootstrap_server is None):
+        # Removes each `kafka://`, and the prefix `kafka+` of a longer scheme.
         addresses = re.sub(r"\bkafka(\+|://)", "", settings.storage_url).strip().removesuffix("/")
         return settings.model_copy(update={"bootstrap_server": addresses})
     if settings.bootstrap_server is None and login.flag_settings:
@@ -45,9 +49,10 @@ def load_cluster_settings(storage: str | None, **overrides: Any) -> Settings:
 
 
 def load_settings_preferring_redis(storage: str | None, **overrides: Any) -> Settings:
-    """Load the settings of a command that works through the Kafka port, but prefers Redis.
+    """Load the settings of a command that can work through the Kafka port, but uses Redis if one is configured.
 
-    If the environment or the file names both, `bootstrap_server` is removed: then only a flag selects the port.
+    If the environment or the settings file names both a Redis and a `bootstrap_server`, the latter is removed. The
+    Kafka port is then used only if --bootstrap-server or a login option is on the command line.
     """
     from redbroker.engine.storage_url import is_kafka
     from redbroker.settings.config import DEFAULTS
@@ -62,10 +67,12 @@ def load_settings_preferring_redis(storage: str | None, **overrides: Any) -> Set
 def load_redis_settings(storage: str | None, **overrides: Any) -> Settings:
     """Load the settings of a command that needs Redis.
 
-    Raises `UsageError` if they name only a Kafka port: the embedded storage would silently be another cluster.
+    Raises `UsageError` if the settings name only a Kafka port, or if the command line has --bootstrap-server or login
+    options. Otherwise the command would silently use the default, embedded storage, which is another cluster.
     """
     from redbroker.engine.storage_url import is_kafka
 
+    # With login options, ignore --storage: the user should get the error below, not one about conflicting flags.
     settings = load_settings_preferring_redis(None if login.flag_settings else storage, **overrides)
     if is_kafka(settings.storage_url) and not login.flag_settings:
         raise UsageError(
@@ -90,7 +97,10 @@ async def open_kafka_port(settings: Settings) -> AsyncIterator[ThroughPort]:
 
 
 def build_connection(settings: Settings) -> Connection:
-    """Return a connection for the SDK's clients that does not log risks: `redbroker doctor` reports these."""
+    """Return a connection to Redis for the SDK's clients. The audit log attributes its changes to a command.
+
+    It logs no warnings about Redis settings that can lose data, because `redbroker doctor` reports these.
+    """
     from redbroker.client.connection import Connection
 
     connection = Connection(settings)
@@ -104,7 +114,7 @@ def run(work: Coroutine[Any, Any, T]) -> T:
     try:
         return _run_in_new_loop(work)
     finally:
-        work.close()  # Ctrl-C may come before it starts
+        work.close()  # avoids the warning "never awaited" if Ctrl-C came before the coroutine started
 
 
 def _run_in_new_loop(work: Awaitable[T]) -> T:

@@ -40,16 +40,17 @@ if TYPE_CHECKING:
 log = logging.getLogger("redbroker")
 
 IMPORTED_S = time.monotonic()
-SAME_S = 0.5
-"""systemd sends SIGTERM to all processes of a service, and the parent of several workers passes it on."""
+DUPLICATE_SIGNAL_S = 0.5
+"""A second signal within this time is ignored. A worker can get one SIGTERM twice: from systemd and from its parent."""
 Ready = dict[str, str]
 """The parts of the `ready` line by their names."""
 
 
 async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Ready], None] | None = None) -> None:
-    """Serve until SIGTERM or SIGINT, then drain; a second signal stops at once. `dev` opens the console.
+    """Run a worker until SIGTERM or SIGINT, then let it finish its requests (drain). A second signal stops it at once.
 
-    `on_ready` is called when clients can connect. By default, the `ready` line is printed.
+    With `dev`, the web console can also run without an HTTP port, on a port of its own. When clients can connect,
+    `on_ready` is called with the worker's addresses. Without it, they are printed as the `ready` line.
     """
     gc.disable()  # until all is imported
     configure_logging(settings.log_format, settings.log_level)
@@ -62,7 +63,7 @@ async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Re
             for finding in engine.risks:
                 log.warning(str(finding))
             console = None
-            proxy = None
+            proxy = None  # passes requests from the worker's HTTP port to the console
             console_address = ""
             mode = choose_console_mode(settings, dev=dev)
             if mode != "off":
@@ -86,9 +87,9 @@ async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Re
                         print_ready(settings, ready, workers=len(engine.workers.live()))
                     tune()
                     gc.enable()
-                    await signals.first.wait()
+                    await signals.first.wait()  # serves until the first SIGTERM or SIGINT
                     await server.drain()
-                    tasks.cancel_scope.cancel()  # the console
+                    tasks.cancel_scope.cancel()  # stops the console
             except* OSError as group:
                 failed_listener = _find_failed_listener(server, settings)
                 raise explain_port_error(group.exceptions[0], settings, failed_listener) from None
@@ -96,7 +97,10 @@ async def serve(settings: Settings, *, dev: bool = False, on_ready: Callable[[Re
 
 
 def _find_failed_listener(server: Server, settings: Settings) -> Listener | None:
-    """Return the listener whose port the server could not open, or None if it was the HTTP port."""
+    """Return the listener whose port the server could not open, or None if it was the HTTP port.
+
+    The server opens the HTTP port first, and then its listeners in order. It adds each open one to `server.addresses`.
+    """
     if server.http is None and settings.http_port is not None:
         return None
     unopened_listeners = server.listeners[len(server.addresses) :]
@@ -104,7 +108,7 @@ def _find_failed_listener(server: Server, settings: Settings) -> Listener | None
 
 
 def preload_worker(settings: Settings) -> None:
-    """Import what the start needs, before a timeout runs."""
+    """Import the modules that a worker needs to start, so that slow imports do not count against a timeout later."""
     preload(settings)
     if settings.http_port is not None:  # slow imports, which other workers do not need
         for name in ("redbroker.broker.http.server", "redbroker.console.hosting.proxy", "prometheus_client"):
@@ -112,9 +116,11 @@ def preload_worker(settings: Settings) -> None:
 
 
 class Signals:
-    """The first SIGTERM or SIGINT starts the drain, the second stops at once; before `ready`, the first one does.
+    """Handles SIGTERM and SIGINT for a worker.
 
-    A second one within `SAME_S` is the first one again.
+    The first signal sets the event `first`, on which the worker finishes its requests and stops. A second one cancels
+    `cancel_scope`, which stops the worker at once, unless it comes within `DUPLICATE_SIGNAL_S`. While the server is not
+    ready yet, the first signal cancels the scope, too.
     """
 
     def __init__(self, cancel_scope: anyio.CancelScope) -> None:
@@ -127,18 +133,22 @@ class Signals:
             loop.add_signal_handler(signal_number, self._on_signal)
 
     def _on_signal(self) -> None:
-        """Start the drain at the first signal. Cancel the worker if it is not ready yet, or at a later signal."""
+        """Handle SIGTERM or SIGINT: set the event `first`, on which the worker finishes its requests and stops.
+
+        The worker is cancelled at once if it is not ready yet, or if this is a second signal. A second signal that
+        closely follows the first is ignored: systemd and the parent process may both have sent the same SIGTERM.
+        """
         if self.server is None or not self.server.ready.is_set():
             self.cancel_scope.cancel()
         elif not self.first.is_set():
             self._first_signal_s = time.monotonic()
-        elif time.monotonic() > self._first_signal_s + SAME_S:
+        elif time.monotonic() > self._first_signal_s + DUPLICATE_SIGNAL_S:
             self.cancel_scope.cancel()
         self.first.set()
 
 
 def collect_addresses(server: Server, engine: Engine, console: str = "") -> Ready:
-    """Return where clients connect, and where the data is.
+    """Return the parts of the `ready` line by name: where clients connect, and where and how safely data is stored.
 
     A listener has a note if it is not the only one, if it uses TLS or a login, or if other machines need no login.
     """
@@ -174,9 +184,10 @@ def print_ready(settings: Settings, ready: Ready, workers: int) -> None:
 
 
 def describe_listener(listener: Listener, listener_count: int) -> str:
-    """Return what is special about a listener, in brackets; nothing for the only one, on loopback without TLS.
+    """Return remarks on a listener for the `ready` line, in brackets, or an empty string if there are none.
 
-    Clients on other machines cannot connect to loopback, although the advertised address may look as if they could.
+    They name its protocol, unless it is the only listener and uses plaintext. They also say if other machines can
+    connect without a login, or if they cannot connect at all although the advertised address suggests it.
     """
     remarks = []
     if listener_count > 1 or listener.protocol != "plaintext":
@@ -189,7 +200,10 @@ def describe_listener(listener: Listener, listener_count: int) -> str:
 
 
 def format_storage_hint(settings: Settings) -> str:
-    """Return how other commands find an embedded server in another folder, or an empty string if they need no hint."""
+    """Return a hint on how other commands can reach this worker's embedded storage, if they would use another one.
+
+    Return an empty string if the storage is not embedded, if the output is JSON, or if they use this one by default.
+    """
     name = format_storage_name(settings.storage_url)
     if (
         not is_embedded(settings.storage_url)

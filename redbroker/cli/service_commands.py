@@ -20,6 +20,7 @@ def build_typer_command(name: str) -> Callable[..., None]:
         commands.call(name, values)
 
     command.__doc__ = module.command.__doc__
+    # Typer derives the options and arguments from the signature of the function.
     vars(command)["__signature__"] = Signature([_build_parameter(argument) for argument in module.ARGUMENTS])
     return command
 
@@ -28,9 +29,8 @@ def _build_parameter(argument: commands.Argument) -> Parameter:
     """Return the function parameter from which typer makes this option or positional argument."""
     name, metavar, help_text, value_type = argument
     if name.startswith("--"):
-        default = typer.Option(
-            False if value_type is bool else None, name, metavar=metavar, help=help_text, show_default=False
-        )
+        value_if_omitted = False if value_type is bool else None
+        default = typer.Option(value_if_omitted, name, metavar=metavar, help=help_text, show_default=False)
     else:
         default = typer.Argument(metavar=metavar, help=help_text, show_default=False)
     return Parameter(name.lstrip("-").replace("-", "_"), Parameter.KEYWORD_ONLY, default=default, annotation=value_type)

@@ -95,8 +95,8 @@ def print_note(sentence: str) -> None:
 def run_with_engine(settings: Settings, work: Callable[[Engine], Awaitable[T]]) -> T:
     """Open the engine, run the work with it, and close it.
 
-    If a replica is missing, a change of metadata or of a group is stored, and a warning is printed. With an error,
-    scripts would repeat the change.
+    If a change of metadata or of a group is stored, but a missing replica does not confirm it, this prints a warning
+    instead of raising. After an error, scripts would repeat a change that has already been made.
     """
 
     async def connect_and_work() -> T:
@@ -135,7 +135,10 @@ def run_with_cluster(settings: Settings, work: Callable[[Cluster], Awaitable[T]]
 
 
 def log_change(settings: Settings, change: str, **details: str | int) -> None:
-    """Let a worker write to its audit log what a command has changed outside of the engine: servers and voters."""
+    """Store a record of a change to Redis servers or voters, so that a worker writes it to its audit log.
+
+    The engine records other changes itself, but these do not pass through it. A `KafkaError` is only a warning here.
+    """
 
     async def record_change() -> None:
         from redbroker.engine import Engine
@@ -156,7 +159,10 @@ def _warn_unconfirmed(sentence: str) -> None:
 
 
 def add_storage_name(message: str, settings: Settings) -> str:
-    """Add the storage or server that was read to a message such as `no topics yet`: they may be in another one."""
+    """Return a message such as `no topics yet`, with a second line that names the storage or server that was read.
+
+    An empty result often means that the user has connected to the wrong cluster.
+    """
     from redbroker.engine.storage_url import format_storage_name
 
     if settings.bootstrap_server is not None:
@@ -169,7 +175,7 @@ def parse_pairs(words: list[str], flag: str) -> dict[str, str]:
     values = {}
     for word in words:
         name, equals, value = word.partition("=")
-        if name != name.strip():  # a = 1
+        if name != name.strip():  # written as `a = 1`, so the spaces are not part of the value either
             name = name.strip()
             value = value.strip()
         if not equals or not name:

@@ -60,7 +60,7 @@ def command(
     slowed down at 85 %. It is 65 % of the memory of a machine. A partition writes an object for each 32 MiB, each hour,
     or half of --local. Each object is read twice in pieces of 4 MiB: to verify it, and by one consumer.
     """
-    load = Load(parse_size_flag(per_day, "--per-day"), partitions, 1 + replicas)
+    load = Load(parse_size_flag(per_day, "--per-day"), partitions, copies=1 + replicas)
     prices = Prices(memory_price, storage_price, put_price, get_price)
     local_ms = None if local is None else parse_duration_flag(local, "--local")
     scenarios: list[Scenario] = []
@@ -82,7 +82,7 @@ def command(
     screen.print()
     screen.print(f"Check these prices. Defaults: list prices of AWS, us-east-1, {PRICES_DATE}.")
     for (flag, meaning), price in zip(PRICE_MEANINGS.items(), prices, strict=True):
-        if local is not None or flag == "--memory-price":
+        if local is not None or flag == "--memory-price":  # the other prices matter only for tiered storage
             screen.print(f"  {flag:<15} {price:<6g} {meaning}")
     screen.print(f"Copies of each record in Redis: {load.copies}, a master and --replicas {replicas}.")
     screen.print("Not included: disks, workers and network traffic.")
@@ -101,7 +101,8 @@ PRICE_MEANINGS = {
 def build_cost_table(scenarios: list[Scenario], *, tiered: bool) -> Table:
     """Return a table with a column for each scenario: how long records are kept, the sizes and the costs.
 
-    With `tiered`, every second scenario has tiered storage. It is compared with the one before it.
+    With `tiered`, the scenarios come in pairs: the same retention first without tiered storage, then with it. The last
+    row shows what the second of each pair saves.
     """
     from rich import box
     from rich.table import Table

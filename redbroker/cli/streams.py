@@ -150,10 +150,13 @@ def delete(
 
 
 def _describe_deletion(settings: Settings, name: str) -> str:
-    """Measure the state of an application, and return the sentence to confirm. Raises if it still has members."""
+    """Return the text that asks the user to confirm the deletion of an application's state, with its measured size.
+
+    Raises an error if the application still has running members.
+    """
 
     async def measure_state(cluster: OverRedis) -> int:
-        await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)
+        await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)  # only a check: raises if there are members
         application = await load_application(cluster.engine, name)
         application_state = await load_snapshot(cluster.engine, application)
         return sum(row["bytes"] for row in application_state["tasks"])

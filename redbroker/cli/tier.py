@@ -124,7 +124,7 @@ def check(
             print_rows(problems[:SHOWN_PROBLEMS_MAX], output)
         if len(problems) > SHOWN_PROBLEMS_MAX:
             screen.print(f"… and {len(problems) - SHOWN_PROBLEMS_MAX:,} more. --format json shows all")
-        for kind in dict.fromkeys(problem.kind for problem in losses_first):
+        for kind in dict.fromkeys(problem.kind for problem in losses_first):  # each kind once, in order
             screen.print(f"{kind}: {MEANING_BY_PROBLEM_KIND[kind]}")
         compared = f"{format_count(checked.objects, 'object')} ({format_size(checked.nbytes)})"
         screen.print(
@@ -167,7 +167,10 @@ def recover(
     def confirm_takeover(sentence: str) -> bool:
         return confirm(sentence, yes=yes, dry_run=dry_run)
 
-    before_ms = None if before is None else Position.parse(f"@{before.removeprefix('@')}").value
+    before_ms = None
+    if before is not None:
+        time_position = f"@{before.removeprefix('@')}"  # the user may leave out the @
+        before_ms = Position.parse(time_position).value
     report = run(
         recover_cluster(
             settings, confirm_takeover, before_ms=before_ms, missing=missing, only_read=only_read, dry_run=dry_run

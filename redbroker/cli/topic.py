@@ -62,20 +62,22 @@ def create(
     from redbroker.engine.metadata.topic import check_name
 
     configs = parse_pairs(config, "--config")
-    for name in topics:  # before the first one is created
+    for name in topics:  # check all names before the first topic is created
         check_name(name)
 
     async def create_topics(cluster: Cluster) -> None:
         for name in topics:
-            if if_not_exists and name in cluster.get_topics():  # this needs no permission to create it
+            # Skip an existing topic without a request, for which the user would need the permission to create it.
+            if if_not_exists and name in cluster.get_topics():
                 continue
             topic = await admin.create_topic(
                 cluster, name, partitions, configs, if_not_exists=if_not_exists, dry_run=dry_run
             )
-            if topic is None:
+            if topic is None:  # it exists already
                 continue
             verb = "would create" if dry_run else "created"
-            partition_count = topic.partitions or None  # the default is hidden from a user who may not see configs
+            # 0 means unknown: a user who may not see configs does not learn the default number of partitions.
+            partition_count = topic.partitions or None
             result = {"topic": topic.name, "partitions": partition_count, "configs": dict(topic.configs)}
             sentence = f"{verb} {name}"
             if partition_count:
@@ -86,11 +88,18 @@ def create(
 
 
 def _format_sizes(rows: list[dict[str, Any]], *, tiered: bool) -> None:
-    """Replace `bytes` and `bucket_bytes` by sizes for people. The second one is only shown for tiered topics."""
+    """Replace the numbers `bytes` and `bucket_bytes` in each row by formatted sizes, in place.
+
+    With `tiered`, they become the columns `in_redis` and `in_bucket`. Otherwise, only `bytes` remains.
+    """
     for row in rows:
         in_redis = format_size(row.pop("bytes"))
         in_bucket = format_size(row.pop("bucket_bytes"))
-        row |= {"in_redis": in_redis, "in_bucket": in_bucket} if tiered else {"bytes": in_redis}
+        if tiered:
+            row["in_redis"] = in_redis
+            row["in_bucket"] = in_bucket
+        else:
+            row["bytes"] = in_redis
 
 
 async def _add_sizes(cluster: Cluster, topics: list[Topic], rows: list[dict[str, Any]], output: Format) -> None:
@@ -111,7 +120,10 @@ async def _add_sizes(cluster: Cluster, topics: list[Topic], rows: list[dict[str,
 
 
 async def _load_memory(cluster: Cluster, name: str, output: Format) -> int | str | None:
-    """Load the memory of a topic: in bytes for JSON, else formatted. If the result is None, print why."""
+    """Return how much memory of Redis a topic uses: a number of bytes for JSON output, else a formatted string.
+
+    When this returns None, the size is unknown, and it has printed a warning with the reason.
+    """
     try:
         partitions = await cluster.load_report(catalog.TOPIC_PARTITIONS, name)
     except KafkaError as error:
@@ -311,6 +323,7 @@ def trim(
     settings = load_cluster_settings(storage)
 
     async def plan_trim(cluster: Cluster) -> tuple[dict[TopicPartition, int], int]:
+        """Warn of the effects. Return the first offset to keep by partition, and the number of records to delete."""
         topic = await find_topic(cluster, name)
         targets, lost_by_partition = await admin.plan_trim(
             cluster, topic, position, partition or range(topic.partitions)

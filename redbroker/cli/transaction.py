@@ -55,6 +55,7 @@ def list_transactions(
         rows = await cluster.load_report(catalog.ALL_TRANSACTIONS)
         if states:
             rows = [row for row in rows if row["state"].lower() in states]
+        # The transaction that has been open longest comes first. `open_s` is None for those that are not open.
         return sorted(rows, key=lambda row: (-(row["open_s"] or 0), row["transactional_id"]))
 
     settings = load_cluster_settings(storage)

@@ -26,5 +26,5 @@ def tune() -> None:
     gc.set_threshold(YOUNG_OBJECTS, MIDDLE_COLLECTIONS, OLD_COLLECTIONS)
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # glibc only
     if mallopt is not None:
-        mallopt(MMAP_THRESHOLD, KEPT_BYTES)
-        mallopt(TRIM_THRESHOLD, 2 * KEPT_BYTES)
+        mallopt(MMAP_THRESHOLD, KEPT_BYTES)  # smaller blocks come from the heap, where they can be reused
+        mallopt(TRIM_THRESHOLD, 2 * KEPT_BYTES)  # the heap shrinks only when so much is free at its end

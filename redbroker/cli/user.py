@@ -68,7 +68,7 @@ def create(
         check_unquoted(name, "user create")
     elif not replace:
         raise UsageError(f"the user {name} exists; fix: add --replace to give it another password")
-    mechanisms = [scram for scram in Mechanism if mechanism in (None, scram.sasl_name)]
+    mechanisms = [scram for scram in Mechanism if mechanism is None or mechanism == scram.sasl_name]
     password = read_password(password_file)
     run_with_cluster(settings, lambda cluster: cluster.security.set_password(name, password, mechanisms))
     if output is Format.JSON:
@@ -119,9 +119,10 @@ async def load_users(cluster: Cluster) -> dict[str, list[Mechanism]]:
 
 
 def read_password(file: Path | None) -> str:
-    """Return the password from the file or the terminal.
+    """Read a new password from `file`, from standard input if it is `-`, or from the terminal if it is None.
 
-    Only a person must choose a longer one if it is too short. Scripts continue, with a warning.
+    A password that is too short raises `UsageError` if it was typed on the terminal. From a file, it only causes a
+    warning, so that scripts continue.
     """
     if file is None:
         if not sys.stdin.isatty():
@@ -136,7 +137,8 @@ def read_password(file: Path | None) -> str:
         try:
             with file.open("rb") as opened:
                 content = opened.read(PASSWORD_BYTES_MAX + 1)
-        except OSError as error:  # its message has the name, which can be the password itself
+        except OSError as error:
+            # The message of the error has the path, and a user may have passed the password itself as the path.
             name = format_path_unless_secret("password_file", file) or "the password file"
             raise UsageError(f"{name} cannot be read: {error.strerror}") from None
     try:

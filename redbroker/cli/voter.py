@@ -69,7 +69,7 @@ def ensure_voters_url(settings: Settings, host: str, port: int) -> Settings:
     """
     from redbroker.engine.storage_url import is_embedded
 
-    if is_embedded(settings.storage_url):
+    if is_embedded(settings.storage_url):  # the default, if no storage URL is set
         if settings.tls_cert_file:
             raise UsageError(
                 "tls_cert_file is set, but storage_url does not say that voters use TLS; fix: --storage"
@@ -82,11 +82,14 @@ def ensure_voters_url(settings: Settings, host: str, port: int) -> Settings:
 
 
 def _check_certificate(settings: Settings, host: str, port: int) -> None:
-    """Report an unusable certificate as a worker does. The process of the voter does not import what this needs."""
+    """Raise `SettingsError` if the voters use TLS, and the certificate files cannot be used.
+
+    This uses the checks of a worker. It runs before the voter starts, because that process does not import them.
+    """
     from redbroker.base.logs import configure_logging
     from redbroker.broker.connections.tls import Certificates
     from redbroker.broker.listeners import Listener
 
     if settings.storage_url.startswith("rediss"):
         configure_logging(settings.log_format, settings.log_level)
-        Certificates(settings, [Listener(name="voter", protocol="ssl", host=host, port=port)])
+        Certificates(settings, [Listener(name="voter", protocol="ssl", host=host, port=port)])  # loads and checks

@@ -64,7 +64,7 @@ def command(
     if settings.workers > 1:
         from redbroker.cli.worker_processes import run_workers
 
-        run_workers(settings)
+        run_workers(settings)  # never returns
     from redbroker.cli.serve import serve
 
     run(serve(settings))

@@ -62,7 +62,7 @@ def _compute_port(first_port: int, worker_index: int) -> int:
 
 
 class _PortReservations:
-    """Opens each port for a moment, to find one that is in use before any worker starts."""
+    """Opens the ports of all workers for a moment, so that a port in use is reported before any worker starts."""
 
     def __init__(self, settings: Settings, open_sockets: contextlib.ExitStack) -> None:
         self._settings = settings
@@ -70,9 +70,10 @@ class _PortReservations:
         self._reserved_ports: set[int] = set()
 
     def reserve(self, host: str, first_port: int, worker_index: int, listener: Listener | None = None) -> int:
-        """Open the port of the worker with this index, and return it. It stays open until all ports are checked.
+        """Open the port `first_port + worker_index`, or any free one if `first_port` is 0, and return its number.
 
-        Without a listener, it is the HTTP port. Raises `SettingsError` if it cannot be opened.
+        The port stays open until all other ports are checked. `listener` is the Kafka listener that will use it, or
+        None for the HTTP port. Raises `SettingsError` if the port cannot be opened.
         """
         port = _compute_port(first_port, worker_index)
         shared = listener is not None and listener.shares_port(load_checked_listeners(self._settings))

@@ -58,15 +58,18 @@ class Worker:
         self.settings = settings
         self.port = load_checked_listeners(settings)[0].port
         self.process: ForkProcess | None = None
-        self.pipe: Connection | None = None  # from the process; it closes when the process ends
-        self.ready: Ready | None = None
-        self.failure = ""  # why it could not start
+        self.pipe: Connection | None = None  # for messages from the process; it closes when the process ends
+        self.ready: Ready | None = None  # the addresses that the process sends once clients can connect
+        self.failure = ""  # the error message that the process sends if it fails
         self.started_s = 0.0
         self.restart_s = 0.0  # when to start it next
         self.deaths = RestartBackoff()
 
     def start(self, other_pipes: list[Connection]) -> None:
-        """Fork the process. It inherits `other_pipes`, the parent's pipes to the other workers, and closes them."""
+        """Fork the worker's process, with a new pipe for its messages to the parent.
+
+        `other_pipes` are the parent's pipes to the other workers. The child inherits them, and must close its copies.
+        """
         self.pipe, child_end = multiprocessing.Pipe()
         parent_pipes = [*other_pipes, self.pipe]
         self.process = multiprocessing.get_context("fork").Process(
@@ -94,7 +97,7 @@ class Worker:
         return True
 
     def reap(self) -> str:
-        """Clean up after the end of the process. Return the reason of its end."""
+        """Join the process that has ended, and close its pipe. Return its error message, or else how it exited."""
         assert self.process is not None
         assert self.pipe is not None
         self.process.join()
@@ -129,7 +132,11 @@ class WorkerSupervisor:
         return self.exit_code
 
     def stop(self) -> None:
-        """Send SIGTERM to all workers, so that they drain. A second call stops them at once."""
+        """Send SIGTERM to all workers, so that they finish their requests and exit.
+
+        The first call also sets the deadline after which they are killed. A later call sends a second SIGTERM, on which
+        workers stop at once.
+        """
         if not self.is_stopping:
             self.kill_deadline_s = time.monotonic() + 2 * self.settings.drain_ms / 1_000 + STOP_MARGIN_S
         for worker in self.workers:
@@ -139,7 +146,8 @@ class WorkerSupervisor:
     def _start_missing_workers(self) -> None:
         """Start the workers that do not run, unless their backoff still lasts, or all are stopping."""
         for worker in self.workers:
-            signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)  # `stop` must find every process
+            # Delay signals during the fork. Their handler calls `stop`, which would miss the new process.
+            signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
             try:
                 if worker.process is None and not self.is_stopping and time.monotonic() >= worker.restart_s:
                     worker.start([other.pipe for other in self.workers if other.pipe])
@@ -157,7 +165,8 @@ class WorkerSupervisor:
         for worker in self.workers:
             if worker.pipe not in readable:
                 continue
-            if not worker.receive():
+            has_ended = not worker.receive()
+            if has_ended:
                 self._on_worker_ended(worker, worker.reap())
             elif self.has_printed_ready and not worker.failure:
                 log.info("The worker on port %d is ready again.", worker.port)
@@ -179,7 +188,10 @@ class WorkerSupervisor:
         print_ready(self.settings, combined, workers=len(all_addresses))
 
     def _on_worker_ended(self, worker: Worker, reason: str) -> None:
-        """Restart the worker later. If not all have been ready yet, stop the command instead."""
+        """Schedule the restart of a worker whose process has ended, with a backoff if it ends repeatedly.
+
+        If the command is still starting, report the failure and stop all workers instead, with exit code 1.
+        """
         if self.is_stopping:
             return
         if self.has_printed_ready:
@@ -208,15 +220,15 @@ def run_workers(settings: Settings) -> None:
 def run_child(worker: Worker, pipe: Connection, parent_pipes: list[Connection]) -> None:
     """Run one worker in the forked process. If it fails, send the reason through `pipe`, and exit with code 1.
 
-    `parent_pipes` are the parent's ends of all pipes. Only the parent may keep them open: else, a worker would not
-    notice its death.
+    `parent_pipes` are the parent's ends of the pipes to all workers, which this process has inherited and closes. A
+    worker notices the death of the parent when its pipe closes, and that happens only if no other process holds it.
     """
     os.setpgrp()  # Ctrl-C reaches only the parent, which sends SIGTERM
     for parent_pipe in parent_pipes:
         parent_pipe.close()
     for signal_number in SIGNALS:
         signal.signal(signal_number, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)  # the parent has blocked them for the fork
     logs.PROCESS_LOG_FIELDS["port"] = worker.port
     try:
         run(_serve(worker.settings, pipe))
@@ -233,5 +245,6 @@ async def _serve(settings: Settings, pipe: Connection) -> None:
         loop.remove_reader(pipe.fileno())
         os.kill(os.getpid(), signal.SIGTERM)
 
+    # The parent never writes to the pipe, so it becomes readable only when the parent's end closes.
     loop.add_reader(pipe.fileno(), on_parent_ended)
     await serve(settings, on_ready=pipe.send)
