@@ -296,5 +296,5 @@ async def test_dead_letters_count_in_a_topic_with_its_own_name(valkey: Server) -
 
 
 async def test_a_name_that_is_not_utf_8_can_be_in_the_audit_log(mails: Mails) -> None:
-    _, (_, note) = mails.app.connection.engine.changes.note("cancel job", job="a\udcff")
+    _, (_, note) = mails.app.connection.engine.changes.build_note("cancel job", job="a\udcff")
     assert b'"job":"a?"' in note

@@ -178,19 +178,19 @@ class Redis(MemoryServer):
                 return _configs(names)
             case [b"CLIENT", b"SETNAME", _] | [b"PING"]:
                 return b"OK"
-        return self._command(*words)
+        return self._run_command_words(*words)
 
-    def _command(self, *words: bytes) -> Any:
+    def _run_command_words(self, *words: bytes) -> Any:
         name = words[0]
         if name == b"INFO":
             lag_s = 0 if self.acked is None else time.monotonic() - self._stalled_s
             replica = f"slave0:ip={REPLICA},port={PORT},state=online,offset={self.acked or self.offset},lag={lag_s:.0f}"
             return self._info("role:master", f"connected_slaves:{self.has_replica:d}", *[replica] * self.has_replica)
         if name not in WRITES:
-            return super()._command(*words)
+            return super()._run_command_words(*words)
         if self.is_full and name in GROWING and not self._has_written:
             raise RuntimeError(OOM)
-        self._has_written, reply = True, super()._command(*words)
+        self._has_written, reply = True, super()._run_command_words(*words)
         self.offset += bool(reply) or name in (b"HSET", b"HINCRBY", b"ZADD")  # else it has changed nothing
         return reply
 

@@ -131,7 +131,7 @@ class RawEngine:
         self.transactions = SimpleNamespace(ended={})
         self.storage = SimpleNamespace(stats=RedisStats())
         self.status = RawStatus()
-        self.own_rules = SimpleNamespace(announce=lambda process: None)
+        self.own_rules = SimpleNamespace(publish=lambda process: None)
         self.janitor = SimpleNamespace(stats=JanitorStats())
         self.log = SimpleNamespace(keep_recent=lambda bytes_max: SimpleNamespace(nbytes=0))
         self.tier = SimpleNamespace(open=nothing, run=nothing, bucket=None, reader=None, owner=None, stats=TierStats())

@@ -13,7 +13,7 @@ from tests.support.clusters import Cluster
 PROGRAM = """
 import asyncio, itertools, sys, time
 import uvloop
-from redbroker.base.background import stop
+from redbroker.base.background import cancel_and_wait
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.slots import key_slot
 from redbroker.settings.config import Settings
@@ -52,7 +52,7 @@ async def the_opening_is_cancelled():
         for _ in range(iterations):
             time.sleep(0.001)
             await asyncio.sleep(0)
-        await stop(opening)
+        await cancel_and_wait(opening)
         if not opening.cancelled():
             return await opening.result().close()
 

@@ -28,11 +28,11 @@ class Log:
         self.mixes_slots = False  # it is the storage, too
         self.hanging: anyio.Event | None = None
 
-    def by_master(self, partitions: Any) -> list[Any]:
+    def group_by_master(self, partitions: Any) -> list[Any]:
         halves = [[each for each in partitions if each[1] % 2 == odd] for odd in (0, 1)]
         return [half for half in halves if half]
 
-    async def leader_epochs(self, partitions: Any) -> list[int | KafkaError]:
+    async def load_leader_epochs(self, partitions: Any) -> list[int | KafkaError]:
         self.reads.append(len(partitions))
         await anyio.lowlevel.checkpoint()
         if self.hanging and partitions[0][1] % 2:
@@ -235,7 +235,7 @@ async def test_other_tasks_run_while_the_reads_of_many_partitions_begin(
 ) -> None:
     monkeypatch.setattr(leader_epochs, "PARTITIONS_PER_TURN", 4)
     begun = []
-    by_master = log.by_master
+    by_master = log.group_by_master
     monkeypatch.setattr(log, "group_by_master", lambda some: begun.append(sum(log.reads)) or by_master(some))
     assert await epochs.load([a_topic(partitions=10)]) == [(5,) * 10]
     assert begun == [0, 4, 8]

@@ -47,10 +47,10 @@ class ScriptedLog:
         loop.call_soon(self.reply, entries[0], reply)
         return [reply]
 
-    def master_of(self, topic: Topic, number: int) -> object:
+    def get_master(self, topic: Topic, number: int) -> object:
         return None
 
-    def throttle_ms(self, topic: Topic, partition: int) -> int:
+    def get_throttle_ms(self, topic: Topic, partition: int) -> int:
         return 0
 
     def reply(self, entry: Append, reply: asyncio.Future[Any]) -> None:

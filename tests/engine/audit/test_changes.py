@@ -116,7 +116,7 @@ def test_apps_leave_notes_too(valkey: Server) -> None:
 def test_a_topic_has_its_note_although_the_app_is_interrupted(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LOGNAME", os.fsdecode(b"caf\xe9"))  # not UTF-8
 
-    async def interrupt(*_: object) -> None:
+    async def interrupt(*_: object, **__: object) -> None:
         raise asyncio.CancelledError
 
     async def work() -> None:
@@ -173,7 +173,7 @@ def test_notes_that_a_killed_worker_has_taken_are_not_lost(valkey: Server, monke
             killed, other = (UnloggedChanges(engine.storage, MetaKeys("rb")) for _ in range(2))
             [note] = await killed.take()
             assert not await other.take()
-            killed._calls -= 1  # the reply was lost
+            killed._call_number -= 1  # the reply was lost
             assert await killed.take() == [note]
             monkeypatch.setattr(changes, "TAKEN_TIMEOUT_MS", -1)
             assert await other.take() == [note]

@@ -137,7 +137,7 @@ async def late_marker(path: Path) -> Verdict:
 def first_marker_only(engine: Engine, *, completes: bool) -> None:
     """Let the worker write only the marker of partition 0. With `completes`, the transaction is complete then."""
     markers: Any = engine.transactions._markers
-    partitions_of = markers._partitions
+    partitions_of = markers._resolve_partitions
     write = markers.write
 
     async def first(transaction: Any) -> Any:
@@ -148,7 +148,7 @@ def first_marker_only(engine: Engine, *, completes: bool) -> None:
         if not completes:
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT)
 
-    markers._partitions = first
+    markers._resolve_partitions = first
     markers.write = written
 
 
