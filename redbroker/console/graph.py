@@ -44,7 +44,7 @@ class Step:
 
 
 def arrange_steps(application: Application) -> list[Step]:
-    """Return the rows of the graph from top to bottom, and set `column` and `passing` of each.
+    """Return the rows of the graph from top to bottom, and set where the lines of each row are drawn.
 
     The drawing is like that of `git log --graph`: each step is below the steps that it reads from, and a vertical line
     runs from it down to its last reader. The list is empty if there are more than `STEPS_MAX` steps.
@@ -53,17 +53,23 @@ def arrange_steps(application: Application) -> list[Step]:
     if len(steps) > STEPS_MAX:
         return []
     rows = _order_steps(steps)
+    row_indexes = {step: index for index, step in enumerate(rows)}
+    # The row in which the line of each step ends: that of its last reader, or its own if it has no readers.
+    end_rows = {}
+    for step in rows:
+        end_rows[step] = max((row_indexes[reader] for reader in step.readers), default=row_indexes[step])
     lines = dict[int, Step]()  # for each occupied column, the step whose line runs in it
     for index, step in enumerate(rows):
-        rows_from_here = set(rows[index:])
-        rows_below = rows_from_here - {step}
-        # Free the columns of the lines whose readers are all above this row.
-        lines = {column: source for column, source in lines.items() if rows_from_here.intersection(source.readers)}
-        step.passing = [source for source in lines.values() if rows_below.intersection(source.readers)]
-        # Continue the line of a parent that ends here. Otherwise, take the first free column.
+        # Free the columns of the lines that have ended above this row.
+        lines = {column: source for column, source in lines.items() if end_rows[source] >= index}
+        # The lines that go on below this row pass by this step.
+        step.passing = [source for source in lines.values() if end_rows[source] > index]
         ending_columns = [parent.column for parent in step.parents if parent not in step.passing]
-        free_columns = set(range(len(lines) + 1)) - lines.keys()
-        step.column = min(ending_columns or free_columns)
+        if ending_columns:  # take over the column of a parent whose line ends here
+            step.column = min(ending_columns)
+        else:
+            free_columns = set(range(len(lines) + 1)) - lines.keys()
+            step.column = min(free_columns)
         lines[step.column] = step
     return rows
 

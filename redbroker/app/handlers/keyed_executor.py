@@ -279,7 +279,9 @@ class KeyedExecutor(Generic[R]):
             return
         must_run_sequentially = queue.offsets.oldest <= queue.last_sequential_offset
         limit = 1 if must_run_sequentially else self._parallel
-        if queue.running_count - queue.released_count < limit:
+        # A handler that has called `release` still runs, but lets the next one start, so it does not count.
+        counted_handlers = queue.running_count - queue.released_count
+        if counted_handlers < limit:
             queue.is_scheduled = True
             self._scheduled_queues.append(queue)
 

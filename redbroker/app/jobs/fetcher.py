@@ -254,6 +254,7 @@ class JobFetcher:
         if locked_partition is None:
             locked_partition = self._locks.add_partition(topic, partition, self.reader.share(topic, partition))
         waiting = self._executor.jobs.waiting
+        # `alone_from` is the lowest attempt number that can be a job's last. For job queues, it is never None.
         first_suspect_attempt = self._locks.limits.alone_from or 0
         now_s = self._now_s()
         for record, acquired in self._decoder.iter_locked_records(topic.name, partition, delivery):

@@ -206,7 +206,7 @@ class LockedPartition:
                     continue  # check again: during the sleep, `add_job` may have removed outcomes
                 self._next_send_s = now_s() + SEND_INTERVAL_S
                 outcomes = self._unacknowledged.copy()
-                read_count_before = self._read_count
+                reads_begun_before = self._read_count
                 try:
                     await self._acknowledge(merge_acknowledgements(outcomes), is_retry=backoff.failures > 0)
                     backoff.failures = 0
@@ -223,9 +223,11 @@ class LockedPartition:
                         )
                     self._next_send_s = now_s() + backoff.next_delay_s()
                     continue
-                # The current read may still return these jobs, so `add_job` must know their outcomes. That does not
-                # apply to a read that began during the call: Redis has run the call before that read.
-                if read_count_before == self._read_count:
+                # A read that began before this call may have locked these jobs again, and its reply may still come.
+                # Keep their outcomes, so that `add_job` does not start them twice. If a new read has begun since, that
+                # is not needed: Redis runs it after the acknowledgement.
+                has_new_read_begun = self._read_count > reads_begun_before
+                if not has_new_read_begun:
                     self._acknowledged_since_read |= outcomes
                 for offset, outcome in outcomes.items():
                     if self._unacknowledged.get(offset) is outcome:  # otherwise, the job was locked again meanwhile

@@ -65,6 +65,7 @@ async def change_queue(request: Any, ctx: RequestContext) -> Any:
     async with limits:
         # Check again, because permissions may have changed during the wait.
         require_queue_permissions(ctx, PERMISSIONS[request.change], request.queue)
+        # `job` is the name of a job. The client chooses its length, so it counts for the quota like loaded bytes.
         count_load(len(request.job))
         outcome = await ctx.cluster.change_queue(request.queue, request.change, request.job)
         return API.Response(outcome=outcome)

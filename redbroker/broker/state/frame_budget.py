@@ -82,9 +82,12 @@ class FrameBudget:
     def may_read(self, receiver: Receiver) -> bool:
         """Return True if the memory for request frames allows this connection to receive more.
 
-        If the budget is `full`, no connection may. If it is `crowded` with incomplete frames, connections that have one
-        may not. Nor may those of `heavy_user`, who has most of the memory while it is short. The `preferred` connection
-        always may, so that at least one frame gets complete.
+        The `preferred` connection may always receive, so that at least one frame gets complete. Any other connection
+        must pause in three cases:
+
+        * The memory is used up (`full`).
+        * Incomplete frames take too much of it (`crowded`), and this connection has an incomplete frame.
+        * The memory is nearly used up, and this connection belongs to the user who takes most of it (`heavy_user`).
         """
         if receiver is self.preferred:
             return True

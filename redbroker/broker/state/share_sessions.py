@@ -74,13 +74,17 @@ class ShareSession:
         )
 
     def change_partitions(self, added: Iterable[Partition], removed: Iterable[Partition], partitions_max: int) -> None:
-        """Add and remove partitions. If more than `partitions_max` remain, remove all and raise INVALID_REQUEST."""
+        """Add and remove partitions. If more than `partitions_max` remain, remove all and raise INVALID_REQUEST.
+
+        The limit is above the number of partitions in the cluster. It keeps a client from filling the worker's memory
+        with partitions that do not exist.
+        """
         self.partitions |= dict.fromkeys(added)
         for partition in removed:
             self.partitions.pop(partition, None)
         if len(self.partitions) > partitions_max:
             self.partitions.clear()
-            message = f"A share session cannot have more than {partitions_max:,} partitions. So many exist."
+            message = f"A share session cannot have more than {partitions_max:,} partitions. The cluster has fewer."
             raise KafkaError(ErrorCode.INVALID_REQUEST, message)
 
     def note_served(self, partitions: Iterable[Partition]) -> None:

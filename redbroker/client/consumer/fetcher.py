@@ -154,14 +154,14 @@ class Fetcher:
         self.arrived.set()
 
     async def _find_position(self, state: PartitionState, committed: Committed | None) -> None:
-        """Set a partition's position: as a seek has requested, else to its committed offset, else to the default."""
+        """Set a partition's position: as a seek has requested, or else to its committed offset, if it has one."""
         if committed is UNSTABLE:  # an open transaction may still change the committed offset
             self._wait_for_transaction(state)
         elif state.reset_time_ms is not None:
             await self._seek_to_time(state, state.reset_time_ms)
-        elif state.reset_to == DEFAULT:
-            await self._apply_reset_policy(state, "nothing was read of it")
-        elif state.reset_to is not None:
+        elif state.reset_to == DEFAULT:  # the caller wants the position that `auto_offset_reset` defines
+            await self._apply_reset_policy(state, reason="seek_to_default was called")
+        elif state.reset_to is not None:  # EARLIEST or LATEST
             await self._seek_to(state, state.reset_to)
         elif committed is not None and committed.offset >= 0:
             state.seek(committed.offset, committed.leader_epoch)

@@ -127,7 +127,8 @@ class WorkSource:
         records = await self._poll(max_records)
         while not records:
             records = await self._poll(max_records)
-        # Polling during the transaction must raise, but `async for` checks for that only if the buffer is empty.
+        # Reading from the consumer during the transaction must raise an error. But `async for record in consumer` makes
+        # that check only when the buffer is empty. So empty it: its records are kept for the next poll.
         self._buffer.set_all_aside()
         self._polled = {
             state: PolledRange(

@@ -81,7 +81,10 @@ class BufferPool:
     def __init__(self, size: int) -> None:
         self.size = size
         self.free = size
+        # Space that one batch at a time takes in advance, so that `Producer.send_nowait` need not call `take` for each
+        # record. It is empty until `reserve` is called.
         self.reservation = Reservation()
+        # The callers that wait for space, oldest first: the bytes that each needs, and the future that wakes it.
         self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()
 
     def take(self, nbytes: int) -> bool:

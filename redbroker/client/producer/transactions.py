@@ -270,13 +270,14 @@ class TransactionalSession:
     async def _store_offsets(self, offsets: GroupOffsets) -> None:
         """Add the group to the transaction, and store its offsets there. Raises the first error."""
         state = self.state
-        number = await state.join()
+        # `join` adds the group that was passed to `begin`. It returns the storage's number for this transaction.
+        transaction_number = await state.join()
         errors = await self._writes.commit_offsets(
             self.name,
             state.producer,
             offsets.group,
             offsets.commits,
-            number=number,
+            number=transaction_number,
             member_id=offsets.member_id,
             epoch=offsets.epoch,
             instance_id=offsets.instance_id,

@@ -346,25 +346,24 @@ class Watermark:
     def _apply_confirmation(self, confirmation: SharedConfirmation, replication_id: bytes | None) -> list[Partition]:
         """Move the high watermarks of the partitions that a call has confirmed, and return the others.
 
-        The call was made for the first partition of the group, and has moved its high watermark already if it
-        succeeded. It also confirms the other log ends that the same master has stored, because replicas receive the
-        writes of a master in order. `replication_id` is that of the master that has replied, or None if the call
-        failed.
+        The call was made for the first partition of the group. `replication_id` is that of the master whose replicas
+        have confirmed it, or None if the call failed. Replicas receive the writes of a master in order, so the call
+        also confirms the log ends that the same master has stored for the other partitions.
         """
+        if replication_id is None:
+            confirmation.first_partition.unconfirmed = None  # its log may be deleted: ask Redis for its end next time
+            return [partition for partition, _ in confirmation.members]
         failed = []
         for index, (partition, end) in enumerate(confirmation.members):
-            is_first = index == 0
             if end is not None and end.replication_id == replication_id:
                 self._accept_confirmed_end(
                     partition, end.log_start_offset, end.leader_epoch, end.log_end_offset, end.written
                 )
-            elif replication_id is None:
+            elif index == 0:
+                pass  # the call itself has read the log end of the first partition, and moved its high watermark
+            else:  # another master has stored this log end, so the call does not confirm it
+                partition.unconfirmed = None  # ask Redis for its end next time
                 failed.append(partition)
-                if is_first:
-                    partition.unconfirmed = None  # its log may be deleted: ask Redis next time
-            elif not is_first:
-                failed.append(partition)
-                partition.unconfirmed = None  # another master has stored that end: ask Redis next time
         return failed
 
     def confirm_pending(self, partition: Partition) -> None:

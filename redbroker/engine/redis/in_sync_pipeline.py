@@ -96,11 +96,13 @@ class InSyncPipeline(AckedPipeline):
         connection.submit(self._copy_list_command)
 
     def handle_role_reply(self, role: Any) -> None:
-        """Keep the reply to ROLE. The scripts are decided on in `handle_copy_list`, whose reply comes next."""
+        """Keep the reply to ROLE for `handle_copy_list`, which gets the next reply and needs both."""
         self._role_reply = role
 
     def handle_copy_list(self, reply: Any) -> None:
-        """Note which replicas must have each write, and decide about the scripts that the last WAIT has covered.
+        """Note which replicas must have each write, and then settle the scripts that were sent before the last WAIT.
+
+        Each of these scripts is acknowledged, waits for replicas again, runs again on a new master, or fails.
 
         `reply` has two fields of the copy list, which the voters store on the master: the replication id for which it
         was written, and the required replicas. The list is valid only if that id is the node's present one.
@@ -110,6 +112,7 @@ class InSyncPipeline(AckedPipeline):
             self._router.masters.refresh_soon()
         self._list_is_valid = replication_id is not None and replication_id.decode() == self.replication_id
         self._required_replicas = parse_copy_list(required or b"")
+        # Settle the scripts. The reply to ROLE, which came just before this one, says how far each replica is.
         self.end_group(self._role_reply)
 
     def _end_acked(self, scripts: list[AckedCommand], clients: Sequence[Sequence[bytes]]) -> None:

@@ -147,16 +147,19 @@ class History:
         split_rows = {row[1:]: row for row in row_fields if parts.is_index(self._store.get(row))}
         if not split_rows:
             return
+        # Each range is (row, first time, last time). A range whose first time is after its last one selects exactly one
+        # part: that in which a version with the last time belongs.
         ranges: list[tuple[bytes, float, float]] = []
         for row_key, time_ms in zip(fields, times_ms, strict=True):
             if row_key in split_rows:
-                ranges.append((split_rows[row_key], time_ms + 1, time_ms))  # the one part for this time
-        ranges += [(row, math.inf, math.inf) for row in split_rows.values()]  # and the latest part
+                ranges.append((split_rows[row_key], time_ms + 1, time_ms))
+        # Also load the part with the latest version of each row: it is the one that covers an infinite time.
+        ranges += [(row, math.inf, math.inf) for row in split_rows.values()]
         await parts.load_parts(self._store, ranges)
 
     @property
     def has_parts(self) -> bool:
-        """Whether a row has so many versions that they are divided: see parts.py."""
+        """Whether any row has so many versions that they are split into several hash fields, its parts."""
         return self._split_row_count > 0
 
     def _find_part(self, row: bytes, time_ms: float = math.inf) -> bytes:

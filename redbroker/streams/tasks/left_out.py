@@ -70,7 +70,7 @@ class LeftOut:
         self.source: Node | None = None
         self.nodes: dict[Operator, Node] = {}
         self.guarded: set[Operator] = set()
-        self.joiners: dict[str, tuple[Joiner, list[Any]]] = {}  # with the last values that each has joined
+        self.joiners: dict[str, tuple[Joiner, list[Any]]] = {}  # by name: the function, and its last good values
         self.begin_repetition()
 
     def begin_repetition(self) -> None:
@@ -157,57 +157,87 @@ class Guard:
     async def process(self, records: Records) -> None:
         """Pass results to the next operators, without those that have failed in an earlier attempt.
 
-        Normally, `LeftOut.failed` is None, and the batch is passed on whole. While failed work is repeated, results are
-        passed one by one. Each is identified by its path: its number, after those of the results that have caused it.
-        New failures are added to `LeftOut.failed`, so that the work is repeated once more.
-
-        Results also go one by one if an earlier change of one of their rows was left out, to correct their old values.
-
-        Raises if the record that the task processes is known to be wrong, or if the work is not being repeated.
+        Normally, the batch is passed on whole. Results go one by one in two cases. Failed work is being repeated
+        (`LeftOut.failed` is not None), to find the results that fail. Or an earlier change of one of their rows was
+        left out, so their old values must be corrected.
         """
         left_out = self._left_out
         node = self._node
-        has_stored_rows = node.row_serdes is not None and await left_out.rows.has_left_out_row(node, records)
-        if left_out.failed is None and not has_stored_rows:
+        has_left_out_row = node.row_serdes is not None and await left_out.rows.has_left_out_row(node, records)
+        if left_out.failed is None and not has_left_out_row:
             await self._forward(records)
-            return
+        else:
+            await self._forward_one_by_one(records, has_left_out_row=has_left_out_row)
+
+    async def _forward_one_by_one(self, records: Records, *, has_left_out_row: bool) -> None:
+        """Pass on each result alone, skip those that failed in an earlier attempt, and note those that fail now.
+
+        New failures are added to `LeftOut.failed`, so that the work is repeated once more without them. An error is
+        raised instead if leaving out a result cannot help.
+
+        `has_left_out_row` says that the next operators have missed a change of one of these rows. The old value of such
+        a row is replaced by the value that they saw last.
+        """
+        left_out = self._left_out
         parent_path = left_out.path
         new_failures = []
-        has_passed = False
+        has_passed = False  # whether any of the results was forwarded without an error
         for wrapped in records.split_into_single():
+            # After a join, `pair` is the call of the join function that gave the new value, `old_pair` the old value.
             result, pair, old_pair = _unwrap_pairs(wrapped)
-            restored = left_out.rows.restore_old_value(node, result) if has_stored_rows else None
+            restored = left_out.rows.restore_old_value(self._node, result) if has_left_out_row else None
             if restored is not None:
                 result = restored
                 old_pair = None
-            left_out.result_counts[parent_path] += 1
-            path = (*parent_path, left_out.result_counts[parent_path])
-            left_out.path = path
-            if node.operation == "source" and result.values[0].new is None:  # a row leaves its group
-                left_out.is_removal = True
+            path = self._begin_result(result, parent_path)
             try:
                 if left_out.failed and path in left_out.failed:
                     await self._leave_out(left_out.failed[path], result, pair)
-                    continue
-                with treat_cancel_as_failure():
-                    for joined in pair, old_pair:
-                        if joined is not None and joined.error is not None:
-                            raise joined.error
-                    await self._forward(result)
-                has_passed = True
+                else:
+                    with treat_cancel_as_failure():
+                        _raise_join_error(pair, old_pair)
+                        await self._forward(result)
+                    has_passed = True
             except Exception as error:
-                # If the previous value of the row had the same partner, the new value is wrong: the record must fail.
-                was_joined = old_pair is not None and None not in old_pair.values
-                is_record_wrong = was_joined and left_out.source is not None
-                if left_out.failed is None or isinstance(error, StateError) or is_record_wrong:
+                if not self._may_leave_out(error, old_pair):
                     raise
                 new_failures.append((path, result.keys[0], pair, error))
             finally:
                 left_out.path = parent_path
+        # The blame is assigned last, because it depends on whether other results have passed.
         for path, key, pair, cause in new_failures:
             assert left_out.failed is not None
             left_out.failed[path] = self._assign_blame(key, pair, cause, has_passed)
             left_out.is_complete = False
+
+    def _begin_result(self, result: Records, parent_path: tuple[int, ...]) -> tuple[int, ...]:
+        """Make a single result the current one, and return its path, by which the next attempt recognizes it.
+
+        The path (2, 1) means the first result that the second result of an earlier operation has caused.
+
+        This also notes if the result removes a row from its group, because `_assign_blame` must know that.
+        """
+        left_out = self._left_out
+        left_out.result_counts[parent_path] += 1
+        left_out.path = (*parent_path, left_out.result_counts[parent_path])
+        # Here, the values of a source are changes of a grouped table. Without a new value, the row leaves its group.
+        if self._node.operation == "source" and result.values[0].new is None:
+            left_out.is_removal = True
+        return left_out.path
+
+    def _may_leave_out(self, error: Exception, old_pair: Pair | None) -> bool:
+        """Return whether a result that has failed with `error` may be left out. If not, the error must be raised.
+
+        `old_pair` has the two values whose join gave the row's previous value, or is None if there was no such join.
+        """
+        is_repeating = self._left_out.failed is not None
+        if not is_repeating or isinstance(error, StateError):
+            return False
+        # If the row's previous value was joined with the same partner, the input record's new value is the wrong one.
+        had_partner = old_pair is not None and None not in old_pair.values
+        has_input_record = self._left_out.source is not None  # results of timers and windows have none
+        is_input_record_wrong = had_partner and has_input_record
+        return not is_input_record_wrong
 
     async def _forward(self, records: Records) -> None:
         for process_next in self._next:
@@ -295,6 +325,13 @@ def _unwrap_pairs(record: Records) -> tuple[Records, Pair | None, Pair | None]:
         old_pair = record.old[0]
         record = record._replace(old=[old_pair.result])
     return record, pair, old_pair
+
+
+def _raise_join_error(*pairs: Pair | None) -> None:
+    """Raise the first error that the join function has raised for one of these pairs, if there is any."""
+    for pair in pairs:
+        if pair is not None and pair.error is not None:
+            raise pair.error
 
 
 def _find_only_true(flags: list[bool]) -> int | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from redbroker.streams.operator import Operator
     from redbroker.streams.records import Records
     from redbroker.streams.tasks.left_out import LeftOut
-    from redbroker.streams.topology import Subtopology
+    from redbroker.streams.topology import Node, Subtopology
 
 
 Process = Callable[["Records"], Awaitable[None]]
@@ -35,33 +35,43 @@ class Pipeline:
     def __init__(self, subtopology: Subtopology, task: TaskContext) -> None:
         """Create and connect the operators, and work out how far the records of each can be behind the stream time."""
         self._task = task
-        self._delays: dict[Operator, int] = {}  # how far its records can be behind the stream time
+        operators = _create_operators(subtopology, task)
+        self._delays: dict[Operator, int] = {}  # how far the input of each can be behind the stream time, in ms
         self.sink_delays: dict[str, int] = {}
-        operators = {}
-        # Operators whose results can follow results with later times, and have not passed a store since that delay.
-        delayed: set[Operator] = set()
-        min_delays: dict[Operator, int] = {}  # the smallest delay of its records: a join sends pairs at once
-        for node in subtopology.nodes:
-            operator = node.make(task)
-            operators[node] = operator
-            parents = [operators[parent] for parent in node.parents]
-            for parent, port in zip(parents, node.ports, strict=False):
-                parent.next.append(_wrap_with_counting(getattr(operator, port), node.name, task))
-            self._delays[operator] = max((self._delays[parent] + parent.delay_ms for parent in parents), default=0)
-            min_delays[operator] = min((min_delays[parent] + _get_min_delay(parent) for parent in parents), default=0)
-            if operator.delay_ms or (not node.stores and not delayed.isdisjoint(parents)):
-                delayed.add(operator)
-            if isinstance(operator, Sink) and operator.internal and node.topic is not None:
-                self.sink_delays[node.topic] = self._delays[operator]
-                # The reader must sort delayed results by their own time, not by the order of sending: windows need
-                # them at that time, and version 0.7 would otherwise drop them as late.
-                needs_time = operator in delayed or (node.feeds_windows and self._delays[operator] > 0)
-                operator.keeps_order = not needs_time
-                operator.ahead_ms = self._delays[operator] - min_delays[operator] if node.feeds_windows else 0
+        self._set_delays(operators)
         task.left_out.install_guards(operators)
         self.sources = {source.topic: operators[source.node] for source in subtopology.sources}
         self.mixed = MixedBatches.create_if_possible(subtopology, operators, task)
         self.idle_ms = min((node.idle_ms for node in subtopology.nodes if node.idle_ms is not None), default=math.inf)
+
+    def _set_delays(self, operators: Mapping[Node, Operator]) -> None:
+        """Fill `_delays` and `sink_delays`, and configure the sinks of internal topics for these delays.
+
+        Some operators hold records back for `delay_ms`, for example until a window closes. These delays add up along
+        each path from a source. `operators` must have parents before their children.
+        """
+        max_delays = self._delays  # of each operator's input, on its slowest path
+        min_delays: dict[Operator, int] = {}  # and on its fastest path
+        # The operators whose results can come after results with later times: each one that holds records back, and
+        # those downstream of it, up to but not including the next one with a state store.
+        out_of_order: set[Operator] = set()
+        for node, operator in operators.items():
+            parents = [operators[parent] for parent in node.parents]
+            max_delays[operator] = max((max_delays[parent] + parent.delay_ms for parent in parents), default=0)
+            min_delays[operator] = min((min_delays[parent] + _get_min_delay(parent) for parent in parents), default=0)
+            is_input_out_of_order = any(parent in out_of_order for parent in parents)
+            if operator.delay_ms or (is_input_out_of_order and not node.stores):
+                out_of_order.add(operator)
+            if isinstance(operator, Sink) and operator.internal and node.topic is not None:
+                self.sink_delays[node.topic] = max_delays[operator]
+                # The task that reads the topic must sort delayed results by their own time, not by the order of
+                # sending. Its windows need them at that time, and if it still runs RedBroker 0.7, it would otherwise
+                # drop them as late.
+                needs_time = operator in out_of_order or (node.feeds_windows and max_delays[operator] > 0)
+                operator.keeps_order = not needs_time
+                # Records on the fastest path are this far ahead of those on the slowest. The reading task keeps its
+                # windows open for that much longer.
+                operator.ahead_ms = max_delays[operator] - min_delays[operator] if node.feeds_windows else 0
 
     @property
     def next_due_ms(self) -> float:
@@ -88,6 +98,18 @@ class Pipeline:
                 if await operator.advance(now_ms - delay):
                     return True
         return False
+
+
+def _create_operators(subtopology: Subtopology, task: TaskContext) -> dict[Node, Operator]:
+    """Create the operator of each node, and connect it to its parents. In the result, parents come first."""
+    operators: dict[Node, Operator] = {}
+    for node in subtopology.nodes:
+        operator = node.make(task)
+        operators[node] = operator
+        # A port is the name of the operator's method that receives the records of one parent.
+        for parent, port in zip(node.parents, node.ports, strict=False):
+            operators[parent].next.append(_wrap_with_counting(getattr(operator, port), node.name, task))
+    return operators
 
 
 def _wrap_with_counting(process: Process, name: str, task: TaskContext) -> Process:
