@@ -32,10 +32,6 @@ async def load_application(engine: Engine, name: str) -> Application:
     return read_application(name, description_json)
 
 
-described = load_application
-"""The name in earlier releases. The tests of stored data import it, because they also run against those."""
-
-
 async def load_applications_reading(engine: Engine, topic: str) -> list[Application]:
     """Load the descriptions of the stream applications that read a topic."""
     from redbroker.streams.description import read_application

@@ -10,7 +10,7 @@ from uuid import UUID
 import pytest
 
 from redbroker import Admin, KafkaError, Producer, RedBroker
-from redbroker.admin.reports.applications import described
+from redbroker.admin.reports import applications
 from redbroker.admin.reports.streams import snapshot
 from redbroker.engine import Engine
 from redbroker.streams.stores.parts import WHOLE_BYTES
@@ -66,7 +66,8 @@ async def block(storage: str, source: str | None) -> None:
 
 
 async def state_of(engine: Engine) -> dict[str, Any]:
-    return await snapshot(engine, await described(engine, "depot"))
+    load = getattr(applications, "load_application", None) or applications.described  # this also runs with 0.8.0
+    return await snapshot(engine, await load(engine, "depot"))
 
 
 async def begin(storage: str, engine: Engine) -> None:
