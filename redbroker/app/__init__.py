@@ -4,6 +4,7 @@ commands/, loading.py         the commands of a service, such as `redbroker run`
 app.py                        `RedBroker`: what users call
 testing/                      `app.test()`
 hosting/                      one run of an app: start, stop, signals, forks, probes, metrics
+outbox/                       events that are stored in the database of the service first, and its inbox
 declarations/                 what a program has declared: typed topics, sources of streams, and the list of all
 handlers/ │ jobs/ │ streams/  the three runners
 calls/                        what they share: the supervisor, and the chain around the user's functions

@@ -332,7 +332,8 @@ def test_the_blocking_clients_have_the_methods_of_the_async_ones(client: type) -
     theirs = getattr(redbroker, client.__name__)
     names = {name for name in vars(theirs) if not name.startswith("_") and callable(getattr(theirs, name))}
     missing = {name for name in names if not callable(getattr(client, name, None))}
-    assert missing == ({"ready"} & names), "`ready` is not needed: the blocking `send_nowait` waits"
+    not_needed = {"ready"} & names  # the blocking `send_nowait` waits
+    assert missing == not_needed, "fix: add the method in redbroker/client/blocking.py, with from_sync or from_async"
 
 
 def test_these_tests_left_no_client_open() -> None:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from redbroker import RedBroker, tumbling
-from redbroker.admin.reports.applications import described
+from redbroker.admin.reports.applications import load_application
 from redbroker.admin.reports.streams import snapshot
 from redbroker.engine.keys import TaskKeys
 from redbroker.streams.flow import Flow
@@ -43,4 +43,4 @@ async def test_a_commit_that_is_rejected_counts_nothing(app: RedBroker) -> None:
         await t.engine.storage.call(key, "HSET", key, "commit", 0)  # as after a failover: the task is taken again
         await send_together(t, "in", [("a", 1, 2), ("a", 1, 3)])
         assert app.health()["streams"]["operations"]["seconds"]["late"] == 5, "two were processed twice"
-        assert (await snapshot(t.engine, await described(t.engine, "test")))["late"] == 3
+        assert (await snapshot(t.engine, await load_application(t.engine, "test")))["late"] == 3

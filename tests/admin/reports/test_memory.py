@@ -9,7 +9,7 @@ import pytest
 
 from redbroker import RedBroker, tumbling
 from redbroker.admin.reports import memory
-from redbroker.admin.reports.applications import described
+from redbroker.admin.reports.applications import load_application
 from redbroker.admin.reports.memory import OUTBOX, measure_stores
 from redbroker.engine import Engine
 from redbroker.engine.redis.permissions import format_acl_rules
@@ -43,7 +43,7 @@ async def test_stores_count_with_windows_timers_and_references(valkey: Server, m
         )  # later windows are larger
         await until_settled(app)
         engine = app.connection.engine
-        application = await described(engine, "shop")
+        application = await load_application(engine, "shop")
         exact = {row["store"]: row for row in await measure_stores(engine, application)}
         monkeypatch.setattr(stored_state, "KEYS_MAX", 10)
         monkeypatch.setattr(stored_state, "PAGE_KEYS", 1)

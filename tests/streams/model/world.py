@@ -22,7 +22,7 @@ import redbroker.engine.redis.storage  # noqa: F401  # before the clocks are rep
 from redbroker import RedBroker
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Position
-from redbroker.admin.reports.applications import described
+from redbroker.admin.reports.applications import load_application
 from redbroker.admin.reports.streams import snapshot
 from redbroker.admin.streams import reset_application
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -411,7 +411,7 @@ class World(logging.Handler):
         return await read(self._engine, topic)
 
     async def _describe(self) -> Any:
-        return await snapshot(self._engine, await described(self._engine, NAME))
+        return await snapshot(self._engine, await load_application(self._engine, NAME))
 
     async def _progress(self) -> tuple[frozenset[int], bool]:
         """The records that the app has read, and whether some wait in its internal topics."""
