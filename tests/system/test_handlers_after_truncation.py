@@ -16,6 +16,7 @@ from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
 from redbroker.engine.groups.offsets import Commit
 from tests.client.conftest import connection as connection
+from tests.support.apps import instance_of
 from tests.support.engines import records_in
 from tests.support.reading import FIRST, append, committed, orders, reader, values
 from tests.support.servers import Server
@@ -35,13 +36,15 @@ OPTIONS: dict[str, dict[str, Any]] = {
 }
 
 
-def billing(storage: str | Connection, **options: Any) -> RedBroker:
-    """Return an app that copies each order to the topic `invoices`."""
+def billing(storage: str | Connection, gate: asyncio.Event | None = None, **options: Any) -> RedBroker:
+    """Return an app that copies each order to the topic `invoices`. Its handler waits until `gate` is set."""
     app = RedBroker(storage)
     app.topic("invoices", value=str, partitions=1)
 
     @app.topic("orders", value=str, partitions=1).subscribe(group="billing", to="invoices", **options)
     async def bill(order: Any) -> Any:
+        if gate is not None:
+            await gate.wait()
         await asyncio.sleep(0.002)
         return order
 
@@ -225,3 +228,35 @@ async def test_a_new_record_does_not_inherit_the_delayed_job_of_a_lost_one(conne
         await truncate_log(connection.engine.storage, FIRST)
         await append(connection, topic, b"new", at_ms=2_000)
         await until(lambda: "new" in reminded)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("options", ["default", "dlq", "exactly_once", "exactly_once, batch"])
+@pytest.mark.parametrize("noticed_by", ["a read", "a commit"])
+async def test_redis_loses_results_and_commits_but_no_order(
+    options: str, noticed_by: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Server() as redis:
+        async with Connection(redis.url) as connection:
+            await orders(connection)
+            async with billing(redis.url, **OPTIONS[options]):
+                await until_billed(connection, await send(connection, "early", 2))
+            last_order = await send(connection, "in the snapshot", 5)
+            gate = asyncio.Event()
+            async with billing(redis.url, gate, **OPTIONS[options]) as app:
+                await until(lambda: instance_of(app).handlers[0].executor.in_flight)
+                redis.command("SAVE")
+                gate.set()
+                await until_billed(connection, last_order)
+                await until(lambda: instance_of(app).handlers[0].consumer._partitions[FIRST].confirmed_offset == 7)
+                if noticed_by == "a commit":
+                    monkeypatch.setattr(instance_of(app).handlers[0].consumer._fetcher, "check_commits", None)
+                redis.restart()
+                await connection.engine.topics.reload()  # waits until it has connected again
+                if noticed_by == "a commit":
+                    last_order = await send(connection, "after the restart", 1)
+                await until_billed(connection, last_order)
+            invoices = await read_all(connection, "invoices")
+            assert set(invoices) == set(await read_all(connection, "orders"))
+            assert "exactly_once" not in options or len(invoices) == len(set(invoices))
+            assert "Redis has lost the commit of offset 7" in caplog.text

@@ -28,7 +28,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mappi
 from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import get_earlier_logger_name
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.types import OffsetAndMetadata
 
@@ -84,7 +84,7 @@ class SubscriptionCommits:
     counts_deliveries    whether deliveries are counted; they are useless without a dead-letter topic
     buffer               commits offsets together with the results of handlers, if they are handled exactly once
     batch                the most records in one call of the handler
-    restart_positions    is updated with each commit, for the case that the group has no committed offset at a restart
+    restart_positions    gets the first commit of each partition, for the case that Redis loses all its commits
     """
 
     def __init__(
@@ -290,9 +290,14 @@ class SubscriptionCommits:
         for owned in owned_before.values():
             owned.committed = UNCERTAIN  # stays if the commit raises, so that the next one is not skipped as unchanged
         committer = self._buffer or self._consumer
-        await committer.commit(commits, timeout_ms=timeout_ms)
-        self._restart_positions.update(commits)
-        for partition in changes:
+        try:
+            await committer.commit(commits, timeout_ms=timeout_ms)
+        except KafkaError as error:
+            if error.code is ErrorCode.FENCED_MEMBER_EPOCH:  # it does not say which partition has lost a commit
+                await self._consumer.commits.reassign_if_commit_is_lost(commits)
+            raise
+        for partition, commit in commits.items():
+            self._restart_positions.setdefault(partition, commit)
             self._consumer.commits.forget_first_position(partition)
         for partition, owned in owned_before.items():
             owned.committed = changes[partition]

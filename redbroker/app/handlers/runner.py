@@ -5,8 +5,9 @@ Consumer.getmany ──► not due yet: pause the partition until then
 With `batch`, BatchExecutor and BatchProcessor replace these two.
 committed: per partition, the offset of the first record that is not done
 
-If a failover truncates a log, the member loses that partition and gets it again. So it forgets all offsets that it
-remembers, and starts as a new member would: at the stored commit, or at the truncation if that is earlier.
+If a failover truncates a log or loses a commit, the member loses that partition and gets it again. So it forgets all
+offsets that it remembers, and starts as a new member would: at the stored commit, or at the truncation if that is
+earlier.
 """
 
 from __future__ import annotations

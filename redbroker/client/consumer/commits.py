@@ -21,7 +21,8 @@ from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.log_offsets import load_epoch_end_offset
 from redbroker.client.consumer.partition_state import UNKNOWN, PartitionState, make_not_assigned_error
 from redbroker.client.types import OffsetAndMetadata
-from redbroker.engine.groups.offsets import NO_COMMIT, Commit, Committed
+from redbroker.engine.groups.offsets import NO_COMMIT, UNSTABLE, Commit, Committed
+from redbroker.engine.interface import require_redis
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.config import ConsumerConfig
@@ -78,6 +79,7 @@ class Commits:
         """Whether a partition whose log loses polled records is lost and assigned again, and not only read again.
 
         For a caller that remembers offsets: its listener then forgets them, and reading starts at the stored commit.
+        The same happens if a single Redis has lost a commit.
         """
 
     # --- by the caller -------------------------------------------------------------------------------------------
@@ -254,6 +256,56 @@ class Commits:
         """Cancel all background commits."""
         self._background.cancel()
 
+    # --- lost commits --------------------------------------------------------------------------------------------
+
+    def build_commit(self, partition: TopicPartition, offset: OffsetAndMetadata) -> Commit:
+        """Return what the engine needs to commit an offset. Redis rejects it if it would hide a lost commit."""
+        state = self._partitions.get(partition)
+        previous_offset = UNKNOWN
+        if state is not None and self._watches_for_lost_commits:
+            previous_offset = min(state.confirmed_offset, offset.offset)
+        return Commit(*partition, offset.offset, offset.leader_epoch, offset.metadata, previous_offset)
+
+    def note_confirmed(self, offsets: Mapping[TopicPartition, OffsetAndMetadata]) -> None:
+        """Remember that a transaction has stored these offsets."""
+        for partition, offset in offsets.items():
+            if state := self._partitions.get(partition):
+                state.confirmed_offset = offset.offset
+
+    async def reassign_if_commit_is_lost(self, partitions: Collection[TopicPartition]) -> None:
+        """Log an error for each of these partitions whose last commit Redis has lost, and let it be assigned again.
+
+        Reading then starts at the stored commit. Raises KafkaError if the stored offsets cannot be read.
+        """
+        if not self._watches_for_lost_commits:
+            return
+        states = [self._partitions[partition] for partition in partitions if partition in self._partitions]
+        confirmed_offsets = {state: state.confirmed_offset for state in states}  # now: a commit may end meanwhile
+        stored = await self._engine().offsets.fetch(self._group, [state.partition for state in states], stable=True)
+        for state, confirmed_offset in confirmed_offsets.items():
+            commit = stored[state.partition]
+            is_lost = commit is not UNSTABLE and commit.offset < confirmed_offset
+            is_unchanged = self._partitions.get(state.partition) is state and not state.rebalancing
+            if is_lost and is_unchanged and self.membership is not None:
+                log.error(
+                    "%s: Redis has lost the commit of offset %d, and maybe what was sent for those records. Reading"
+                    " starts again at the offset that it still has.",
+                    state.partition,
+                    confirmed_offset,
+                )
+                state.rebalancing = True
+                self.membership.reassign(state.partition)
+
+    @property
+    def _watches_for_lost_commits(self) -> bool:
+        """Whether a lost commit means that its records must be handled again.
+
+        A single Redis loses the results of those records together with the commit. In a cluster, they are mostly on
+        other masters, and would be stored twice.
+        """
+        engine = self._engine()
+        return self.restarts_after_truncation and not engine.is_remote and not require_redis(engine).storage.cluster
+
     # --- inside --------------------------------------------------------------------------------------------------
 
     @property
@@ -281,7 +333,7 @@ class Commits:
         """
         group = self._group
         commits = [
-            Commit(partition.topic, partition.partition, offset.offset, offset.leader_epoch, offset.metadata)
+            self.build_commit(partition, offset)
             for partition, (offset, _) in pending.items()
             if not self.is_deleted(self.get_topic(partition))
         ]
@@ -351,6 +403,7 @@ class Commits:
         for offset, state in pending.values():
             if state is not None:
                 state.committed = offset.offset
+                state.confirmed_offset = offset.offset
                 state.finished_offset = max(state.finished_offset, min(offset.offset, state.position))
         self._buffer.finished.set()
 

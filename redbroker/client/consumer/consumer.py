@@ -209,6 +209,7 @@ class Consumer:
         self.commits.membership = None
         self._fetcher.in_group = False
         self._fetcher.reassign = None
+        self._fetcher.check_commits = None
         if membership is not None:
             await membership.leave()
 
@@ -252,6 +253,7 @@ class Consumer:
         self.commits.membership = self.membership
         if self.commits.restarts_after_truncation:
             self._fetcher.reassign = self.membership.reassign
+            self._fetcher.check_commits = self.commits.reassign_if_commit_is_lost
         self._start_task("membership", self.membership.run())
 
     async def unsubscribe(self) -> None:

@@ -81,6 +81,8 @@ class Fetcher:
         self.in_group = False
         self.reassign: Callable[[TopicPartition], None] | None = None
         """If set, it is called for a partition whose log has lost polled records, and the fetcher does not go back."""
+        self.check_commits: Callable[[list[TopicPartition]], Awaitable[None]] | None = None
+        """If set, it is awaited after a failover that has lost no polled record of a partition: commits may be lost."""
         self.arrived = asyncio.Event()
         self.wakeup = Wakeup()
         self.last_error: KafkaError | None = None
@@ -165,6 +167,7 @@ class Fetcher:
             await self._seek_to(state, state.reset_to)
         elif committed is not None and committed.offset >= 0:
             state.seek(committed.offset, committed.leader_epoch)
+            state.confirmed_offset = committed.offset
             await self._check_truncation(state)
         else:
             await self._begin_without_commit(state)
@@ -445,10 +448,13 @@ class Fetcher:
         [end] = await self._engine.log.epoch_end([query], fail_fast=True)
         if isinstance(end, KafkaError):
             raise end
+        is_truncated = end.end_offset < state.position
+        if not is_truncated and state.was_polled and self.check_commits is not None:
+            await self.check_commits([state.partition])
         if state.version != version:
             return
         state.leader_epoch = end.leader_epoch
-        if end.end_offset < state.position:
+        if is_truncated:
             await self._handle_truncation(state, end)
 
     async def _handle_truncation(self, state: PartitionState, end: EpochEnd) -> None:
@@ -482,6 +488,7 @@ class Fetcher:
             state.seek(end.end_offset, end.epoch)
             state.leader_epoch = end.leader_epoch
             state.first_position = min(state.first_position, end.end_offset)
+            state.confirmed_offset = min(state.confirmed_offset, end.end_offset)
         else:
             await self._lose_position(state, "a failover truncated the log to an unknown offset")
 

@@ -74,6 +74,7 @@ class PartitionState:
         "batches",
         "buffered_bytes",
         "committed",
+        "confirmed_offset",
         "default_epoch",
         "default_offset",
         "end_offset",
@@ -107,6 +108,7 @@ class PartitionState:
         self.fetch_offset = UNKNOWN
         self.finished_offset = UNKNOWN
         self.committed = UNKNOWN  # what the group has stored, if this consumer knows it
+        self.confirmed_offset = UNKNOWN  # the last offset that the group has stored for certain
         self.record_epoch = -1  # leader epoch of the position; -1 if it is unknown
         self.was_polled = False  # whether the caller has received a record
         self.leader_epoch = -1  # leader epoch of the log at the last read; the next read sends it

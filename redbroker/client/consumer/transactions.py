@@ -21,7 +21,6 @@ from redbroker.client.consumer.commits import NO_MEMBER_EPOCH, NO_MEMBER_ID
 from redbroker.client.errors import Aborted, BufferFullError
 from redbroker.client.producer.transactions import EncodedRecord, GroupOffsets, TransactionalSession
 from redbroker.client.types import OffsetAndMetadata
-from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.transactions.members import transactional_id_of
 
 if TYPE_CHECKING:
@@ -76,6 +75,7 @@ class MemberTransactions:
         epoch = membership.epoch
         async with membership.transaction_lock:
             await self._commit(records, offsets, member_id, epoch)
+            self._consumer_commits.note_confirmed(offsets)
 
     async def _commit(
         self,
@@ -89,12 +89,16 @@ class MemberTransactions:
         If the response to a commit is lost, the outcome is looked up first, so that nothing is stored twice.
         """
         topics = {partition: self._consumer_commits.get_topic(partition) for partition in offsets}
+        # Only once: if the member loses a partition between two attempts, it forgets what it has committed before.
+        all_commits = {
+            partition: self._consumer_commits.build_commit(partition, offset) for partition, offset in offsets.items()
+        }
 
         def build_group_offsets() -> GroupOffsets:
             """Return the offsets for one attempt, without those of topics that are deleted by now."""
             commits = [
-                Commit(partition.topic, partition.partition, offset.offset, offset.leader_epoch, offset.metadata)
-                for partition, offset in offsets.items()
+                commit
+                for partition, commit in all_commits.items()
                 if not self._consumer_commits.is_deleted(topics[partition])
             ]
             return GroupOffsets(self._group, commits, member_id, epoch, self._instance_id)

@@ -33,13 +33,18 @@ MIRRORED = b',"mirrored"]'
 
 
 class Commit(NamedTuple):
-    """One offset to commit. `leader_epoch` is -1 if the client does not know it."""
+    """One offset to commit. `leader_epoch` is -1 if the client does not know it.
+
+    With a `previous_offset`, the commit is rejected with FENCED_MEMBER_EPOCH if the stored offset is lower than that.
+    Kafka's protocol has no such field.
+    """
 
     topic: str
     partition: int
     offset: int
     leader_epoch: int = -1
     metadata: str = ""
+    previous_offset: int = -1
 
 
 class Committed(NamedTuple):
@@ -103,7 +108,7 @@ class Offsets:
         encoded_commits: list[Any] = []
         for commit, error in zip(commits, errors, strict=True):
             if error is None:
-                encoded_commits += self._encode_commit(commit)
+                encoded_commits += (*self._encode_commit(commit), commit.previous_offset)
         keys = self._group_keys(name)
         script_keys: tuple[bytes, ...] = (keys.head, keys.sessions, keys.beats, keys.assignment, keys.offsets)
         if transaction:

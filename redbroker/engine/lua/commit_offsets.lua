@@ -17,13 +17,16 @@
 -- The commit time is inserted between `before` and `after`, the two parts of a JSON entry. `is_new_group` is 1 if the
 -- group had no value and no offsets; then the caller adds it to the list of groups.
 --
+-- `previous_offset` is -1, or an offset that the member has committed before. If the stored one is lower, Redis has
+-- lost that commit. Then nothing is stored, because the new commit would hide the loss.
+--
 -- KEYS     head sessions beats assignment offsets
 -- OPTIONAL offset_transactions pending_offsets
 -- ARGV     member_id epoch:int instance api_version:int transaction
--- REST     partition before after
+-- REST     partition before after previous_offset
 -- RETURNS  is_new_group
 -- ERRORS   UNKNOWN_MEMBER_ID FENCED_INSTANCE_ID ILLEGAL_GENERATION STALE_MEMBER_EPOCH REBALANCE_IN_PROGRESS
--- ERRORS   GROUP_ID_NOT_FOUND UNSUPPORTED_VERSION CONCURRENT_TRANSACTIONS INVALID_TXN_STATE
+-- ERRORS   GROUP_ID_NOT_FOUND UNSUPPORTED_VERSION CONCURRENT_TRANSACTIONS INVALID_TXN_STATE FENCED_MEMBER_EPOCH
 -- USES     reject clock session transactions commit_time
 
 local group_type, phase, generation = unpack(redis.call('HMGET', head, 'type', 'phase', 'epoch'))
@@ -62,10 +65,23 @@ end
 local function may_commit(member_id, epoch, current_epoch)
   if epoch == current_epoch then return true end
   if group_type == 'classic' or epoch > current_epoch then return false end
-  for i = REST, #ARGV, 3 do
+  for i = REST, #ARGV, 4 do
     if not has_owned_since(ARGV[i], member_id, epoch) then return false end
   end
   return true
+end
+
+-- Returns whether the stored offset of a partition of this call is lower than its `previous_offset`.
+local function has_lost_a_commit()
+  for i = REST, #ARGV, 4 do
+    local previous_offset = tonumber(ARGV[i + 3])
+    if previous_offset >= 0 then
+      local stored_entry = redis.call('HGET', offsets, ARGV[i]) or ''
+      local stored_offset = tonumber(string.match(stored_entry, '^%[(%d+)')) or -1
+      if stored_offset < previous_offset then return true end
+    end
+  end
+  return false
 end
 
 local is_anonymous = epoch < 0 and member_id == '' and instance == ''
@@ -94,11 +110,15 @@ if not without_member then
   if group_type == 'classic' then extend_session(beats, member_id, session) end
 end
 
+if has_lost_a_commit() then
+  return reject('FENCED_MEMBER_EPOCH', 'an earlier commit of the member is not stored')
+end
+
 local is_new_group = (group_type or redis.call('EXISTS', offsets) == 1) and 0 or 1
 local now = clock()
 local time = string.format('%.0f', now)
 if transaction == '' then
-  for i = REST, #ARGV, 3 do
+  for i = REST, #ARGV, 4 do
     local partition = ARGV[i]
     local before = ARGV[i + 1]
     local after = ARGV[i + 2]
@@ -118,7 +138,7 @@ if transaction_state == 'ended' then
   return reject('INVALID_TXN_STATE', 'the transaction has ended')
 end
 local partitions = {transaction_state == 'open' and redis.call('HGET', pending_offsets, producer) or ''}
-for i = REST, #ARGV, 3 do
+for i = REST, #ARGV, 4 do
   local partition = ARGV[i]
   local before = ARGV[i + 1]
   local after = ARGV[i + 2]
