@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from redbroker.engine.shares.dead_letters import DeadLetters
     from redbroker.engine.shares.delayed import Delayed
     from redbroker.engine.shares.results import Results
+    from redbroker.engine.shares.schedules import Schedules
     from redbroker.engine.shares.shares import Shares
     from redbroker.engine.storage import Storage
     from redbroker.engine.tier.tier import WorkerTier
@@ -91,6 +92,7 @@ class Engine:
     lags: Lags
     dead_letters: DeadLetters
     delayed: Delayed
+    schedules: Schedules
     results: Results
     activity: Activity
     status: ClusterStatus

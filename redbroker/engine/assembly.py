@@ -44,6 +44,7 @@ from redbroker.engine.shares.activity import Activity
 from redbroker.engine.shares.dead_letters import DeadLetters
 from redbroker.engine.shares.delayed import Delayed
 from redbroker.engine.shares.results import Results
+from redbroker.engine.shares.schedules import Schedules
 from redbroker.engine.shares.shares import Shares
 from redbroker.engine.storage_url import is_embedded
 from redbroker.engine.tier.relay import RelayedTier
@@ -338,6 +339,7 @@ async def assemble(
         share_offsets=ShareOffsets(groups, shares, topics),
         activity=Activity(storage, pressure, settings.key_prefix),
         delayed=Delayed(shares, pressure),
+        schedules=Schedules(shares, pressure),
         results=Results(
             storage=storage,
             notifications=notifications,

@@ -76,8 +76,8 @@ Partition: rb:{TOPIC:PARTITION}:…
     delayed      zset     "<id><unique key>" of records that wait for their time, scored by it, see lua/lib/delayed.lua
     delayed_batches  hash  id -> record batch with such a record
     unique       hash     unique key -> "<id> <offset>" of the record that has it, see the same file
-    schedules    hash     in partition 0: name -> a record that is appended again and again, see shares/delayed.py; also
-                          the channel of changes
+    schedules    hash     in partition 0: name -> a record that is appended again and again, see shares/schedules.py;
+                          also the channel of changes
     schedule_times  zset  their names, scored by the next time
     shares       hash     share group -> "<next> <records in flight>", see lua/lib/share_ranges.lua
     shares:<GROUP>:held  zset     "<first> <last> <attempts> <due> <owner>": ranges in flight, by the first offset

@@ -170,7 +170,7 @@ class QueueChanges:
             )
             if job_id:
                 has_cancelled |= await self._cancel_unstarted(topic, UNIQUE_PARTITION, unique, job_id)
-            unschedule = partial(delayed.unschedule, topic, unique, id=new_id())
+            unschedule = partial(self._engine.schedules.delete, topic, unique, id=new_id())
             has_cancelled |= await call_with_retries(unschedule, self._timeout_s)
         return has_cancelled
 
@@ -259,12 +259,12 @@ class QueueChanges:
 
     async def run_now(self, name: str) -> Changed:
         """End the delay of the jobs with this name, or their backoff before a retry. A schedule sends one more job."""
-        delayed = self._engine.delayed
+        schedules = self._engine.schedules
         for topic in self.topics:
             # `fire` fails if another process has changed the schedule since it was read. Then it is read again.
-            while schedule := await delayed.find_schedule(topic, name):
-                batch = replace_timestamp(schedule.batch, await delayed.now_ms(topic))
-                if await delayed.fire(topic, name, schedule, schedule.next_ms, batch):
+            while schedule := await schedules.find(topic, name):
+                batch = replace_timestamp(schedule.batch, await self._engine.delayed.now_ms(topic))
+                if await schedules.fire(topic, name, schedule, schedule.next_ms, batch):
                     return "done"
                 check_loads()
         outcomes = []

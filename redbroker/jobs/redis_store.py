@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import value_or_raise
 from redbroker.engine.log.log import Read, gather_results
-from redbroker.engine.shares.delayed import RecordLocation, Schedule, new_id
+from redbroker.engine.shares.delayed import RecordLocation, new_id
 from redbroker.engine.shares.reader import ShareReader, ShareRules
 from redbroker.engine.shares.results import second_id
+from redbroker.engine.shares.schedules import Schedule
 from redbroker.engine.shares.shares import EXHAUSTED, REJECTED, Acknowledgement, AcquiredRange, ShareLimits
 from redbroker.jobs.batches import BYTES_MAX, HEADERS_MAX
 from redbroker.jobs.changes import STORE_TIMEOUT_S, QueueChanges, replace_timestamp
@@ -58,6 +59,7 @@ class RedisStore:
         self._queue = queue
         self._timeout_s = timeout_s
         self._delayed = engine.delayed
+        self._schedules = engine.schedules
         self._results = results or engine.results
         self._changes = QueueChanges(engine, queue, timeout_s, results)
 
@@ -205,14 +207,13 @@ class RedisStore:
         If the schedule exists with the same times, it keeps its next due time, but at most until the second due time
         from now. A later one must have been stored while the clock of Redis was wrong.
         """
-        delayed = self._delayed
         other_topics = [other for other in self._changes.topics if other.name != topic.name]
-        replaced = await delayed.find_schedule(topic, name)
+        replaced = await self._schedules.find(topic, name)
         every, tz = split_timetable(text)
-        due_ms = find_next_time_ms(every, tz, await delayed.now_ms(topic))
+        due_ms = find_next_time_ms(every, tz, await self._delayed.now_ms(topic))
         earlier_schedules = [replaced]
         for other in other_topics:
-            earlier = await delayed.find_schedule(other, name)
+            earlier = await self._schedules.find(other, name)
             earlier_schedules.append(earlier)
         kept_times_ms = [
             earlier.next_ms for earlier in earlier_schedules if earlier is not None and earlier.text == text
@@ -220,17 +221,17 @@ class RedisStore:
         if kept_times_ms:
             second_due_ms = find_next_time_ms(every, tz, due_ms)
             due_ms = min(max(kept_times_ms), second_due_ms)
-        if not await delayed.schedule(topic, name, Schedule(text, due_ms, data), replaced):
+        if not await self._schedules.store(topic, name, Schedule(text, due_ms, data), replaced):
             return False
         has_deleted = False
         for other in other_topics:
-            unschedule = partial(delayed.unschedule, other, name, id=new_id())
+            unschedule = partial(self._schedules.delete, other, name, id=new_id())
             has_deleted |= await call_with_retries(unschedule, self._timeout_s)
         return not has_deleted
 
     async def scheduled(self, topic: Topic) -> dict[str, str]:
         """Return the names of the schedules that are due first, each with its function or an empty string."""
-        schedules = await self._delayed.load_next_schedules(topic)
+        schedules = await self._schedules.load_next(topic)
         functions = dict[str, str]()
         for name, schedule in schedules.items():
             functions[name] = ""
@@ -247,7 +248,7 @@ class RedisStore:
         `sent` has the names that the last calls have returned. If all due schedules are among them, nothing is sent.
         Returns the names of the due schedules, and the ms until the next one is due, or None if there is none.
         """
-        now_ms, wait_ms, due_schedules = await self._delayed.load_due_schedules(topic)
+        now_ms, wait_ms, due_schedules = await self._schedules.load_due(topic)
         if due_schedules.keys() - set(sent):
             sends = (
                 self._send_scheduled_job(topic, name, schedule, now_ms) for name, schedule in due_schedules.items()
@@ -265,14 +266,16 @@ class RedisStore:
             due_ms = find_next_time_ms(*split_timetable(schedule.text), now_ms)
         except ValueError as error:  # stored by another version
             log.error("%s: the schedule %r cannot be used: %s", topic.name, name, error)
-            await self._delayed.schedule(topic, name, schedule._replace(next_ms=now_ms + UNUSABLE_RETRY_MS), schedule)
+            await self._schedules.store(topic, name, schedule._replace(next_ms=now_ms + UNUSABLE_RETRY_MS), schedule)
         else:
-            await self._delayed.fire(topic, name, schedule, due_ms, replace_timestamp(schedule.batch, schedule.next_ms))
+            await self._schedules.fire(
+                topic, name, schedule, due_ms, replace_timestamp(schedule.batch, schedule.next_ms)
+            )
 
     def watch_schedules(self, topic: Topic) -> Wait:
         """Return a function that waits until the schedules of a topic have changed since now, or for a minute."""
-        version = self._delayed.schedules_version(topic)
-        return partial(self._delayed.wait_for_schedules, topic, version, SCHEDULES_POLL_S)
+        version = self._schedules.watch(topic)
+        return partial(self._schedules.wait_for_change, topic, version, SCHEDULES_POLL_S)
 
     # --- members -------------------------------------------------------------------------------------------------
 

@@ -135,7 +135,7 @@ async def drain(connection: Connection, names: list[str]) -> tuple[dict[str, lis
             for job in (f"{name}:0:2", *(each.id for each in await engine.delayed.list_waiting(topic, 0, 10))):
                 await changes.run_now(job)
         await idle(connection, names, "waiting", "running", "retrying", "delayed")
-        return ran, {name for name in names if await engine.delayed.load_schedules(engine.topics.all()[name])}
+        return ran, {name for name in names if await engine.schedules.load_all(engine.topics.all()[name])}
 
 
 def recorder(ran: list[str]) -> Any:

@@ -6,7 +6,8 @@ from typing import Any
 
 from redbroker.base.later_fields import extract_unknown_fields
 from redbroker.engine import Engine
-from redbroker.engine.shares.delayed import Schedule, new_id
+from redbroker.engine.shares.delayed import new_id
+from redbroker.engine.shares.schedules import Schedule
 from redbroker.machines.assignors import NO_PARTITIONS
 from redbroker.machines.classic_group import Leave, LeaveGroup
 from redbroker.machines.consumer_group import ConsumerHeartbeat
@@ -46,7 +47,7 @@ class Usage:
         await self.producer.begin()
         await self.producer.write(self.orders)
         schedule = Schedule("every 1 h", 1 << 41, a_batch())
-        assert await engine.delayed.schedule(self.jobs, "report", schedule)
+        assert await engine.schedules.store(self.jobs, "report", schedule)
         await engine.delayed.add(self.jobs, 0, "workers", a_batch(b"7"), 1, id=new_id(), unique="one")
         self.worker = ShareMember(engine, self.jobs)
         assert await self.worker.next()

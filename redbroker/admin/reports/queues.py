@@ -265,7 +265,7 @@ async def _load_schedules(engine: Engine, topics: Collection[Topic]) -> list[Sch
 
     rows: list[ScheduleRow] = []
     for topic in topics:
-        schedules = await engine.delayed.load_schedules(topic)
+        schedules = await engine.schedules.load_all(topic)
         for name, schedule in sorted(schedules.items()):
             every, tz = split_timetable(schedule.text)
             rows.append({"name": name, "topic": topic.name, "every": every, "tz": tz, "next_ms": schedule.next_ms})

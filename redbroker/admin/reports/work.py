@@ -238,7 +238,7 @@ async def _count_jobs(engine: Engine, queue: str, topic: Topic, offsets: Partiti
         cancelled_acquired = await share.count_cancelled(start, min(end, state.next_offset) - 1)
     cancelled_new = cancelled_count - cancelled_acquired
     # Schedules belong to the whole topic, so they are counted only once, for partition 0.
-    schedule_count = await engine.delayed.count_schedules(topic) if partition == 0 else 0
+    schedule_count = await engine.schedules.count(topic) if partition == 0 else 0
     return _Counts(
         open=max(0, held_count + new_count - cancelled_new),
         done=max(0, acquired_count - held_count - cancelled_acquired),

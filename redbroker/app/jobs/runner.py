@@ -220,7 +220,7 @@ class QueueRunner(Runner):
         # moves during this loop is not missed.
         for topic, partition in membership.partitions:
             if partition == 0:  # the schedules of a topic are stored in partition 0
-                schedules = await engine.delayed.load_schedules(topic)
+                schedules = await engine.schedules.load_all(topic)
                 due_times_ms += [schedule.next_ms for schedule in schedules.values()]
             share = engine.shares.of(topic, partition, self.queue.name)
             # With these arguments, the call locks no job and only returns the state.

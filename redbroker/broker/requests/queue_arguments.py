@@ -59,8 +59,8 @@ async def check_schedule(topic: Topic, name: str, times: str, ctx: RequestContex
     """
     if not times.expandtabs().isprintable():
         raise ValueError("The times of a schedule are one line.")
-    delayed = ctx.engine.delayed
-    if await delayed.count_schedules(topic) >= SCHEDULES_MAX and not await delayed.find_schedule(topic, name):
+    schedules = ctx.engine.schedules
+    if await schedules.count(topic) >= SCHEDULES_MAX and not await schedules.find(topic, name):
         raise KafkaError(
             ErrorCode.POLICY_VIOLATION,
             f"The topic has {SCHEDULES_MAX:,} schedules. fix: cancel some, or let one job send the others",

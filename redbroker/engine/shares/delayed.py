@@ -6,8 +6,7 @@
 A script moves records into the log, so each one is appended once, whatever fails. They wait in Redis and need no timer
 there: the members of share groups know when the next one is due. Without a member, they wait.
 
-A schedule is a record that is appended again and again. Schedules are in partition 0 of their topic. A process that
-knows the next time changes the schedule by compare and set, so each time is used once.
+Records that are appended again and again are in schedules.py.
 """
 
 from __future__ import annotations
@@ -19,55 +18,21 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine.keys import PartitionKeys, ShareKeys
-from redbroker.engine.loads import check_loads, count_reply
+from redbroker.engine.loads import count_reply
 from redbroker.engine.scripts import script
 
 if TYPE_CHECKING:
     from redbroker.engine.health.pressure import Pressure
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.shares.shares import Shares
+    from redbroker.engine.storage import Storage
 
-SCHEDULES_PARTITION = 0
 ID_CHARACTERS = 16
 UNIQUE_KEY_BYTES_MAX = 1_000
-NEXT_MAX = 1_000
-"""The most schedules that one call reads."""
 NEXT_BYTES = 4 << 20
 """One call reads no more values when it has this many bytes."""
-ANY = b"any"
-"""For set_schedule.lua: replace the schedule, whatever is stored."""
 APPENDED = 10**15
 """Larger than all times: the ids of appended records follow in the key `delayed`."""
-
-
-class Schedule(NamedTuple):
-    """`text` says when the record is appended, in one line; `next_ms` is the next time; `batch` has the record."""
-
-    text: str
-    next_ms: int
-    batch: bytes
-
-    def pack(self) -> bytes:
-        """Encode the schedule as it is stored: a line with `next_ms` and `text`, then the batch."""
-        return b"%d %b\n" % (self.next_ms, self.text.encode()) + self.batch
-
-    @classmethod
-    def unpack(cls, value: bytes) -> Schedule:
-        """Decode a schedule that `pack` has encoded."""
-        line, _, batch = value.partition(b"\n")
-        next_ms, _, text = line.partition(b" ")
-        return cls(text.decode(), int(next_ms), batch)
-
-
-class DueSchedules(NamedTuple):
-    """Some schedules that are due at `now_ms`, by name.
-
-    If none is due, `wait_ms` is the time until the next one is, or None if the topic has no schedules.
-    """
-
-    now_ms: int
-    wait_ms: int | None
-    schedules: dict[str, Schedule]
 
 
 class DelayedRecord(NamedTuple):
@@ -116,6 +81,24 @@ def make_lookup_key(id: str) -> str:
     return f" {id}"
 
 
+async def read_fields(
+    storage: Storage, key: bytes, names: Sequence[str | bytes], max_bytes: int = NEXT_BYTES
+) -> list[bytes]:
+    """Read fields of a hash in order, and stop when they have `max_bytes`. A missing field is empty."""
+    if not names:
+        return []
+    values: list[bytes] = await storage.run(script("read_fields"), (key,), (max_bytes, *names))
+    return count_reply(values)
+
+
+def check_writable(pressure: Pressure, topic: Topic, keys: PartitionKeys) -> None:
+    """Raise KAFKA_STORAGE_ERROR if the topic is a mirror, or if Redis is too full for new records."""
+    if topic.mirror_source:
+        raise topic.mirror_error()
+    if rejection := pressure.get_rejection(keys.log):
+        raise rejection
+
+
 class Delayed:
     """The records of all topics that wait for their time. Each `batch` has one record, with its time as timestamp.
 
@@ -127,7 +110,6 @@ class Delayed:
         self._storage = shares.storage
         self._write = shares.write
         self._prefix = shares.prefix
-        self._notifications = shares.notifications
 
     async def add(
         self,
@@ -158,7 +140,7 @@ class Delayed:
             raise KafkaError(ErrorCode.INVALID_REQUEST, f"A unique key has more than {UNIQUE_KEY_BYTES_MAX} bytes.")
         keys = self._partition_keys(topic, partition)
         share_keys = ShareKeys(self._prefix, TopicPartition(topic.name, partition), group)
-        self._check_writable(topic, keys)
+        check_writable(self._pressure, topic, keys)
         if findable and not unique:
             unique = make_lookup_key(id)
         script_keys = keys.state, keys.shares, share_keys.held, keys.delayed, keys.delayed_batches, keys.unique
@@ -249,7 +231,7 @@ class Delayed:
         due_times = reply[1::2]
         ids = [member[:ID_CHARACTERS].decode() for member in members]
         unique_keys = [member[ID_CHARACTERS:].decode() for member in members]
-        batches = await self._read_fields(keys.delayed_batches, ids, max_bytes)
+        batches = await read_fields(self._storage, keys.delayed_batches, ids, max_bytes)
         return [
             DelayedRecord(int(float(due_ms)), id, unique, batch)
             for due_ms, id, unique, batch in zip(due_times, ids, unique_keys, batches, strict=False)
@@ -269,129 +251,11 @@ class Delayed:
             for member, time_ms in zip(reply[::2], reply[1::2], strict=True)
         ]
 
-    # --- schedules -----------------------------------------------------------------------------------------------
-
-    async def load_schedules(self, topic: Topic) -> dict[str, Schedule]:
-        """Return all schedules of a topic by name, without their batches."""
-        key = self._partition_keys(topic, SCHEDULES_PARTITION).schedules
-        schedules: dict[str, Schedule] = {}
-        unread_names = count_reply(await self._storage.call(key, "HKEYS", key))
-        # A read can return fewer values than names, because its size is limited.
-        while values := await self._read_fields(key, unread_names[:NEXT_MAX]):
-            for name, value in zip(unread_names, values, strict=False):
-                if value:
-                    schedules[name.decode()] = Schedule.unpack(value)._replace(batch=b"")
-            del unread_names[: len(values)]
-            if unread_names:
-                check_loads()  # raises if this request has loaded too much
-        return schedules
-
-    async def count_schedules(self, topic: Topic) -> int:
-        """Return how many schedules a topic has."""
-        key = self._partition_keys(topic, SCHEDULES_PARTITION).schedules
-        return int(await self._storage.call(key, "HLEN", key))
-
-    async def load_next_schedules(self, topic: Topic) -> dict[str, Schedule]:
-        """Return the schedules that are due first, with their batches: up to `NEXT_MAX`, and about `NEXT_BYTES`."""
-        keys = self._partition_keys(topic, SCHEDULES_PARTITION)
-        names = count_reply(await self._storage.call(keys.schedules, "ZRANGE", keys.schedule_times, 0, NEXT_MAX - 1))
-        values = await self._read_fields(keys.schedules, names)
-        return {name.decode(): Schedule.unpack(value) for name, value in zip(names, values, strict=False) if value}
-
-    async def find_schedule(self, topic: Topic, name: str) -> Schedule | None:
-        """Return the schedule with this name, or None."""
-        key = self._partition_keys(topic, SCHEDULES_PARTITION).schedules
-        stored = count_reply(await self._storage.call(key, "HGET", key, name))
-        return None if stored is None else Schedule.unpack(stored)
-
-    async def load_due_schedules(self, topic: Topic) -> DueSchedules:
-        """Return the schedules that are due by the clock of Redis. One call returns a limited number."""
-        keys = self._partition_keys(topic, SCHEDULES_PARTITION)
-        script_keys = (keys.schedules, keys.schedule_times)
-        now_ms, next_ms, *names_and_values = await self._storage.run(script("due_schedules"), script_keys, ())
-        schedules = {
-            name.decode(): Schedule.unpack(count_reply(value))
-            for name, value in zip(names_and_values[::2], names_and_values[1::2], strict=True)
-        }
-        wait_ms = None if next_ms < 0 else max(0, next_ms - now_ms)
-        return DueSchedules(now_ms, wait_ms, schedules)
-
     async def now_ms(self, topic: Topic) -> int:
-        """Return the time of the Redis server that has the schedules of a topic."""
-        seconds, microseconds = map(
-            int, await self._storage.call(self._partition_keys(topic, SCHEDULES_PARTITION).schedules, "TIME")
-        )
+        """Return the time of the Redis server that has partition 0 of a topic, and with it the topic's schedules."""
+        key = self._partition_keys(topic, partition=0).delayed
+        seconds, microseconds = map(int, await self._storage.call(key, "TIME"))
         return seconds * 1000 + microseconds // 1000
-
-    async def schedule(self, topic: Topic, name: str, schedule: Schedule, seen: Schedule | None = None) -> bool:
-        """Create a schedule, or replace it if Redis still has `seen`, the one that the caller has read.
-
-        Return False and change nothing if another process has created or changed it meanwhile.
-        """
-        expected = b"" if seen is None else seen.pack()
-        return await self._swap_schedule(topic, name, expected, schedule.pack())
-
-    def schedules_version(self, topic: Topic) -> int:
-        """Subscribe to changes of a topic's schedules, and return the current version for `wait_for_schedules`."""
-        channel = self._partition_keys(topic, SCHEDULES_PARTITION).schedules
-        self._notifications.watch(channel)
-        return self._notifications.get_counter(channel)
-
-    async def wait_for_schedules(self, topic: Topic, version: int, timeout_s: float) -> bool:
-        """Wait until a change has put another schedule first in line. `version` is from `schedules_version`.
-
-        Return False at the timeout. It can also return True without such a change.
-        """
-        return await self._notifications.wait(
-            {self._partition_keys(topic, SCHEDULES_PARTITION).schedules: version},
-            required_growth=1,
-            timeout_s=timeout_s,
-        )
-
-    async def unschedule(self, topic: Topic, name: str, *, id: str) -> bool:
-        """Delete a schedule, and return whether there was one. Repeat a failed call with the same `id`."""
-        return await self._swap_schedule(topic, name, expected=ANY, value=b"", id=id)
-
-    async def fire(self, topic: Topic, name: str, seen: Schedule, next_ms: int, batch: bytes) -> bool:
-        """Run a schedule once: store `batch` as a record that is due now, and set the next time to `next_ms`.
-
-        Return False and change nothing if Redis no longer has `seen`, the schedule that the caller has read. So if
-        several processes try, only one succeeds.
-        """
-        advanced = seen._replace(next_ms=next_ms)
-        return await self._swap_schedule(topic, name, expected=seen.pack(), value=advanced.pack(), batch=batch)
-
-    async def _swap_schedule(
-        self, topic: Topic, name: str, expected: bytes, value: bytes, batch: bytes = b"", id: str = ""
-    ) -> bool:
-        """Replace a stored schedule by `value` if it is still `expected`. Return whether that was done.
-
-        `expected` is empty if there must be no schedule yet, and `ANY` to skip the comparison. An empty `value` deletes
-        the schedule. If there is a `batch`, it is stored as a record that is due now. With the same `id`, Redis
-        recognizes a repeated call.
-        """
-        keys = self._partition_keys(topic, SCHEDULES_PARTITION)
-        if value:
-            self._check_writable(topic, keys)
-        script_keys = keys.state, keys.shares, keys.delayed, keys.delayed_batches, keys.schedules, keys.schedule_times
-        args = (topic.hex, name, expected, value, id or new_id(), batch)
-        return bool(await self._write(topic, "set_schedule", script_keys, args))
-
-    # --- storage -------------------------------------------------------------------------------------------------
-
-    async def _read_fields(self, key: bytes, names: Sequence[str | bytes], max_bytes: int = NEXT_BYTES) -> list[bytes]:
-        """Read fields of a hash in order, and stop when they have `max_bytes`. A missing field is empty."""
-        if not names:
-            return []
-        values: list[bytes] = await self._storage.run(script("read_fields"), (key,), (max_bytes, *names))
-        return count_reply(values)
-
-    def _check_writable(self, topic: Topic, keys: PartitionKeys) -> None:
-        """Raise KAFKA_STORAGE_ERROR if the topic is a mirror, or if Redis is too full for new records."""
-        if topic.mirror_source:
-            raise topic.mirror_error()
-        if rejection := self._pressure.get_rejection(keys.log):
-            raise rejection
 
     def _partition_keys(self, topic: Topic, partition: int) -> PartitionKeys:
         return PartitionKeys(self._prefix, TopicPartition(topic.name, partition))

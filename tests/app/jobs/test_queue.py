@@ -468,9 +468,9 @@ async def test_a_schedule_continues_after_the_clock_of_redis_was_wrong() -> None
     async with app.test() as t:
         await emails.send(Email("ann"), every="0 3 * * *", unique="nightly")
         topic = t.engine.topics.all()["emails"]
-        stored = await t.engine.delayed.load_next_schedules(topic)
+        stored = await t.engine.schedules.load_next(topic)
         wrong = stored["nightly"]._replace(next_ms=stored["nightly"].next_ms + 300 * 86_400_000)
-        assert await t.engine.delayed.schedule(topic, "nightly", wrong, stored["nightly"])
+        assert await t.engine.schedules.store(topic, "nightly", wrong, stored["nightly"])
         await emails.send(Email("ann"), every="0 3 * * *", unique="nightly")  # as each start of the app does
         await t.advance(2 * 86400)
         assert seen == [("ann", 1)]

@@ -9,7 +9,7 @@ import pytest
 from redbroker.app.jobs.scheduler import Scheduler
 from redbroker.client.clock import ManualClock
 from redbroker.engine import Engine
-from redbroker.engine.shares.delayed import Schedule
+from redbroker.engine.shares.schedules import Schedule
 from redbroker.jobs import redis_store
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
@@ -23,7 +23,7 @@ async def test_there_is_a_pause_if_the_next_time_has_passed(monkeypatch: pytest.
         topic = await engine.topics.ensure("reports")
         job = build_batch([Record(0, 0, None, b"{}", [])])
         for name in ("first", "second"):
-            assert await engine.delayed.schedule(topic, name, Schedule("UTC 60000ms", clock.now_ms(), job))
+            assert await engine.schedules.store(topic, name, Schedule("UTC 60000ms", clock.now_ms(), job))
         running = asyncio.create_task(Scheduler(redis_store.RedisStore(engine, "reports"), clock, lambda: topic).run())
 
         async def sent() -> int:

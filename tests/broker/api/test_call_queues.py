@@ -109,7 +109,7 @@ async def test_wrong_batches_are_not_stored(shop: Team) -> None:
     ):
         assert await shop.call("add", data=batch) is await shop.call("schedule", data=batch) is code
     assert not await shop.engine.delayed.count(shop.topic, 0)
-    assert not await shop.engine.delayed.load_schedules(shop.topic)
+    assert not await shop.engine.schedules.load_all(shop.topic)
 
 
 async def test_wrong_arguments_are_rejected(shop: Team) -> None:
@@ -205,7 +205,7 @@ async def test_what_a_request_reads_has_a_limit(shop: Team) -> None:
     for number in range(11):
         await shop.call("schedule", name=str(number), data=a_batch(bytes(500_000)))
     assert len(await shop.call("scheduled")) == 9
-    assert len(await shop.engine.delayed.load_schedules(shop.topic)) == 11
+    assert len(await shop.engine.schedules.load_all(shop.topic)) == 11
 
 
 async def test_the_time_of_a_call_counts_for_the_quota(shop: Team, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,6 +22,10 @@ SHORT_LOCKS = {"group_share_record_lock_duration_ms": 1_000}
 """Only for members whose locks must end. On a busy machine, such a lock can end before the member acknowledges."""
 
 
+def a_record(number: int) -> bytes:
+    return build_batch([Record(0, 1000, None, b"%d" % number)])
+
+
 class Member:
     """Reads partition 0 by default."""
 

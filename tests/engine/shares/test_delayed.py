@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from functools import partial
-from unittest import mock
 
 import pytest
 
@@ -14,10 +13,11 @@ from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.metadata.topic import Topic
-from redbroker.engine.shares.delayed import Schedule, new_id
+from redbroker.engine.shares.delayed import new_id
+from redbroker.engine.shares.schedules import Schedule
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
-from tests.engine.shares.members import GROUP, SETTINGS, Member, collect, put
+from tests.engine.shares.members import GROUP, SETTINGS, Member, a_record, collect, put
 from tests.support.servers import Server
 from tests.support.waiting import at_best_within
 
@@ -25,10 +25,6 @@ from tests.support.waiting import at_best_within
 @pytest.fixture
 async def topic(engine: Engine) -> Topic:
     return await engine.topics.create("jobs", 1)
-
-
-def a_record(number: int) -> bytes:
-    return build_batch([Record(0, 1000, None, b"%d" % number)])
 
 
 async def add(engine: Engine, topic: Topic, number: int, delay_ms: int = 0, id: str = "", unique: str = "") -> bool:
@@ -201,42 +197,6 @@ async def test_a_record_in_the_log_can_be_cancelled_until_a_member_handles_it(en
     assert not await cancel(), "it is finished"
 
 
-async def test_each_time_of_a_schedule_is_used_once(engine: Engine, topic: Topic) -> None:
-    nightly = Schedule("0 3 * * * Europe/Berlin", 1000, a_record(7))
-    version = engine.delayed.schedules_version(topic)
-    waiting = asyncio.create_task(engine.delayed.wait_for_schedules(topic, version, 5))
-    assert await engine.delayed.schedule(topic, "report", nightly._replace(text="0 2 * * *"))
-    assert await waiting
-    assert not await engine.delayed.schedule(topic, "report", nightly)
-    assert await engine.delayed.schedule(topic, "report", nightly, nightly._replace(text="0 2 * * *"))
-    assert await engine.delayed.load_next_schedules(topic) == {"report": nightly}
-    fired = await asyncio.gather(*(engine.delayed.fire(topic, "report", nightly, 2000, a_record(7)) for _ in range(5)))
-    assert sorted(fired) == [False] * 4 + [True]
-    assert (await engine.delayed.load_schedules(topic))["report"].next_ms == 2000
-    assert await Member(engine, topic).next() == [7]
-    assert await engine.delayed.unschedule(topic, "report", id="0123456789abcdef")
-    assert await engine.delayed.unschedule(topic, "report", id="0123456789abcdef")  # the same call
-    assert not await engine.delayed.unschedule(topic, "report", id=new_id())
-    assert not await engine.delayed.fire(topic, "report", nightly._replace(next_ms=2000), 3000, a_record(7))
-
-
-async def test_only_schedules_that_are_due_are_read(engine: Engine, topic: Topic) -> None:
-    assert await engine.delayed.load_due_schedules(topic) == (mock.ANY, None, {})
-    now_ms = await engine.delayed.now_ms(topic)
-    assert abs(now_ms - time.time() * 1000) < 5000
-    later = Schedule("UTC 1h", now_ms + 3_600_000, a_record(1))
-    due = Schedule("UTC 1s", now_ms, a_record(2))
-    assert await engine.delayed.schedule(topic, "later", later)
-    assert await engine.delayed.schedule(topic, "due", due)
-    assert await engine.delayed.find_schedule(topic, "later") == later
-    assert await engine.delayed.find_schedule(topic, "other") is None
-    assert await engine.delayed.load_due_schedules(topic) == (mock.ANY, 0, {"due": due})
-    assert await engine.delayed.fire(topic, "due", due, now_ms + 7_200_000, a_record(2))
-    _, wait_ms, found = await engine.delayed.load_due_schedules(topic)
-    assert found == {}
-    assert 3_500_000 < (wait_ms or 0) <= 3_600_000
-
-
 async def test_a_deleted_topic_takes_its_waiting_records_with_it(engine: Engine, topic: Topic) -> None:
     await add(engine, topic, 1, 60_000)
     await engine.topics.delete("jobs")
@@ -278,15 +238,15 @@ async def test_a_full_redis_takes_no_new_records_but_lets_members_work(valkey: S
         ann = Member(engine, topic)
         for number in range(3):
             assert await add(engine, topic, number, 1 + number)
-        await engine.delayed.schedule(topic, "tick", Schedule("every 1", 1, a_record(3)))
+        await engine.schedules.store(topic, "tick", Schedule("every 1", 1, a_record(3)))
         valkey.command("CONFIG", "SET", "maxmemory", "1mb")
         try:
             await engine.pressure.check()
             with pytest.raises(KafkaError, match=r"memory\.refuse\.share"):
                 await add(engine, topic, 4, 1000)
             with pytest.raises(KafkaError, match=r"memory\.refuse\.share"):
-                await engine.delayed.schedule(topic, "tock", Schedule("every 1", 1, a_record(3)))
-            assert await engine.delayed.unschedule(topic, "tick", id=new_id())
+                await engine.schedules.store(topic, "tock", Schedule("every 1", 1, a_record(3)))
+            assert await engine.schedules.delete(topic, "tick", id=new_id())
             assert await ann.next() == [0, 1, 2]
             await ann.say("release", 0)
             assert await ann.next() == [0]
