@@ -23,6 +23,7 @@ from redbroker.admin.lookups import find_topic
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Place, resolve_exact_offsets
 from redbroker.admin.reports.groups import load_committed_offsets
+from redbroker.base.arguments import check_whole_number
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.config import ClientConfig
@@ -185,6 +186,8 @@ class Admin:
 
             await admin.create_topic("orders", 6, {"retention.ms": "604800000"}, if_not_exists=True)
         """
+        if partitions is not None:
+            partitions = check_whole_number("partitions", partitions)
         async with self._use_cluster() as cluster:
             await topics.create_topic(
                 cluster, name, partitions, configs or {}, if_not_exists=if_not_exists, dry_run=validate_only
@@ -232,8 +235,9 @@ class Admin:
 
         Raises `KafkaError` with UNKNOWN_TOPIC_OR_PARTITION, or with INVALID_PARTITIONS if the topic has as many or
         more. It needs `force` if a stream application has state for the topic: that application cannot start until it
-        is reset.
+        is reset. Raises TypeError if `to` is not a whole number.
         """
+        to = check_whole_number("to", to)
         async with self._use_cluster() as cluster:
             await find_topic(cluster, name)
             warnings = await describe_effects(cluster, "add partitions", name)

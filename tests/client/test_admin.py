@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
@@ -153,3 +154,14 @@ async def test_the_offsets_of_a_share_group_are_read_and_changed(valkey: Server)
         assert await admin.seek("mail", {zero: 1}) == {zero: 1}
         found = await admin.describe_group("mail")
         assert (found.type, found.offsets[zero].offset, found.lag_records) == ("share", 1, 2)
+
+
+@pytest.mark.parametrize("count", [float("nan"), float("inf"), 2.5, "3"])
+async def test_a_number_of_partitions_that_is_not_whole_is_not_stored(connection: Connection, count: Any) -> None:
+    async with Admin(connection) as admin:
+        await admin.create_topic("orders", 1)
+        with pytest.raises(TypeError, match="whole number"):
+            await admin.add_partitions("orders", count)
+        with pytest.raises(TypeError, match="whole number"):
+            await admin.create_topic("invoices", count)
+        assert await admin.list_topics() == {"orders": 1}
