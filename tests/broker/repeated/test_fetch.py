@@ -376,7 +376,7 @@ async def test_read_committed_waits_for_the_end_of_a_transaction(server: Server,
         assert result.last_stable_offset == 3 and len(result.aborted_transactions) == (not commit)
 
 
-async def test_an_notification_before_the_reply_of_the_append_needs_no_read(
+async def test_a_notification_before_the_reply_of_the_append_needs_no_read(
     server: Server, short: list[bool], monkeypatch: Any
 ) -> None:
     ended = Appends._handle_reply
@@ -409,7 +409,7 @@ async def test_both_ways_respond_at_once_if_the_worker_drains(server: Server, sh
         assert response.session_id and not response.error_code and short == [True]
 
 
-async def test_a_wait_continues_if_the_records_of_an_notification_are_not_here_yet(server: Server) -> None:
+async def test_a_wait_continues_if_the_records_of_a_notification_are_not_here_yet(server: Server) -> None:
     """The notification of an own append can arrive before its reply."""
     size = len(a_batch(b"v"))
     notifications = server.engine.notifications

@@ -94,7 +94,7 @@ async def test_a_late_reply_to_an_append_does_not_hide_a_later_notification(
     assert await notifications.wait({ONE: 10}, 1, 0.1) is True
 
 
-async def test_an_notification_between_read_and_wait_is_not_missed(
+async def test_a_notification_between_read_and_wait_is_not_missed(
     storage: RedisStorage, notifications: RedisNotifications
 ) -> None:
     other = waiting(notifications, {ONE: 0}, 1)

@@ -379,7 +379,7 @@ async def test_announced_records_are_locked_only_up_to_an_open_transaction(engin
     assert await ann.next() == [1]
 
 
-async def test_an_notification_from_before_a_failover_locks_nothing(engine: Engine, topic: Topic) -> None:
+async def test_a_notification_from_before_a_failover_locks_nothing(engine: Engine, topic: Topic) -> None:
     await put(engine, topic, 0)
     acquire = partial(engine.shares.of(topic, 0, GROUP).acquire, "ann", ShareLimits(), end=1, max_records=1, begin=0)
     found = await acquire(notified_epoch=0)
