@@ -1,4 +1,4 @@
-"""Importing RedBroker changes nothing for the rest of a program."""
+"""Importing RedBroker changes nothing for the rest of a program, except that log formats can name its fields."""
 
 from __future__ import annotations
 
@@ -74,8 +74,8 @@ print(json.dumps([sorted(key for key in old | new if old.get(key) != new.get(key
 """
 
 
-def test_imports_change_nothing_global_also_in_a_child_process_and_at_the_exit() -> None:
+def test_imports_change_only_log_formats_also_in_a_child_process_and_at_the_exit() -> None:
     libraries = run_program(LIBRARIES)
-    assert json.loads(run_program(CHANGES, libraries, "")) == [[], []]
+    assert json.loads(run_program(CHANGES, libraries, "")) == [["PercentStyle.format"], ["PercentStyle.format"]]
     with_app, _ = json.loads(run_program(CHANGES, libraries, "redbroker.RedBroker()"))
     assert with_app == ["Logger.makeRecord", "PercentStyle.format"]

@@ -3,7 +3,7 @@
     logging.basicConfig(format="%(topic)s/%(partition)d/%(offset)d attempt %(attempt)d: %(message)s")
     structlog.configure(processors=[add_log_fields, …])
 
-The first app of a process wraps two methods of `logging`. Its own hook, a record factory, would break programs:
+RedBroker wraps two methods of `logging`. Its own hook, a record factory, would break programs:
 
     Logger.makeRecord     adds the fields after `extra=`, which raises KeyError for what a factory has set
     PercentStyle.format   has values for fields that are missing. So other records need no attributes, which JSON
@@ -28,7 +28,7 @@ from redbroker.base.logs import escape_controls
 if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
 
-__all__ = ["LogFields", "add_log_fields", "describe_record", "log_fields", "wrap_logging"]
+__all__ = ["LogFields", "add_log_fields", "describe_record", "log_fields", "wrap_formats", "wrap_logging"]
 
 Event = TypeVar("Event", bound=MutableMapping[str, Any])
 
@@ -104,8 +104,8 @@ def add_log_fields(_logger: object, _method: str, event: Event) -> Event:
 @functools.cache
 def wrap_logging() -> None:
     """Patch `logging`, once per process: records get the fields, and formats get defaults for missing ones."""
+    wrap_formats()
     make_record = logging.Logger.makeRecord
-    format_record = logging.PercentStyle.format
 
     @functools.wraps(make_record)
     def with_fields(*args: Any, **kwargs: Any) -> logging.LogRecord:
@@ -113,6 +113,17 @@ def wrap_logging() -> None:
         if CURRENT.get() is not None:
             add_log_fields(_logger=None, _method="", event=record.__dict__)
         return record
+
+    logging.Logger.makeRecord = with_fields  # type: ignore[method-assign]
+
+
+@functools.cache
+def wrap_formats() -> None:
+    """Patch `logging`, once per process, so that a format which names a missing field of ours shows its default.
+
+    This changes only lines that would otherwise fail.
+    """
+    format_record = logging.PercentStyle.format
 
     @functools.wraps(format_record)
     def with_defaults(style: logging.PercentStyle, record: logging.LogRecord) -> str:
@@ -129,5 +140,4 @@ def wrap_logging() -> None:
         filled.__dict__ = {**DEFAULT_FIELDS, **formatter_defaults, **record.__dict__}
         return format_record(style, filled)
 
-    logging.Logger.makeRecord = with_fields  # type: ignore[method-assign]
     logging.PercentStyle.format = with_defaults  # type: ignore[method-assign,assignment]

@@ -171,17 +171,18 @@ async def test_a_task_that_continues_after_its_handler_names_no_record(written: 
     assert written.lines() == ["-/-1/-1 - 0 later"]
 
 
-def test_formats_have_the_fields_from_the_first_app_on() -> None:
+def test_formats_have_the_fields_from_the_import_of_the_app_class_on() -> None:
     program = """
 import logging, sys
 from redbroker import RedBroker
 logging.basicConfig(format="%(topic)s %(offset)d %(message)s", stream=sys.stdout)
+logging.warning("early")
 RedBroker()
 wrapped = logging.Logger.makeRecord
 RedBroker()
 logging.warning(logging.Logger.makeRecord is wrapped)
 """
-    assert run_program(program) == "- -1 True\n"
+    assert run_program(program) == "- -1 early\n- -1 True\n"
 
 
 @pytest.mark.parametrize(("text", "style"), [("%(topic)s", "%"), ("{topic}", "{"), ("$topic", "$")])
