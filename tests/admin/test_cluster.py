@@ -1,4 +1,4 @@
-"""Each change has the same effect, the same guards and the same audit line through every way in."""
+"""Each change has the same effect, guards and audit line through every way in. In the SDK, guards only warn."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from redbroker import Connection, KafkaError, Producer, RedBroker, TopicPartitio
 from redbroker.admin.reports.groups import load_committed_offsets
 from redbroker.base.errors import ErrorCode
 from redbroker.blocking import Admin
+from redbroker.client.config import warn_once
 from redbroker.engine.audit.stored_audit import Part
 from redbroker.engine.groups.offsets import Commit
 from tests.support.command import command
@@ -35,6 +36,8 @@ class Call(NamedTuple):
     """How `state` changes. None: the entry is gone."""
     line: str = ""
     refusal: str = ""
+    sdk_warns: bool = False
+    """Whether the SDK accepts the call that the other ways refuse."""
 
 
 def moving(group: str, at: TopicPartition, old: int | None, to: int) -> tuple[str, dict[str, str]]:
@@ -69,6 +72,7 @@ CALLS = [
         ("/topics/lines/partitions", {"count": "4"}),
         {},
         refusal="words has state for the partitions of lines",
+        sdk_warns=True,
     ),
     Call(
         lambda admin: admin.alter_configs("new", {"retention.ms": "2h"}),
@@ -83,6 +87,7 @@ CALLS = [
         ("/topics/new/configs", {"config": "retention.mss", "default": "1"}),
         {},
         refusal="retention.mss",
+        sdk_warns=True,
     ),
     Call(
         lambda admin: admin.delete_topic("new"),
@@ -104,6 +109,7 @@ CALLS = [
         ("/topics/users/delete-messages", {"targets": "0:1", "id": "{users}"}),
         {},
         refusal="users is compacted",
+        sdk_warns=True,
     ),
     Call(
         lambda admin: admin.seek("billing", {ORDERS: "start"}),
@@ -125,6 +131,7 @@ CALLS = [
         moving("words", LINES, 1, 0),
         {},
         refusal="words is a stream application",
+        sdk_warns=True,
     ),
     Call(
         lambda admin: admin.delete_group("words"),
@@ -132,6 +139,7 @@ CALLS = [
         ("/group/delete?name=words", {}),
         {},
         refusal="words is a stream application",
+        sdk_warns=True,
     ),
     Call(
         lambda admin: admin.delete_group("billing"),
@@ -225,6 +233,8 @@ def test_each_way_has_the_same_rules(site: Site, way: str) -> None:
         expected = site.run(state)
         created = [each.replace("topic", "create topic", 1) for each in expected if each.startswith("topic")]
         for call in CALLS:
+            if way == "sdk" and call.sdk_warns:
+                continue  # see the next test
             refusal = refusal_of(call)
             assert call.refusal in refusal and bool(refusal) == bool(call.refusal), call.words
             expected = {name: value for name, value in (expected | call.effect).items() if value is not None}
@@ -236,24 +246,32 @@ def test_each_way_has_the_same_rules(site: Site, way: str) -> None:
         assert site.run(audit_log) == lines
 
 
-def test_the_sdk_names_the_argument_that_makes_a_refused_change(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("force", [False, True])
+def test_the_sdk_makes_a_risky_change_and_warns_unless_it_is_forced(
+    site: Site, caplog: pytest.LogCaptureFixture, force: bool
+) -> None:
+    warn_once.cache_clear()
     with Admin(site.storage) as admin:
         with pytest.raises(KafkaError) as same:  # a program that makes sure of the number at its start expects this
             admin.add_partitions("lines", 1)
         assert same.value.code is ErrorCode.INVALID_PARTITIONS
+        admin.alter_configs("orders", {"retention.mss": None, "retention.ms": 86_400_000})
+        assert admin.configs("orders") == {"retention.ms": "86400000"}
+        assert "ignores a name: retention.mss is not a topic config; did you mean retention.ms?" in caplog.text
         before = site.run(state)
         changes = [
-            (admin.trim, {ORDERS: "end", USERS: "end"}),
-            (admin.seek, "words", {LINES: "start"}),
-            (admin.delete_group, "words"),
-            (admin.add_partitions, "lines", 2),
+            ("users is compacted", admin.trim, {ORDERS: "end", USERS: "end"}),
+            ("fix: redbroker streams reset words", admin.seek, "words", {LINES: "start"}),
+            ("fix: redbroker streams delete words", admin.delete_group, "words"),
+            ("words has state for the partitions of lines", admin.add_partitions, "lines", 2),
         ]
-        for change, *arguments in changes:
-            with pytest.raises(KafkaError, match=r"POLICY_VIOLATION: .*; fix: .* pass force=True"):
-                change(*arguments)
-            assert site.run(state) == before
-            change(*arguments, force=True)
+        for risk, change, *arguments in changes:
+            caplog.clear()
+            change(*arguments, force=force)
             assert before != (before := site.run(state))
+            warnings = [line for line in caplog.messages if risk in line and "pass force=True" in line]
+            assert len(warnings) == (0 if force else 1)
+        assert ("the stream application words needs a reset" in caplog.text) == force
         admin.delete_topic("lines")
         assert "The stream application words reads lines." in caplog.text
         admin.delete_group("mails")
