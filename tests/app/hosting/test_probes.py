@@ -301,3 +301,20 @@ def test_a_loopback_port_gives_other_web_sites_only_the_probes(address: str, for
             ]
         for host in ("localhost:8080", "10.1.2.3:8080", "[::1]:8080", "host.docker.internal:8080"):
             assert status("/metrics", host) == 200
+
+
+def test_a_loopback_port_accepts_the_name_on_which_it_listens(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def respond(path: str) -> server.Response:
+        return server.Response(200, b"")
+
+    listen_on_host = server.listen_on_host
+    # This stands for a line in /etc/hosts.
+    monkeypatch.setattr(server, "listen_on_host", lambda host, port: listen_on_host("127.0.0.1", port))
+    port = free_port()
+    statuses = []
+    with server.HttpThread("Billing.test", port, respond):
+        for host in (f"billing.test:{port}", "shop.test"):
+            with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=10)) as connection:
+                connection.request("GET", "/metrics", headers={"Host": host})
+                statuses.append(connection.getresponse().status)
+    assert statuses == [200, 403]

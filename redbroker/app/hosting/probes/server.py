@@ -55,6 +55,7 @@ class HttpThread:
     def __init__(self, host: str, port: int, respond: Callable[[str], Awaitable[Response]]) -> None:
         self._socket = open_listening_socket(host, port)
         self._respond = respond
+        self._own_name = host.lower().removesuffix(".")
         self._is_loopback = is_loopback(self._socket.getsockname()[0])
         self._loop = asyncio.SelectorEventLoop()
         self._stopping = asyncio.Event()
@@ -112,14 +113,14 @@ class HttpThread:
         """Return the response to a request.
 
         On a loopback port, a request with a foreign name in its `Host` header gets 403, as a guard against DNS
-        rebinding. The paths of probes are exempt.
+        rebinding. The paths of probes are exempt. The name on which the port listens is not foreign.
         """
         if request.method not in (b"GET", b"HEAD"):
             return Response(405, b"This port accepts only GET and HEAD.\n")
         path = request.target.partition(b"?")[0].decode("latin-1")
         host = dict(request.headers).get(b"host", b"")
         checks_host = self._is_loopback and path not in PROBES
-        refusal = explain_refused_host(host) if checks_host else None
+        refusal = explain_refused_host(host, own_names=[self._own_name]) if checks_host else None
         if refusal:
             return Response(403, f"{refusal} Fix: use an IP address or localhost, also in a proxy.\n".encode())
         try:
