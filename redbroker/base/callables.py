@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
 import sys
 from collections.abc import Callable, Iterable
 from itertools import islice
 from types import SimpleNamespace
 from typing import Any, get_type_hints
 
+log = logging.getLogger(__name__)
+
 LAYERS_MAX = 100
+WARNINGS_MAX = 1_000
 INJECTION_MARKERS = {
     "Depends": "dependency",
     "Dependant": "dependency",
@@ -93,29 +97,52 @@ def _evaluate_annotation(annotation: Any, source: Any, namespace: dict[str, Any]
 
 
 def check_callable(function: Any, name: str, optional_parameters: Iterable[inspect.Parameter]) -> None:
-    """Raise TypeError if calling a user's function would not do what the user expects. There are three cases:
+    """Log a warning, once, if calling a user's function may not do what the user expects. There are three cases:
 
     - A default such as FastAPI's `Depends(…)` asks for dependency injection, which RedBroker does not do.
     - A coroutine or generator function has a `functools` cache, but a cached coroutine or generator runs only once.
-    - The user has passed a class, but meant an instance of it.
+    - The user has passed a class, but may have meant an instance of it.
 
-    `name` is the function's name in the error message. `optional_parameters` are its parameters that can keep their
-    default.
+    Raises TypeError for a class without a constructor: its records or jobs would count as done, but no code would run.
+
+    `name` is the function's name in the message. `optional_parameters` are its parameters that can keep their default.
     """
     for parameter in optional_parameters:
         if _is_injection_marker(parameter.default) and not is_decorated(function):
-            raise TypeError(
+            warn_of_function(
                 f"{name} would get a {type(parameter.default).__name__} object as {parameter.name}: RedBroker injects"
                 " nothing. Fix: create the value in the function or in a hook, or bind it with functools.partial."
             )
+    if caches_unstarted_work(function):
+        warn_of_function(f"{name} has a cache, but what it returns can run only once. Fix: remove the cache.")
+    if inspect.isclass(function):
+        message = f"{name} is a class, so a call only creates an object. Fix: pass an object, or its method."
+        if not _has_constructor(function):
+            raise TypeError(message)
+        instances_are_callable = any("__call__" in vars(base) for base in function.__mro__)
+        if instances_are_callable or not resolve_signature(function).parameters:
+            warn_of_function(message)
+
+
+@functools.lru_cache(WARNINGS_MAX)
+def warn_of_function(message: str) -> None:
+    """Log a warning about a user's function, only once in this process: a function is inspected and called often."""
+    log.warning(message)
+
+
+def caches_unstarted_work(function: Any) -> bool:
+    """Return whether a `functools` cache wraps a coroutine or generator function, whose results can run only once."""
     for layer in unwrap_layers(function):
         is_cache = type(layer).__module__ == "functools" and hasattr(layer, "cache_info")
         if is_cache and (is_generator_function(layer.__wrapped__) or inspect.iscoroutinefunction(layer.__wrapped__)):
-            raise TypeError(f"{name} has a cache, but what it returns can run only once. Fix: remove the cache.")
-    if inspect.isclass(function):
-        instances_are_callable = any("__call__" in vars(base) for base in function.__mro__)
-        if instances_are_callable or not resolve_signature(function).parameters:
-            raise TypeError(f"{name} is a class, so a call only creates an object. Fix: pass an object, or its method.")
+            return True
+    return False
+
+
+def _has_constructor(cls: Any) -> bool:
+    """Return whether calling a class runs any code other than that of `object` and `type`."""
+    has_own_methods = cls.__init__ is not object.__init__ or cls.__new__ is not object.__new__
+    return has_own_methods or type(cls).__call__ is not type.__call__
 
 
 def _is_injection_marker(default: Any) -> bool:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Optional
 import pytest
 from redbroker import RedBroker
+from redbroker.client.config import warn_once
 if TYPE_CHECKING:
     from decimal import Decimal
     from redbroker import BatchContext, Context, Job
@@ -70,7 +71,7 @@ def show(key: Decimal, total: Total) -> Decimal: return total.pages
 counted = app.stream("counted", value=Report, partitions=1)
 counted.group_by_key().aggregate(first, add).to_stream().map(show).to("totals")
 
-async def check():
+async def check(caplog):
     async with app.test() as t:
         assert await (await write.send(Report(1), Later(2))).result(5) == Report(4)
         await t.send("typed", Report(1))
@@ -81,17 +82,28 @@ async def check():
         assert (await t.records("totals"))[-1].value == b"2"
         assert not t.failures
     for declare in (
-        lambda app: app.topic("t", value=list[Priced]).subscribe(group="g", dlq="d"),
-        lambda app: app.queue("q", value=Priced).worker,
+        lambda app: app.topic("t", value=list[Priced]).subscribe(group="g", undecodable="skip"),
+        lambda app: app.queue("q", value=Priced, dlq=None).worker,
     ):
         declare(other := RedBroker())(lambda value: None)
         with pytest.raises(TypeError, match="needs Decimal. Fix: import it"):
             async with other.test(): ...
+    warn_once.cache_clear()
+    other = RedBroker()
+    other.topic("t", value=list[Priced]).subscribe(group="g", dlq="d")(lambda value: None)
+    other.queue("q", value=Priced).worker(lambda value: None)
+    other.topic("good", value=int).subscribe(group="good")(lambda value: seen.append(value))
+    async with other.test() as t:
+        await t.send("good", 7)
+    assert seen[-1] == 7
+    assert caplog.text.count("needs Decimal. Fix: import it") == 2
 """
 
 
 @pytest.mark.parametrize("start", ["from __future__ import annotations", *[""] * (sys.version_info >= (3, 14))])
-async def test_all_kinds_of_functions_work_with_unknown_names(start: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_all_kinds_of_functions_work_with_unknown_names(
+    start: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setitem(sys.modules, "program", module := ModuleType("program"))
     exec(compile(start + PROGRAM, "program", "exec", dont_inherit=True), vars(module))
-    await module.check()
+    await module.check(caplog)

@@ -34,6 +34,7 @@ from redbroker.base.callables import (
     is_generator_function,
     resolve_signature,
     unwrap_layers,
+    warn_of_function,
 )
 from redbroker.client.clock import Clock
 from redbroker.client.errors import to_ordinary_exception
@@ -207,7 +208,7 @@ class Handler:
             if uses_django():
                 await close_broken_connections()
             result = await self._function(*args, **kwargs)
-            return await self._await_result(result) if type(result) in UNSTARTED_TYPES else result
+            return await self._finish_returned_work(result) if type(result) in UNSTARTED_TYPES else result
         # A synchronous decorator can return the coroutine of an async function, which the event loop must await.
         function_and_args = call_with_connections, self._call_sync, args, kwargs, context
         if self._sync_hooks:
@@ -229,13 +230,24 @@ class Handler:
             self._awaiting_tasks.discard(task)
 
     async def _await_result(self, work: Any) -> Any:
-        """Await `work`, and again if that returns a coroutine. Raises TypeError for a generator."""
+        """Await `work`, and again if that returns a coroutine. Raises TypeError if `work` is a generator."""
         if not inspect.isawaitable(work):
             raise TypeError(f"{self.name} returned a generator, which runs nothing. Fix: return a value.")
         result = await work
         if type(result) in UNSTARTED_TYPES:
-            return await self._await_result(result)
+            return await self._finish_returned_work(result)
         return result
+
+    async def _finish_returned_work(self, work: Any) -> Any:
+        """Return the result of a call in which a coroutine has returned `work`, another coroutine or a generator.
+
+        A coroutine is awaited. A generator is the result, with a warning: the function may have done its work before.
+        If the function itself yields, behind an async decorator, none of its code has run, and this raises TypeError.
+        """
+        if inspect.isawaitable(work) or any(map(is_generator_function, unwrap_layers(self._function))):
+            return await self._await_result(work)
+        warn_of_function(f"{self.name} returned a generator, which may never run. Fix: return a value.")
+        return work
 
     async def _call_in_child(self, function: InChild, context: Any) -> Any:
         """Get a child process, let it run the function, and return the result.

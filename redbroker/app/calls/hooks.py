@@ -17,14 +17,20 @@ from typing import Any
 
 from redbroker.app.calls.django_connections import call_with_connections
 from redbroker.app.calls.threads import Threads
-from redbroker.base.callables import check_callable, is_generator_function, resolve_signature, unwrap_layers
+from redbroker.base.callables import (
+    caches_unstarted_work,
+    check_callable,
+    is_generator_function,
+    resolve_signature,
+    unwrap_layers,
+)
 
 
 class Hook:
     """A user's generator, synchronous or async, that is used as a context manager.
 
-    `offered_names` are the names of the arguments that it may take. Raises TypeError if it is no generator, or needs
-    other arguments.
+    `offered_names` are the names of the arguments that it may take. Raises TypeError if it is no generator, has a
+    cache, or needs other arguments.
     """
 
     def __init__(self, function: Callable[..., Any], *offered_names: str) -> None:
@@ -35,6 +41,8 @@ class Hook:
             raise TypeError(
                 f"The hook {name} has no `yield`, or an async decorator. Fix: `yield` between start and end."
             )
+        if caches_unstarted_work(function):
+            raise TypeError(f"The hook {name} has a cache, but a generator runs only once. Fix: remove the cache.")
         self._function = function
         self.is_async = inspect.isasyncgenfunction(generator)
         signature = resolve_signature(function)

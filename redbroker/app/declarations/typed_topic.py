@@ -17,6 +17,7 @@ from redbroker.app.values.encoding import BY_TYPE, Encoding, build_serdes, encod
 from redbroker.app.values.value_types import find_undefined_name
 from redbroker.base.arguments import check_whole_number
 from redbroker.base.durations import Duration
+from redbroker.client.config import warn_once
 from redbroker.client.errors import SerializationError
 from redbroker.client.serializers import decode_record
 from redbroker.client.types import ConsumerRecord, Sent
@@ -138,18 +139,25 @@ class TypedTopic(Generic[K, V]):
         self.serdes = stream_key_serde, stream_value_serde  # how streams read and write this topic
         self.state_serdes = state_key_serde, value_serdes.in_state  # for their stores and internal topics
 
-    def check_types(self) -> None:
-        """Raise TypeError if a field of the key or value type names an undefined class: no record could be decoded.
+    def check_types(self, *, drops_undecodable: bool) -> None:
+        """Log a warning if a field of the key or value type names an undefined class: no record can be decoded.
 
+        Raises TypeError instead if the reader `drops_undecodable` records, because it would lose them all.
         The app calls this at its start, because only then are all classes of the program defined.
         """
         for declared_type, serde in zip(self.types, (self._key_serde, self._value_serde), strict=True):
             if isinstance(serde, CustomSerde):
                 continue
-            if name := find_undefined_name(declared_type):
-                raise TypeError(
-                    f"A field of {declared_type} needs {name}. Fix: import it, and not under TYPE_CHECKING."
-                )
+            name = find_undefined_name(declared_type)
+            if name is None:
+                continue
+            message = (
+                f"No record of {self.name} can be decoded: a field of {declared_type} needs {name}. Fix: import it, and"
+                " not under TYPE_CHECKING."
+            )
+            if drops_undecodable:
+                raise TypeError(message)
+            warn_once(message)
 
     @runs_in_app_loop
     async def send(

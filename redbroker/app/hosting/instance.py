@@ -251,10 +251,11 @@ class Instance:
         declared = self._declared
         if any(subscription.options["exactly_once"] for subscription in declared.subscriptions):
             install_context_executor(asyncio.get_running_loop())
-        read_topics = [subscription.topic for subscription in declared.subscriptions]
-        read_topics += [queue.topic for queue, _ in self._workers]
-        for topic in read_topics:
-            declared.topics[topic.name].check_types()
+        for subscription in declared.subscriptions:
+            skips = subscription.undecodable_policy == "skip"
+            declared.topics[subscription.topic.name].check_types(drops_undecodable=skips)
+        for options, _ in self._workers:
+            declared.topics[options.topic.name].check_types(drops_undecodable=options.dlq is None)
         self._restartable_runners = [RestartableRunner(make_runner) for make_runner in self._list_runner_factories()]
         for restartable in self._restartable_runners:
             work = restartable.run() if self.restarts_failed_runners else restartable.runner.run()

@@ -64,9 +64,14 @@ class FunctionDeclaration:
 
     - A function without a name, such as a partial, needs `name=`.
     - A parameter whose type is imported only under `TYPE_CHECKING` counts as not annotated, except `Job`.
-    - A default such as `Depends(…)` is only accepted if the function has a decorator, which must then pass the value.
-    - A generator is rejected; behind a decorator, each call that returns one fails. A class is rejected if it has
-      `__call__` or no parameters: pass an object. So is `functools.cache` on an async function or a hook.
+    - Nothing is injected. A default such as `Depends(…)` logs a warning, unless the function has a decorator, which
+      must then pass the value.
+    - A generator is rejected; behind a decorator, each call that returns one fails.
+    - A call of a class only creates an object. A class without a constructor is rejected, and one with `__call__` or
+      without parameters logs a warning: pass an object.
+    - `functools.cache` on an async function logs a warning, because a second call with equal arguments fails. On a
+      hook, it is rejected.
+    - If an async function returns a coroutine, that is awaited. If it returns a generator, a warning is logged.
     - If an async function has a synchronous decorator, the decorator and synchronous hooks run in a thread. The
       function runs in the event loop, and can be cancelled; in a child process, it runs with `asyncio.run`.
     """

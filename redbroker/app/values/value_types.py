@@ -4,6 +4,8 @@
     any other certain mismatch                                 a line for the log; with `batch`, a TypeError
     it fits, or only a type checker can decide                 nothing
 
+The TypeError becomes a line, too, if the function has annotations that are not plain: see `_is_plain_annotation`.
+
 Record classes are dataclasses, pydantic models and msgspec structs. docs/internals/decisions/0030-wrong-annotations.md
 has the reasons, and `handler_types.py` the same check for type checkers.
 """
@@ -48,9 +50,23 @@ def check_value_type(
         fix = f"annotate it with {format_type(passed)}, or subscribe with batch=500 to receive lists"
     actual = f"a batch is a {format_type(passed)}" if batch else f"the {source} has values of {format_type(passed)}"
     message = f"{name} takes {format_type(annotation)}, but {actual}. Fix: {fix}."
-    if batch or is_wrong_job_class or lacks_a_field(passed, annotation):
+    is_serious = batch or is_wrong_job_class or lacks_a_field(passed, annotation)
+    if is_serious and _is_plain_annotation(function, annotation):
         raise TypeError(message)
     return message
+
+
+def _is_plain_annotation(function: Callable[..., Any], annotation: Any) -> bool:
+    """Return whether `inspect` can evaluate all annotations of a function, and finds this one among them.
+
+    It cannot with a name that only type checkers know, or with quotes inside, as in `list["Order"]`. Working programs
+    have wrong annotations in such functions, and must still start.
+    """
+    try:
+        parameters = inspect.signature(function, eval_str=True).parameters.values()
+    except Exception:
+        return False
+    return any(parameter.annotation == annotation for parameter in parameters)
 
 
 def find_undefined_name(data_type: Any) -> str | None:

@@ -21,11 +21,13 @@ from redbroker import BatchContext, Context, Job, JobError, RedBroker, Retry
 from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.hooks import Hook
 from redbroker.app.calls.threads import Threads
+from redbroker.base.callables import warn_of_function
 from tests.support.servers import Server
 from tests.support.waiting import until
 
 SESSION = ContextVar("session", default="no session")
 ONCE = Retry(attempts=1)
+CALLED_WITH = list[int]()
 
 
 def decorated(function: Any) -> Any:
@@ -272,7 +274,25 @@ class Task:
     def run(self) -> None: ...
 
 
-async def injected(value: int, user: str = Depends(str)) -> None: ...
+async def injected(value: int, user: str = Depends(str)) -> None:
+    CALLED_WITH.append(value)
+
+
+@functools.cache
+async def cached(value: int) -> None:
+    CALLED_WITH.append(value)
+
+
+class WorksInConstructor:
+    def __init__(self, value: int) -> None:
+        CALLED_WITH.append(value)
+
+    def __call__(self) -> None: ...
+
+
+async def returns_generator(value: int) -> Iterator[int]:
+    CALLED_WITH.append(value)
+    return generator(value)
 
 
 @pytest.mark.parametrize(
@@ -283,10 +303,7 @@ async def injected(value: int, user: str = Depends(str)) -> None: ...
         (functools.partial(Generates()), "yields"),
         (Generates, "is a class"),
         (Task, "is a class"),
-        (functools.cache(callables(print)["async function"]), "has a cache"),
         (functools.partial(injected, wrong=1), "partial is wrong"),
-        (injected, "would get a Depends object as user"),
-        (functools.partial(injected), "would get a Depends object as user"),
     ],
 )
 def test_what_cannot_work_is_rejected_at_the_declaration(function: Any, text: str) -> None:
@@ -304,13 +321,50 @@ def test_what_cannot_work_is_rejected_at_the_declaration(function: Any, text: st
         (mock.Mock(), "has no `yield`"),
         (in_async_decorator(generator), "an async decorator"),
         (functools.cache(generator), "has a cache"),
-        (lambda job, user=Depends(str): (yield), "would get a Depends object as user"),  # noqa: B008
     ],
 )
 def test_so_is_such_a_hook(hook: Any, text: str) -> None:
     for declare in RedBroker().around_job, RedBroker().around_handler:
         with pytest.raises(TypeError, match=f"{text}.*Fix"):
             declare(hook)
+
+
+@pytest.mark.parametrize(
+    ("function", "text"),
+    [
+        (injected, "would get a Depends object as user"),
+        (functools.partial(injected), "would get a Depends object as user"),
+        (cached, "has a cache"),
+        (WorksInConstructor, "is a class"),
+        (returns_generator, "returned a generator"),
+        (decorated(returns_generator), "returned a generator"),
+    ],
+)
+async def test_what_may_be_a_mistake_runs_with_one_warning(
+    function: Any, text: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    warn_of_function.cache_clear()
+    CALLED_WITH.clear()
+    app = RedBroker()
+    app.topic("numbers", value=int).subscribe(group="g")(function)
+    app.queue("typed", value=int).worker(function)
+    name = getattr(function, "__qualname__", "partial")  # as for the handler, so that the warnings are equal
+    job_function = app.queue("work").function(name=name)(function)
+    async with app.test() as t:
+        await t.send("numbers", 1)
+        await t.send("typed", 2)
+        await job_function.send(3)
+        await t.settle()
+        assert not t.failures
+    assert CALLED_WITH == [1, 2, 3]
+    [warning] = [line for line in caplog.messages if text in line]
+    assert "Fix" in warning
+
+
+def test_a_hook_that_asks_for_injection_is_accepted_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    warn_of_function.cache_clear()
+    RedBroker().around_job(lambda job, user=Depends(str): (yield))  # noqa: B008
+    assert "would get a Depends object as user" in caplog.text
 
 
 async def test_a_decorator_may_inject_or_read_a_generator_but_not_return_one() -> None:

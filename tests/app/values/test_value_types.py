@@ -153,6 +153,19 @@ def test_a_subclass_is_rejected_only_by_queues_which_have_always_done_so() -> No
     assert result_of(Base, handler_of(Order), "queue") == "raises"
 
 
+@pytest.mark.parametrize("kind", ["topic", "queue"])
+def test_beside_a_name_that_only_type_checkers_know_a_wrong_class_is_only_logged(kind: str) -> None:
+    handler = handler_of(Invoice)
+    handler.__annotations__["return"] = "NotImported"
+    assert result_of(Order, handler, kind) == "logged"
+
+
+def test_a_wrong_class_in_quotes_is_only_logged_for_a_batch() -> None:
+    app = RedBroker("redis://localhost:1")
+    app.topic("orders", value=Order).subscribe(group="g", batch=5)(handler_of(list["Invoice"]))
+    assert "takes list[Invoice]" in (host_of(app).declared.subscriptions[0].check_handler() or "")
+
+
 def test_a_decorator_may_convert_the_value() -> None:
     @validate_call
     def converts(invoice: InvoiceModel, bank: str = "") -> None: ...
