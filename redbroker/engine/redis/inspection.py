@@ -22,6 +22,7 @@ from redbroker.engine.redis.checks import (
 from redbroker.engine.redis.permissions import (
     CORE_COMMANDS,
     PERMISSION_CHECK_SCRIPT,
+    RECORD_COMMANDS,
     build_check_requests,
     find_missing_rules,
     read_check_reply,
@@ -227,7 +228,7 @@ async def _inspect_replica(address: Address, storage: RedisStorage, settings: Se
     findings = check_replica(str(address), info, config, voters=storage.keeps_in_sync)
     findings += check_copy(str(address), info, config, storage.topology.quorum)
     result = read_check_reply(check_reply, requests)
-    denied = result.denied | (result.denied_with_fewer_arguments & CORE_COMMANDS)
+    denied = result.denied | result.denied_with_fewer_arguments.intersection([*CORE_COMMANDS, *RECORD_COMMANDS])
     if rules := find_missing_rules(denied, settings):
         sentence = f"on this replica, the Redis user lacks {' '.join(rules)}"
         findings.append(_describe_replica_user(address, storage, sentence))

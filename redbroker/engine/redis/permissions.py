@@ -50,12 +50,21 @@ OPTIONAL_COMMANDS = (
 )
 """What a process can start without. Some managed services forbid these."""
 CORE_COMMANDS = {
-    "EVAL", "EVALSHA", "WAIT", "GET", "HGET", "HMGET", "HSET", "XADD", "XRANGE", "SPUBLISH", "TIME", "cjson",
-    "HGETALL", "HLEN", "HVALS", "ZRANGEBYSCORE", "ZREVRANGE",
+    "EVAL", "EVALSHA", "GET", "EXISTS", "HGET", "HMGET", "HSET", "HGETALL", "HVALS", "TIME", "cjson",
+    "ZADD", "ZRANGEBYSCORE", "ZREVRANGE",
 }  # fmt: skip
-"""Without one of these, no record can be stored or read. WAIT is needed only with replicas."""
-TOPIC_CREATION_COMMANDS = {"SET", "EXISTS", "HDEL", "HRANDFIELD", "LTRIM", "RPUSH", "ZADD", "ZREMRANGEBYRANK"}
-"""A server needs these, too, for a new topic. A single user may do without."""
+"""A process does not start without one of these, because it could neither store nor read records.
+
+Without ZADD it could, but each new leader epoch would be stored only in part, and lost records could go unnoticed.
+"""
+RECORD_COMMANDS = {
+    "WAIT": "writes with acks=all fail if they need a replica",
+    "XADD": "no record can be stored",
+    "XRANGE": "no record can be read",
+    "SPUBLISH": "each write fails, although its records can be stored",
+    "HLEN": "no topic can be created",
+}
+"""What it costs if one of these is missing. A process starts, because it may only read or only write."""
 COSTS_IF_MISSING = {
     "MEMORY USAGE": "the memory of topics is not shown, and `redbroker memory` and `redbroker streams` fail",
     "SCAN": "`redbroker memory` and `redbroker streams` cannot find keys, so no stream can be reset",
@@ -229,7 +238,7 @@ def _check_master(
         raise _build_permissions_error(server, [missing_rule])
     result = read_check_reply(replies.get("EVAL"), requests)
     _update_config_access(storage.config_access, result, errors)
-    lacks_core_command = (result.denied_with_fewer_arguments - unneeded) & CORE_COMMANDS
+    lacks_core_command = result.denied_with_fewer_arguments & CORE_COMMANDS
     if find_missing_rules(result.denied, settings) or lacks_core_command:
         all_denied = result.denied | result.denied_with_fewer_arguments
         raise _build_permissions_error(server, find_missing_rules(all_denied, settings))
@@ -269,19 +278,21 @@ def _check_missing_commands(
     reasons |= dict.fromkeys(result.denied_with_fewer_arguments, "its user may not")
     findings = []
     for name, reason in reasons.items():
+        if name in unneeded:
+            continue
         fix = ACL_FIX.rstrip(".") if "user may not" in reason else ENABLE_FIX
         command = name.split()[0]  # a probe can be named like "TIME in scripts"
-        is_core_command = command in CORE_COMMANDS - unneeded
-        prevents_new_topics = name in TOPIC_CREATION_COMMANDS & result.unknown
-        if is_core_command or prevents_new_topics:
-            if name == "WAIT":
-                fix += ". With the setting replicas=0, acks=all means one copy"
+        if command in CORE_COMMANDS:
             message = f"Redis at {server} does not run {name} ({reason}), which RedBroker needs; fix: {fix}."
             raise StorageError(ErrorCode.UNSUPPORTED_VERSION, message)
-        if name not in unneeded:
-            consequence = COSTS_IF_MISSING.get(name, "what needs it fails, and a script can stop halfway")
-            sentence = f"Redis does not run {name} ({reason})"
-            findings.append(Finding("note" if name in COSTS_IF_MISSING else "risk", server, sentence, consequence, fix))
+        if name == "WAIT":
+            fix += ". With the setting replicas=0, acks=all means one copy"
+        sentence = f"Redis does not run {name} ({reason})"
+        if name in COSTS_IF_MISSING:
+            findings.append(Finding("note", server, sentence, COSTS_IF_MISSING[name], fix))
+        else:
+            consequence = RECORD_COMMANDS.get(command, "what needs it fails, and a script can stop halfway")
+            findings.append(Finding("risk", server, sentence, consequence, fix))
     return findings
 
 

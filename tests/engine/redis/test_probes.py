@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from redbroker import Consumer, Producer, RedBroker
+from redbroker import Consumer, KafkaError, Producer, RedBroker
 from redbroker.engine import Engine
 from redbroker.engine.redis.permissions import format_acl_rules
 from redbroker.engine.storage import StorageError
@@ -16,11 +18,12 @@ from redbroker.settings.config import Settings
 from tests.support.clusters import in_step
 from tests.support.command import command
 from tests.support.rewriting_proxy import error, proxy_to
-from tests.support.servers import Server, started
+from tests.support.servers import Server, started, wait_until
 
 RULES = format_acl_rules("rb", worker=False).split()
 COMMANDS = [rule[1:] for rule in RULES if rule[0] == "+"]
 REMOVABLE = sorted({name.partition("|")[0].upper() for name in COMMANDS} - {"PING"})  # `Server` needs it
+NEEDED_FOR_A_FIRST_RECORD = {"XADD", "SPUBLISH", "HLEN", "HRANDFIELD", "LTRIM", "RPUSH", "HDEL", "ZREMRANGEBYRANK"}
 
 
 def sample(names: list[str], *fast: str) -> list[Any]:
@@ -30,6 +33,19 @@ def sample(names: list[str], *fast: str) -> list[Any]:
 async def store(url: str, **settings: Any) -> None:
     async with Producer(url, **settings) as producer:
         await producer.send("orders", b"1")
+
+
+async def read_first(url: str) -> bytes:
+    async with asyncio.timeout(20), Consumer("orders", auto_offset_reset="earliest", storage=url) as consumer:
+        return (await anext(aiter(consumer))).value
+
+
+async def use_what_remains(url: str, *, missing: str) -> None:
+    """Read the record of an existing topic if the missing command is for writes. Otherwise store one."""
+    if missing in ("XADD", "SPUBLISH"):
+        assert await read_first(url) == b"1"
+    else:
+        await store(url)
 
 
 async def workload(url: str) -> None:
@@ -74,25 +90,59 @@ async def test_without_one_right_the_start_names_it_or_all_works(
             assert redis7.info("rdb_changes_since_last_save") == changes
         elif f"Redis does not run {name.upper()} " in caplog.text:
             assert not redis7.info("redis_version").startswith("7.0."), "there, 0.7 has refused each of them"
-            await store(url)
+            await use_what_remains(url, missing=name.upper())
         else:
             await workload(url)
     finally:
         redis7.command("ACL", "DELUSER", "one-less")
 
 
-@pytest.mark.parametrize("name", sample(REMOVABLE, "XADD", "LPOP"))
+@pytest.mark.parametrize("name", sample([name for name in REMOVABLE if name != "SET"], "HGET", "XADD", "LPOP"))
 async def test_a_removed_command_is_named_or_not_needed(name: str, caplog: pytest.LogCaptureFixture) -> None:
     with Server("--rename-command", name, "") as server:
         if message := await refusal(server.url):
             assert name in message
             assert "rename-command" in message
         elif f"Redis does not run {name} " in caplog.text:
-            await store(server.url)
+            if name not in NEEDED_FOR_A_FIRST_RECORD:
+                await store(server.url)
             _, found = await examine(Settings(storage_url=server.url))
             assert any(each.level == "risk" and f"run {name} " in each.sentence for each in found)
         else:
             await workload(server.url)
+
+
+@pytest.mark.long
+async def test_the_first_start_fails_without_set_and_names_the_fix(caplog: pytest.LogCaptureFixture) -> None:
+    with Server("--rename-command", "SET", "") as server, pytest.raises(KafkaError, match="SET"):
+        await refusal(server.url)
+    assert "Redis does not run SET " in caplog.text
+    assert "rename-command" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "name", sample(["XADD", "XRANGE", "SPUBLISH", "HLEN", "SET", "HDEL", "LTRIM"], "XADD", "LTRIM")
+)
+async def test_an_existing_topic_is_used_as_far_as_the_remaining_commands_allow(
+    name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Server() as complete:
+        await store(complete.url)
+        complete.command("SAVE")
+        shutil.copy(complete.directory / "dump.rdb", tmp_path)
+    with Server("--dir", str(tmp_path), "--rename-command", name, "") as server:
+        await use_what_remains(server.url, missing=name)
+    assert caplog.text.count(f"Redis does not run {name} (") == 1
+
+
+async def test_without_wait_only_writes_that_need_a_replica_fail(caplog: pytest.LogCaptureFixture) -> None:
+    options = ("--rename-command", "WAIT", "")
+    with Server(*options) as master, started([Server(*options, "--replicaof", f"127.0.0.1 {master.port}")]):
+        wait_until(lambda: "state=online" in master.info("slave0"))
+        await store(master.url, min_insync_replicas=1)
+        assert caplog.text.count("writes with acks=all fail if they need a replica") == 1
+        with pytest.raises(KafkaError, match="REQUEST_TIMED_OUT"):
+            await store(master.url, delivery_timeout_ms=500)
 
 
 async def test_a_proxy_may_reject_scripts_without_keys_or_with_flags(valkey: Server) -> None:
@@ -117,9 +167,9 @@ async def test_a_proxy_may_reject_scripts_without_keys_or_with_flags(valkey: Ser
     [
         (b"EVAL", "EVAL", True),
         (b"EVALSHA", "EVALSHA", True),
-        (b"WAIT", "WAIT", True),
+        (b"WAIT", "WAIT", False),
         (b"SSUBSCRIBE", "SSUBSCRIBE", False),
-        (b"'SPUBLISH'", "SPUBLISH in scripts", True),
+        (b"'SPUBLISH'", "SPUBLISH in scripts", False),
         (b"struct.", "cjson and struct in scripts", True),
     ],
 )
