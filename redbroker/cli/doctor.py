@@ -44,7 +44,7 @@ def command(
 ) -> None:
     """Check the storage's settings: show what can be lost, and the command that fixes it.
 
-    Exit code 0: no risk found. 3: records can be lost. 1: the check failed.
+    Exit code 0: no risk found, except a shared database. 3: records can be lost. 1: the check failed.
     """
     settings = load_redis_settings(storage)
     if redis_acl is not None:
@@ -61,7 +61,7 @@ def command(
     facts["python"] = describe_interpreter()
     findings = [*storage_findings, *settings_findings]
     findings.sort(key=lambda finding: finding.level != "risk")  # risks first
-    risks = [finding for finding in findings if finding.level == "risk"]
+    risks = [finding for finding in findings if finding.level == "risk" and not finding.is_tolerated]
     if output is Format.JSON:
         rows = [_build_json_row(finding) for finding in findings]
         advice = [row for row in rows if row["level"] == "advice"]
@@ -131,6 +131,8 @@ def _print_report(facts: StorageFacts, findings: list[Finding], *, strict: bool)
         screen.print(f"        {consequence}")
         if finding.fix:
             screen.print(Text.assemble("        fix: ", (finding.fix, "bold")))
+        if finding.is_tolerated:
+            screen.print("        This risk does not change the exit code.")
     if any(finding.fix.startswith("CONFIG SET") for finding, _ in grouped_findings):
         screen.print("CONFIG SET lasts until the server restarts; CONFIG REWRITE keeps it.")
     levels = [finding.level for finding, _ in grouped_findings]

@@ -58,6 +58,8 @@ class Finding:
     loses: str
     """The consequence: what can be lost or go wrong because of it."""
     fix: str = ""
+    is_tolerated: bool = False
+    """Whether this risk is only reported: it neither stops a start with `strict`, nor makes `redbroker doctor` fail."""
 
     def __str__(self) -> str:
         """Format the finding as `<server>: <what was found>: <its consequence>. Fix: <fix>`."""
@@ -484,7 +486,7 @@ def check_topics(
 
 def reject_risks(findings: Iterable[Finding]) -> None:
     """Raise `StorageError` if one of the findings is a risk. Call it only if the setting `strict` is on."""
-    risks = [finding for finding in findings if finding.level == "risk"]
+    risks = [finding for finding in findings if finding.level == "risk" and not finding.is_tolerated]
     if risks:
         more = f" ({len(risks) - 1} more)" if len(risks) > 1 else ""
         raise StorageError(ErrorCode.POLICY_VIOLATION, f"strict is set, and records are at risk{more}: {risks[0]}")

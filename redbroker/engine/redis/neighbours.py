@@ -70,6 +70,7 @@ async def check_shared(storage: RedisStorage) -> list[Finding]:
                     f"database {storage.database} is shared with other programs",
                     "a FLUSHDB of theirs, such as Django's cache.clear(), deletes all topics, jobs and offsets",
                     fix,
+                    is_tolerated=True,  # the other programs may never run FLUSHDB
                 )
             )
     return findings

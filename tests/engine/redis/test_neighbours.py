@@ -20,6 +20,7 @@ from redbroker.operations.doctor.findings import examine
 from redbroker.settings.config import Settings
 from tests.engine.health.test_pressure import put
 from tests.support.clusters import Cluster
+from tests.support.command import command
 from tests.support.servers import Server
 
 LIMIT = 16_000_000
@@ -114,6 +115,15 @@ async def test_a_shared_database_is_a_risk_that_stops_nothing(server: Server, ca
             assert risk in caplog.messages
     finally:
         server.command("CONFIG", "SET", "appendonly", "no")
+
+
+def test_doctor_shows_a_shared_database_but_does_not_fail_for_it() -> None:
+    with Server("--appendonly", "yes", "--maxmemory", str(LIMIT), password="a-long-password-" * 3) as server:
+        server.command("SET", "page", 1)
+        result = command("doctor", "--storage", server.url)
+    assert result.code == 0, result
+    assert "database 0 is shared with other programs" in result.out
+    assert "This risk does not change the exit code." in result.out
 
 
 async def test_a_cluster_has_no_other_database_for_the_cache(cluster: Cluster) -> None:
