@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import errno
+import logging
 import socket
+from functools import cache
+
+log = logging.getLogger(__name__)
 
 
 def is_ipv6_wildcard(host: str) -> bool:
@@ -14,14 +19,31 @@ def open_port(host: str, port: int, backlog: int | None = None, *, shared: bool 
     """Return a socket that listens on an address. Raises OSError.
 
     The host `::` means all addresses, of both IPv6 and IPv4. Pass `shared` if another listener uses the same port
-    number: then `::` takes only IPv6, and leaves the IPv4 addresses free.
+    number: then `::` takes only IPv6, and leaves the IPv4 addresses free. It also takes only IPv6, with a warning, if
+    another program has the port for IPv4.
     """
     dual_stack = is_ipv6_wildcard(host) and not shared
     if dual_stack and not socket.has_dualstack_ipv6():  # a machine without IPv6
         host = ""  # all IPv4 addresses
         dual_stack = False
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    return socket.create_server((host, port), family=family, backlog=backlog, dualstack_ipv6=dual_stack)
+    try:
+        return socket.create_server((host, port), family=family, backlog=backlog, dualstack_ipv6=dual_stack)
+    except OSError as error:
+        if not dual_stack or error.errno != errno.EADDRINUSE:
+            raise
+    ipv6_socket = socket.create_server((host, port), family=family, backlog=backlog)
+    _warn_of_missing_ipv4(port)
+    return ipv6_socket
+
+
+@cache  # once for each port: a worker opens it twice, first only to check it
+def _warn_of_missing_ipv4(port: int) -> None:
+    log.warning(
+        "Port %d is in use for IPv4, so [::]:%d accepts only IPv6. Fix: if clients need IPv4, choose another port.",
+        port,
+        port,
+    )
 
 
 def listen_on_host(host: str, port: int) -> socket.socket:

@@ -53,6 +53,18 @@ def test_several_workers_can_have_one_port_for_two_listeners() -> None:
     assert build_worker_settings(Settings(listeners=listeners, allow_anonymous=True))[0].listeners == listeners
 
 
+@needs_ipv6
+def test_a_port_that_another_program_has_for_ipv4_is_opened_for_ipv6(caplog: pytest.LogCaptureFixture) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as other_program:
+        port = other_program.getsockname()[1]
+        open_port("::", port).close()
+        with open_port("::", port) as server:
+            assert server.getsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY)
+            with pytest.raises(OSError, match="in use"):
+                open_port("::", port)
+    assert caplog.text.count(f"[::]:{port} accepts only IPv6") == 1
+
+
 def test_a_machine_without_ipv6_listens_with_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "has_dualstack_ipv6", lambda: False)
     with open_port("::", 0) as server:
