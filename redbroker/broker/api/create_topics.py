@@ -20,7 +20,13 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import find_duplicates, format_error_message, refresh_topics, reject_internal_topic
+from redbroker.broker.requests.admin import (
+    INTERNAL_TOPICS,
+    find_duplicates,
+    format_error_message,
+    refresh_topics,
+    warn_of_internal_topic,
+)
 from redbroker.broker.requests.config_resources import describe_topic_configs
 from redbroker.broker.requests.pacing import map_concurrently
 from redbroker.broker.requests.replica_assignments import build_assignment_error, check_assignments
@@ -113,7 +119,8 @@ async def create_topic(
         ctx.require(Permission.CREATE_TOPIC, requested_topic.name)
     if ctx.engine.topics.get(requested_topic.name):
         raise KafkaError(ErrorCode.TOPIC_ALREADY_EXISTS, f"Topic '{requested_topic.name}' already exists.")
-    reject_internal_topic(requested_topic.name, ErrorCode.INVALID_TOPIC_EXCEPTION, ctx)
+    if requested_topic.name in INTERNAL_TOPICS:
+        warn_of_internal_topic(requested_topic.name, "asks to create it", ctx)
     configs = {entry.name: entry.value for entry in requested_topic.configs}
     if null_names := [name for name, value in configs.items() if value is None]:
         message = f"Null value not supported for topic configs: {null_names[0][:249]}"

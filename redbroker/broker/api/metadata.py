@@ -3,7 +3,7 @@
 * All topics: an empty list in v0, null from v1 on, where an empty list means none.
 * An unknown topic is created if the worker's settings and the request (v4+) allow it. Otherwise the error is
   UNKNOWN_TOPIC_OR_PARTITION. An invalid name is INVALID_TOPIC_EXCEPTION. If Redis does not answer, the error is
-  LEADER_NOT_AVAILABLE. Kafka's internal topics, such as `__consumer_offsets`, are never created.
+  LEADER_NOT_AVAILABLE. Kafka's internal topics, such as `__consumer_offsets`, are not created this way.
 * v10 adds topic ids to the response. From v12 on, clients can ask by id. An unknown id is UNKNOWN_TOPIC_ID. Before, an
   id or a null name in the request is INVALID_REQUEST, as in Kafka.
 * The leader of a partition is computed from the live workers, so all workers return the same. Clients use it to
@@ -25,7 +25,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.authorizer import ResourceType
 from redbroker.broker.request_context import RequestContext
-from redbroker.broker.requests.admin import INTERNAL_TOPICS, reject_internal_topic
+from redbroker.broker.requests.admin import INTERNAL_TOPICS, warn_of_internal_topic
 from redbroker.broker.requests.pacing import iterate_in_turns, map_concurrently
 from redbroker.broker.requests.topic_lookup import find_topics
 from redbroker.engine.metadata.topic import Topic, check_name
@@ -192,7 +192,9 @@ async def create_or_reject(
     if lookup_error is not ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
         raise KafkaError(lookup_error)
     check_name(requested_topic.name)
-    reject_internal_topic(requested_topic.name, lookup_error, ctx)
+    if requested_topic.name in INTERNAL_TOPICS:
+        warn_of_internal_topic(requested_topic.name, "is refused", ctx)
+        raise KafkaError(lookup_error)
     if not may_create:
         raise KafkaError(lookup_error)
     if not ctx.allows(Permission.CREATE_CLUSTER, quiet=True):

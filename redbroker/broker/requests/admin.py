@@ -23,16 +23,20 @@ INTERNAL_TOPICS = frozenset({"__consumer_offsets", "__transaction_state", "__sha
 """Names that Kafka uses itself. RedBroker does not have these topics. If one exists all the same, it is internal."""
 
 
-def reject_internal_topic(name: str, code: ErrorCode, ctx: RequestContext) -> None:
-    """Raise KafkaError with `code`, and log a warning, if `name` is one of Kafka's internal topics.
+def warn_of_internal_topic(name: str, outcome: str, ctx: RequestContext) -> None:
+    """Log that a client has asked for one of Kafka's internal topics. `outcome` is what becomes of its request.
 
-    Handlers call this before they create a topic. RedBroker never writes to these topics. If one were created, a
-    monitoring tool that reads it would find it empty, and would never raise an alert.
+    RedBroker never writes to these topics. A monitoring tool that reads one finds it empty, and never raises an alert.
     """
-    if name in INTERNAL_TOPICS:
-        message = f"RedBroker has no topic {name}: Redis stores this state. Fix: use a tool that asks the admin APIs."
-        ctx.broker.failed_log.add(name, logging.WARNING, "A request from %s is refused. %s", ctx.session.host, message)
-        raise KafkaError(code, message)
+    ctx.broker.failed_log.add(
+        (name, outcome),
+        logging.WARNING,
+        "A request from %s for the topic %s %s. RedBroker never writes to this topic: Redis stores this state."
+        " Fix: use a tool that asks the admin APIs.",
+        ctx.session.host,
+        name,
+        outcome,
+    )
 
 
 def is_listing_worker(ctx: RequestContext) -> bool:

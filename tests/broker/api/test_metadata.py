@@ -278,13 +278,13 @@ async def test_without_live_workers_the_response_is_an_error(worker: DirectWorke
 
 
 @pytest.mark.parametrize("name", ["__consumer_offsets", "__transaction_state", "__share_group_state"])
-async def test_clients_cannot_create_an_internal_topic_of_kafka(
+async def test_an_internal_topic_of_kafka_is_created_only_on_purpose(
     worker: DirectWorker, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert only(await ask(worker, name), "topics").error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-    assert f"RedBroker has no topic {name}" in caplog.text
+    assert f"for the topic {name} is refused. RedBroker never writes" in caplog.text
     wanted = create_topics.API.request.struct("topics")(name, 1, 1)
-    refused = only(await worker.send(create_topics.API, 7, topics=[wanted]), "topics")
-    assert refused.error_code == ErrorCode.INVALID_TOPIC_EXCEPTION
-    await worker.topic(name)  # as an earlier version has done
+    created = only(await worker.send(create_topics.API, 7, topics=[wanted]), "topics")
+    assert created.error_code == ErrorCode.NONE
+    assert caplog.text.count(f"for the topic {name} asks to create it. RedBroker never writes") == 1
     assert only(await ask(worker, name), "topics").error_code == ErrorCode.NONE
