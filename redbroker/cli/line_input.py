@@ -26,13 +26,14 @@ FIX_BY_FILE_SIGNATURE = {
 
 
 async def read_line_chunks(
-    descriptor: int, line_bytes_max: int, advance: Callable[[int], None]
+    descriptor: int, line_bytes_max: int, advance: Callable[[int], None], *, separator: bytes | None = None
 ) -> AsyncIterator[list[bytes]]:
     """Yield lists of complete lines from a file descriptor, as soon as they arrive.
 
     `advance` is called with the number of bytes of each read, for a progress bar.
 
-    Raises `UsageError` for a line that is too long, before it is read to its end.
+    Raises `UsageError` for a line that is too long, before it is read to its end. If the lines have a `separator`
+    between key and value, also raises it for an input whose lines all end in only a CR.
     """
     line_number = 1
     unfinished_line = bytearray()
@@ -52,6 +53,10 @@ async def read_line_chunks(
                 f"line {line_number} has more than {line_bytes_max:,} bytes, and the topic does not accept such"
                 f" records; fix: write {fix}, or raise max.message.bytes with `redbroker topic config`"
             )
+    if separator and line_number == 1 and unfinished_line.endswith(b"\r"):
+        _, _, after_first_cr = unfinished_line.partition(b"\r")
+        if separator in after_first_cr:
+            raise UsageError(f"the lines end in CR, so they would be one record; fix: {CR_FIX}, or use --json")
     if unfinished_line:
         yield [bytes(unfinished_line)]
 

@@ -97,16 +97,11 @@ class LineParser:
             raise UsageError(f"line {self.next_record_line} is not a record: {error}") from None
 
     def _check_control_characters(self, line: bytes) -> None:
-        """Warn of a CR, and of zero bytes in the first line. Raise `UsageError` if all lines end in only a CR."""
+        """Warn of a CR, and of zero bytes in the first line."""
         if self.line_number == 1 and b"\0" in line:
             self._warn_once(f"zero bytes, which are stored, too. If it is UTF-16 text: {UTF_16_FIX}")
-        _, carriage_return, after_cr = line.partition(b"\r")
-        if not carriage_return:
-            return
-        # If another key and value follow a CR in the first line, then CR is the line end of this file.
-        if self.line_number == 1 and self.separator and self.separator in after_cr:
-            raise UsageError(f"the lines end in CR, so they would be one record; fix: {CR_FIX}, or use --json")
-        self._warn_once(f"a CR, which is stored, too. If it ends a line: {CR_FIX}")
+        if b"\r" in line:
+            self._warn_once(f"a CR, which is stored, too. If it ends a line: {CR_FIX}")
 
     def _parse_json_line(self, line: bytes) -> Iterator[tuple[int | None, Record]]:
         """Yield the partition and the record of each JSON object that ends in this line. Raises `UsageError`."""

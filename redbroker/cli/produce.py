@@ -162,8 +162,9 @@ async def send_input(
     record_bytes_max = topic.max_message_bytes if topic else int(cluster.get_default_config("max.message.bytes"))
     encoded_bytes_max = record_bytes_max * JSON_BYTES_PER_BYTE_MAX if parser.json else record_bytes_max
     line_bytes_max = max(READ_BYTES, encoded_bytes_max)
+    separator = None if parser.json else parser.separator
     try:
-        async for lines in read_line_chunks(descriptor, line_bytes_max, advance):
+        async for lines in read_line_chunks(descriptor, line_bytes_max, advance, separator=separator):
             records = list(parser.parse(lines))
             deliveries = []
             if topic is None:  # created only after lines were parsed, so that a wrong file leaves no topic behind

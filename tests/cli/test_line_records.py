@@ -29,7 +29,6 @@ def test_the_first_separator_ends_the_key() -> None:
     [
         (b"a:b\nab", "line 2 has no key separator"),
         (b"a:1\n\nb:2", "line 2 is empty"),
-        (b"a:1\rb:2\r", "the lines end in CR.*fix: tr"),
         (b"a:NULL", "line 1 has NULL.*--null-marker"),
         (b"NO_HEADERS:a:1", "kafka-console-consumer adds it"),
         (b'a:1\n"b:c":2', "line 2 has the key separator inside quotes"),

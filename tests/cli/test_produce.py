@@ -32,6 +32,23 @@ def test_lines_of_a_file_come_back_in_their_order(tmp_path: Path) -> None:
             assert of_key == sorted(of_key)
 
 
+@pytest.mark.parametrize("end", [b"\n", b"\r\n", b""])
+def test_a_cr_inside_the_first_line_is_stored_with_a_warning(tmp_path: Path, end: bytes) -> None:
+    file = tmp_path / "lines"
+    file.write_bytes(b"a:1\rb:2" + end)
+    result = command("produce", "orders", "-k", ":", "--file", str(file))
+    assert result.err.count("warning: line 1 has a CR") == 1
+    record = as_json("consume", "orders")
+    assert (record["key"], record["value"]) == ("a", "1\rb:2")
+
+
+def test_lines_that_all_end_in_only_a_cr_are_refused(tmp_path: Path) -> None:
+    file = tmp_path / "lines"
+    file.write_bytes(b"a:1\rb:2\r")
+    assert re.search("the lines end in CR.*fix: tr", failure(2, "produce", "orders", "-k", ":", "--file", str(file)))
+    assert as_json("topic", "list") == []
+
+
 def test_a_wrong_partition_or_line_stores_nothing(tmp_path: Path) -> None:
     file = tmp_path / "lines"
     file.write_text('{"value": 1}\n{"value": 2, "partition": 99}\n')
