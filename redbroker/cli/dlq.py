@@ -286,7 +286,8 @@ def resend(
         return waiting_count
 
     count = run_with_cluster(settings, count_selected)
-    if not confirm(f"resend {format_count(count, 'record')} of {name}", yes=yes, dry_run=dry_run):
+    sentence = f"resend {format_count(count, 'record')} of {name}"
+    if not confirm(sentence, yes=yes, dry_run=dry_run, output=output, details={"topic": name, "records": count}):
         return
 
     from redbroker.operations.dead_letters.resending import Selection, resend

@@ -189,7 +189,7 @@ def delete(
 
     offset_count = run_with_cluster(settings, check_groups)
     sentence = f"delete {', '.join(groups)} with {format_count(offset_count, 'committed offset')}"
-    if not confirm(sentence, yes=yes, dry_run=dry_run):
+    if not confirm(sentence, yes=yes, dry_run=dry_run, output=output):
         return
 
     run_with_cluster(settings, lambda cluster: delete_groups(cluster, groups))

@@ -43,7 +43,7 @@ def empty(
     settings = load_cluster_settings(storage)
     effect = run_with_cluster(settings, lambda cluster: plan_emptying(cluster, name))
     warn(effect.removesuffix("."))
-    if confirm(f"empty queue {name}", yes=yes, dry_run=dry_run):
+    if confirm(f"empty queue {name}", yes=yes, dry_run=dry_run, output=output):
         removed_count = run_with_cluster(settings, lambda cluster: empty_queue(cluster, name))
         print_result(
             output, f"removed {format_count(removed_count, 'job')} of {name}", {"queue": name, "removed": removed_count}
@@ -67,6 +67,7 @@ def delete(
     plan = run_with_cluster(settings, lambda cluster: plan_deletion(cluster, name))
     for sentence in plan.effects:
         warn(escape_controls(sentence).removesuffix("."))
-    if confirm(f"delete queue {name} with the topics {', '.join(plan.topics) or '(none)'}", yes=yes, dry_run=dry_run):
+    deletion = f"delete queue {name} with the topics {', '.join(plan.topics) or '(none)'}"
+    if confirm(deletion, yes=yes, dry_run=dry_run, output=output):
         plan = run_with_cluster(settings, lambda cluster: delete_queue(cluster, name))
         print_result(output, f"deleted {escape_controls(name)}", {"deleted": name, "topics": plan.topics})

@@ -6,6 +6,7 @@ Every start imports this module, so it imports neither the engine nor rich.
 from __future__ import annotations
 
 import enum
+import json
 import re
 import sys
 from collections.abc import Awaitable, Callable, Collection, Mapping
@@ -185,11 +186,23 @@ def parse_pairs(words: list[str], flag: str) -> dict[str, str]:
     return values
 
 
-def confirm(sentence: str, *, yes: bool, dry_run: bool) -> bool:
+def confirm(
+    sentence: str,
+    *,
+    yes: bool,
+    dry_run: bool,
+    output: Format = Format.TEXT,
+    details: Mapping[str, object] | None = None,
+) -> bool:
     """Return whether to do what `sentence` describes: never with `--dry-run`, always with `--yes`, else ask.
 
-    A dry run prints the sentence. Raises `UsageError` if there is no terminal to ask on.
+    A dry run prints the sentence. As JSON, it prints an object with the sentence under `dry_run`, and with `details`.
+    Raises `UsageError` if there is no terminal to ask on.
     """
+    if dry_run and output is Format.JSON:
+        plan = {"dry_run": sentence, **(details or {})}
+        print(json.dumps(plan))  # only ASCII, so a name cannot send control characters to the terminal
+        return False
     sentence = escape_controls(sentence)
     if dry_run:
         print(f"dry run: {sentence}")

@@ -127,7 +127,8 @@ def reset(
     print_note(
         "records that failed are read again: do not resend their old dead letters. Those that were resent come twice"
     )
-    if confirm(f"{_describe_deletion(settings, name)}, and continue at {to}", yes=yes, dry_run=dry_run):
+    sentence = f"{_describe_deletion(settings, name)}, and continue at {to}"
+    if confirm(sentence, yes=yes, dry_run=dry_run, output=output):
         starts = run_over_redis(settings, lambda cluster: reset_application(cluster, name, position))
         print_result(output, f"deleted the state of {escape_controls(name)}", {"reset": name, "starts": starts})
 
@@ -144,7 +145,7 @@ def delete(
     from redbroker.admin.streams import delete_application
 
     settings = load_redis_settings(storage)
-    if confirm(_describe_deletion(settings, name), yes=yes, dry_run=dry_run):
+    if confirm(_describe_deletion(settings, name), yes=yes, dry_run=dry_run, output=output):
         run_over_redis(settings, lambda cluster: delete_application(cluster, name))
         print_result(output, f"deleted {escape_controls(name)}", {"deleted": name})
 

@@ -12,7 +12,16 @@ from redbroker.base.units import format_count
 from redbroker.cli.completion import complete_topics
 from redbroker.cli.output import make_console, print_json, print_rows, show_progress
 from redbroker.cli.running import load_redis_settings, run
-from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, YesOption, confirm, run_with_engine
+from redbroker.cli.shared import (
+    DryRunOption,
+    Format,
+    FormatOption,
+    StorageOption,
+    YesOption,
+    confirm,
+    run_with_engine,
+    warn,
+)
 from redbroker.operations.wording import format_duration, format_size
 
 if TYPE_CHECKING:
@@ -165,6 +174,9 @@ def recover(
     settings = load_redis_settings(storage, tier_url=url, cluster_id=cluster)
 
     def confirm_takeover(sentence: str) -> bool:
+        if dry_run and output is Format.JSON:  # the report is the only JSON value
+            warn(sentence)
+            return False
         return confirm(sentence, yes=yes, dry_run=dry_run)
 
     before_ms = None

@@ -242,7 +242,8 @@ def delete(
     settings = load_cluster_settings(storage)
     record_count = run_with_cluster(settings, check_topics)
     sentence = f"delete {', '.join(topics)} with {format_count(record_count, 'record')}"
-    if not confirm(sentence, yes=yes, dry_run=dry_run):
+    details = {"topics": topics, "records": record_count}
+    if not confirm(sentence, yes=yes, dry_run=dry_run, output=output, details=details):
         return
 
     async def delete_topics(cluster: Cluster) -> None:
@@ -333,7 +334,9 @@ def trim(
         return offsets, sum(lost_by_partition.values())
 
     targets, lost_count = run_with_cluster(settings, plan_trim)
-    if not confirm(f"delete {format_count(lost_count, 'record')} of {name}", yes=yes, dry_run=dry_run):
+    sentence = f"delete {format_count(lost_count, 'record')} of {name}"
+    details = {"topic": name, "records": lost_count}
+    if not confirm(sentence, yes=yes, dry_run=dry_run, output=output, details=details):
         return
 
     async def apply_trim(cluster: Cluster) -> list[dict[str, Any]]:

@@ -94,7 +94,8 @@ def abort(
     abortable = run_with_cluster(settings, lambda cluster: cluster.load_report(catalog.TRANSACTION_ABORTABLE, name))
     transaction_number = abortable["number"]  # so that a later transaction of this id is not aborted
     open_for = format_duration(abortable["open_s"] or 0)
-    if not confirm(f"abort the transaction of {name}, which is open for {open_for}", yes=yes, dry_run=dry_run):
+    sentence = f"abort the transaction of {name}, which is open for {open_for}"
+    if not confirm(sentence, yes=yes, dry_run=dry_run, output=output):
         return
 
     is_aborted = run_with_cluster(settings, lambda cluster: cluster.abort_transaction(name, transaction_number))

@@ -107,7 +107,7 @@ def delete(
     users = run_with_cluster(settings, load_users)
     if missing := set(names) - users.keys():
         raise UsageError(f"there is no user {min(missing)}; `redbroker user list` shows all users")
-    if not confirm(f"delete {', '.join(names)}", yes=yes, dry_run=dry_run):
+    if not confirm(f"delete {', '.join(names)}", yes=yes, dry_run=dry_run, output=output):
         return
     run_with_cluster(settings, lambda cluster: cluster.security.delete_users(names))
     print_result(output, f"deleted {', '.join(map(escape_controls, names))}", [{"deleted": name} for name in names])

@@ -109,6 +109,9 @@ def test_a_lost_redis_is_restored_after_a_question(storage: Server, tmp_path: Pa
     asyncio.run(prepare())
     storage.flush()
     assert "has written to the bucket in the last minutes" in failure(2, "tier", "recover", bucket)
+    dry_run = command("tier", "recover", bucket, "--dry-run", "--format", "json")
+    assert dry_run.json["topics"]
+    assert "has written to the bucket in the last minutes" in dry_run.err
     assert "would restore cluster" in command("tier", "recover", bucket, "--before", "@0s", "--dry-run").out
     assert "is not a time" in command("tier", "recover", bucket, "--before", "noon").err
     assert storage.command("DBSIZE") == 0

@@ -65,6 +65,10 @@ def test_without_a_terminal_nothing_is_deleted_without_yes(lines: Callable[[int]
     lines(5)
     assert "5 records" in failure(2, "topic", "delete", "orders")
     assert topic("delete", "orders", "--dry-run").out == "dry run: delete orders with 5 records\n"
+    deletion = as_json("topic", "delete", "orders", "--dry-run")
+    assert deletion == {"dry_run": "delete orders with 5 records", "topics": ["orders"], "records": 5}
+    trim = as_json("topic", "trim", "orders", "--before", "2", "--dry-run")
+    assert trim == {"dry_run": "delete 2 records of orders", "topic": "orders", "records": 2}
     assert as_json("topic", "list", "--sizes")[0]["records"] == 5
 
 

@@ -52,6 +52,7 @@ def test_a_user_from_its_creation_to_its_deletion(storage: Server, password_file
         assert credential.iterations == 16_384, "the most that Apache Kafka allows"
     assert as_json("user", "list") == [{"user": "alice", "mechanisms": ["SCRAM-SHA-256", "SCRAM-SHA-512"]}]
     assert command("user", "delete", "alice", "--dry-run").out == "dry run: delete alice\n"
+    assert as_json("user", "delete", "alice", "--dry-run") == {"dry_run": "delete alice"}
     assert "alice" in command("user", "list").out
     assert command("user", "delete", "alice", "--yes").out == "deleted alice\n"
     assert "no users yet" in command("user", "list").out
