@@ -2,6 +2,7 @@
 
 commands/, loading.py         the commands of a service, such as `redbroker run`, and how they find its app
 app.py                        `RedBroker`: what users call
+earlier_attributes.py         what programs of earlier versions read from it
 testing/                      `app.test()`
 hosting/                      one run of an app: start, stop, signals, forks, probes, metrics
 outbox/                       events that are stored in the database of the service first, and its inbox

@@ -25,6 +25,7 @@ from redbroker.app.calls.log_fields import wrap_logging
 from redbroker.app.config import AppConfig
 from redbroker.app.declarations.stream_sources import StreamSources
 from redbroker.app.declarations.typed_topic import TypedTopic
+from redbroker.app.earlier_attributes import EarlierAttributes
 from redbroker.app.jobs.options import LOCK_MS_MIN, QueueOptions
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.jobs.sent_job import SentJob
@@ -59,7 +60,7 @@ K = TypeVar("K", default=bytes)
 V = TypeVar("V", default=bytes)
 
 
-class RedBroker(StreamSources):
+class RedBroker(StreamSources, EarlierAttributes):
     """One service: you declare its topics, handlers, job queues and streams on this object, and then run it.
 
     `storage` is the URL of Redis, a `kafka://` URL, or a `Connection` to share. The keywords are the settings of the

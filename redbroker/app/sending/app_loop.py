@@ -107,12 +107,15 @@ class SendingThread(blocking.Blocking):
     """Runs an app in the thread that all blocking clients share."""
 
     async_class = SendingApp
+    has_begun = False
+    """Whether a blocking call has ever tried to start the app in the thread."""
 
     def begin(self) -> Future[None]:
         """Begin to start the app in the background thread of the blocking clients, and return the future of that start.
 
         If the start fails, this method can be called again.
         """
+        self.has_begun = True
         if self._portal is None:
             self._portal = blocking.LOOP.acquire()
             blocking.OPEN_CLIENTS.add(self)
