@@ -352,7 +352,8 @@ def test_a_program_passes_mypy_in_strict_mode(tmp_path: Path) -> None:
 
 
 async def test_an_app_shows_only_the_names_that_are_promised() -> None:
-    promised = set(re.findall(r"^RedBroker\.([a-z]\w*)", (ROOT / "tests/interface/sdk.txt").read_text(), re.M))
+    listed = (ROOT / "tests/interface/sdk.txt").read_text()
+    promised = set(re.findall(r"^RedBroker\.([a-z]\w*)\b(?!: undocumented)", listed, re.M))
     app = RedBroker()
     app.topic("orders").subscribe(group="billing")(print)
     assert {name for name in dir(app) if name[0] != "_"} == promised

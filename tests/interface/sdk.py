@@ -14,6 +14,8 @@ import textwrap
 from collections.abc import Container, Iterable, Iterator
 from typing import Any, NamedTuple
 
+from redbroker.app.earlier_attributes import ATTRIBUTES
+
 MODULES = ("redbroker", "redbroker.blocking", "redbroker.pytest_plugin")
 FUNCTIONS = {"processing": "redbroker.client.tracing"}
 """Functions of other modules that the documentation names."""
@@ -67,7 +69,10 @@ INTERNAL = {
     "Work": "open results",
     "WorkLoop": "leave",
 }
-"""Members that only other modules of this package use."""
+"""Members that look public, but are meant for other modules of this package. The reference leaves them out.
+
+They stay, because releases have had them. Add none: a new member of this kind begins with an underscore.
+"""
 
 
 class Field(NamedTuple):
@@ -84,6 +89,7 @@ def sdk() -> Iterator[str]:
     yield from (f"{name}{_signature(value)}" for value, (_, name) in public.items() if not inspect.isclass(value))
     for cls in _classes(public):
         yield from _class(cls, public)
+    yield from (f"RedBroker.{name}: undocumented" for name in ATTRIBUTES)
 
 
 def calls() -> Iterator[tuple[str, Any]]:
@@ -161,11 +167,42 @@ def _class(cls: type, public: Container[type]) -> Iterator[str]:
         return
     if _has_constructor(cls, public):
         yield f"{name}{_signature(cls)}"
-    for each, value in _members(cls):
+    members = dict(_members(cls))
+    for attribute in find_public_attributes(cls) - members.keys():
+        yield f"{name}.{attribute}: undocumented"
+    for each, value in members.items():
         if isinstance(value, Field):
             yield f"{name}.{each}: {value.kind}" if value.kind else f"{name}.{each}"
         else:
             yield f"{name}.{each}{_signature(value, bound=not isinstance(value, staticmethod))}"
+
+
+def find_public_attributes(cls: type) -> set[str]:
+    """Return each name without a leading underscore that a class defines, or that any of its methods sets on `self`.
+
+    Base classes count if they are from the same package.
+    """
+    package = cls.__module__.partition(".")[0]
+    names: set[str] = set()
+    for base in cls.__mro__:
+        if base.__module__.partition(".")[0] == package:
+            names.update(vars(base), inspect.get_annotations(base))
+            names.update(_find_assigned_by_class(base.__module__).get(base.__name__, ()))
+    return {name for name in names if not name.startswith("_")}
+
+
+@functools.cache
+def _find_assigned_by_class(module: str) -> dict[str, set[str]]:
+    """Return the attributes that each class of a module sets on `self`, by the name of the class."""
+    tree = ast.parse(inspect.getsource(sys.modules[module]))
+    definitions = [node for node in ast.walk(tree) if isinstance(node, ast.ClassDef)]
+    assigned: dict[str, set[str]] = {}
+    for definition in definitions:
+        for node in ast.walk(definition):
+            match node:
+                case ast.Attribute(ast.Name("self"), name, ast.Store()):
+                    assigned.setdefault(definition.name, set()).add(name)
+    return assigned
 
 
 def _members(cls: type) -> Iterator[tuple[str, Any]]:

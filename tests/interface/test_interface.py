@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import functools
+
 import pytest
 
-from tests.interface.breaks import breaks
-from tests.interface.lists import LISTS, broken
+from tests.interface.breaks import breaks, name_of
+from tests.interface.lists import LISTS, broken, path_of
+from tests.interface.sdk import find_public_attributes, sdk
 
 HELP = """
 Programs, scripts, dashboards or other versions that use this would fail. Fix: keep it. A better form can have a new
@@ -17,6 +20,35 @@ docs/guides/upgrading.md what users do before the upgrade."""
 def test_all_that_users_rely_on_is_there(name: str) -> None:
     problems = broken(name, LISTS[name]())
     assert not problems, "\n".join(problems) + HELP.format(name)
+
+
+def test_each_name_of_the_sdk_that_looks_public_is_listed() -> None:
+    listed_names = {name_of(line) for line in path_of("sdk").read_text().splitlines()}
+    new_names = {name_of(line) for line in sdk()} - listed_names
+    assert not new_names, (
+        f"Programs can use {sorted(new_names)}, so each later version must keep them. Fix: if they are not meant for"
+        " users, begin their names with an underscore. Otherwise run `python -m tests.interface`."
+    )
+
+
+def test_each_way_to_define_an_attribute_is_found() -> None:
+    class Base:
+        def __init__(self) -> None:
+            self.inherited = 1
+            self._hidden = 1
+
+    class Example(Base):
+        constant = 1
+        annotated: int
+
+        def method(self) -> None:
+            self.set_later = 1
+
+        @functools.cached_property
+        def cached(self) -> int:
+            return 1
+
+    assert find_public_attributes(Example) == {"inherited", "constant", "annotated", "method", "set_later", "cached"}
 
 
 def test_a_later_version_needs_no_more() -> None:
