@@ -97,7 +97,8 @@ class TimestampGuard:
         for record in records:
             time_ms = task_input.get_time_ms(record)
             if time_ms > seen_ms + max_jump_ms:
-                will_fail = time_ms > self._get_reference_ms(task_input, record, seen_ms) + self._after_max_ms
+                reference_ms = self._get_reference_ms(task_input, record, time_ms, seen_ms)
+                will_fail = time_ms > reference_ms + self._after_max_ms
                 if will_fail:
                     time_ms = -1
                 elif ignores_wrong_times:
@@ -108,16 +109,30 @@ class TimestampGuard:
                 seen_ms = time_ms
             yield time_ms
 
-    def _get_reference_ms(self, task_input: Input, record: ConsumerRecord, seen_ms: int) -> int:
+    def _get_reference_ms(self, task_input: Input, record: ConsumerRecord, time_ms: int, seen_ms: int) -> int:
         """Return the time with which a record's time is compared, to decide whether it is too far in the future.
 
         Normally that is the clock. If the source takes times from the values (`timestamp=`), the Kafka timestamp shows
         when the record was written. Then the reference is the later of that timestamp and the stream time `seen_ms`,
         but never after the clock.
+
+        A time can also rightly be far after the Kafka timestamp. So once that time has come, a source that would stop
+        at a failure accepts the record, unless it is as far ahead of the records behind it.
         """
-        if task_input.source.timestamp is not None and record.timestamp_ms > 0:
-            return min(self._now_ms(), max(record.timestamp_ms, seen_ms))
-        return self._now_ms()
+        now_ms = self._now_ms()
+        if task_input.source.timestamp is None or record.timestamp_ms <= 0:
+            return now_ms
+        reference_ms = min(now_ms, max(record.timestamp_ms, seen_ms))
+        would_stop = task_input.source.on_failure == "raise" and time_ms > reference_ms + self._after_max_ms
+        if would_stop and not self._is_ahead_of_later_records(task_input, record, time_ms):
+            return now_ms
+        return reference_ms
+
+    def _is_ahead_of_later_records(self, task_input: Input, record: ConsumerRecord, time_ms: int) -> bool:
+        """Return whether a record's time is more than `after_max_ms` after most of those that were read behind it."""
+        later_records = task_input.get_records_after(record, LATER_RECORD_COUNT)
+        later_times_ms = [later_ms for later_ms in map(task_input.get_time_ms, later_records) if later_ms >= 0]
+        return bool(later_times_ms) and time_ms > median_high(later_times_ms) + self._after_max_ms
 
     def _estimate_written_ms(self, task_input: Input, record: ConsumerRecord) -> int:
         """Estimate the latest time at which a record can have been written. The result is never after the clock.
@@ -140,7 +155,7 @@ class TimestampGuard:
         the record was written. That is logged, and so is a time well ahead of the clock. A wrong time is ignored only
         if this task's stream time reaches other partitions. Raises ValueError if the time is too far in the future.
         """
-        self._check_not_in_future(time_ms, self._get_reference_ms(task_input, record, seen_ms))
+        self._check_not_in_future(time_ms, self._get_reference_ms(task_input, record, time_ms, seen_ms))
         written_ms = self._estimate_written_ms(task_input, record)
         clock_ms = self._now_ms()
         is_wrong = time_ms > max(written_ms, seen_ms) + AHEAD_MS
@@ -150,8 +165,8 @@ class TimestampGuard:
         is_ignored = is_wrong and self._is_shared
         self._counts.warn(
             ("ahead", record.topic, is_ignored),
-            "%s has the time %s, but was written by %s. %s Fix: correct the clock of its producer. In a test, call"
-            " advance first.",
+            "%s has the time %s, but was written by %s. %s Fix: correct the clock of its producer, or raise"
+            " timestamp_after_max_ms if the time is right. In a test, call advance first.",
             format_record_position(record.topic, record.partition, record.offset),
             format_time(time_ms),
             format_time(written_ms),

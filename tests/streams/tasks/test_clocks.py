@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from redbroker import Producer, RedBroker, tumbling
+from redbroker import KafkaError, Producer, RedBroker, tumbling
 from tests.support.failures import paused
 from tests.support.servers import Server
 from tests.support.streams import send_together
@@ -62,6 +62,38 @@ async def test_a_record_that_is_ahead_counts_and_closes_no_windows(
 @pytest.mark.parametrize("is_live", [True, False])
 async def test_a_record_from_the_future_fails_also_in_a_replay(is_live: bool) -> None:
     assert await counted(shop(), 61, is_live=is_live) == (PUNCTUAL, 1)
+
+
+def make_deliveries() -> RedBroker:
+    """Return an app that counts parcels by the time in their values, and stops if a record fails."""
+    app = RedBroker(application_id="post")
+    parcels = app.stream("parcels", partitions=1, timestamp=lambda parcel: parcel["ms"])
+    parcels.group_by_key().windowed_by(tumbling("1m")).final().count().to("counts")
+    return app
+
+
+@pytest.mark.parametrize("together", [True, False])
+async def test_times_that_have_passed_can_be_far_after_the_timestamps(
+    together: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    records = [("k", {"ms": MS + minute * MINUTE}, MS) for minute in (120, 120, 121, 300)]
+    batches = [records] if together else [[record] for record in records]
+    async with make_deliveries().test(start=START) as t:
+        await t.advance("1d")
+        for batch in batches:
+            await send_together(t, "parcels", batch)
+        assert await t.sent("counts") == [b"2", b"1"]
+    [warning] = caplog.messages
+    assert "raise timestamp_after_max_ms if the time is right" in warning
+
+
+@pytest.mark.parametrize(("minutes", "waited"), [([120], "1m"), ([120, 0, 1], "1d")])
+async def test_a_time_far_ahead_of_the_clock_or_of_later_records_stops_the_app(minutes: list[int], waited: str) -> None:
+    records = [("k", {"ms": MS + minute * MINUTE}, MS) for minute in minutes]
+    with pytest.raises(KafkaError, match="too far in the future"):
+        async with make_deliveries().test(start=START) as t:
+            await t.advance(waited)
+            await send_together(t, "parcels", records)
 
 
 @pytest.mark.parametrize(("in_value", "ahead_min"), [(True, 59), (False, 59), (True, 61)])
