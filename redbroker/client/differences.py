@@ -10,29 +10,65 @@ from __future__ import annotations
 
 import dataclasses
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from enum import Enum
-from typing import Any
+from typing import Any, NamedTuple
 
 from pydantic import BaseModel
+
+
+class Difference(NamedTuple):
+    """One part of a value that is read in another way than it was sent. `description` names the part by its path."""
+
+    sent: Any
+    read: Any
+    description: str
 
 
 def describe_difference(sent: Any, read: Any, path: str = "", *, defaults: bool = False) -> str | None:
     """Describe the first part in which the decoded value `read` differs from `sent`; return None if they are equal.
 
-    The description names the part by its `path`, and omits its value, which may be secret. Set `defaults` for values
+    `iter_differences` explains the arguments.
+    """
+    for difference in iter_differences(sent, read, path, defaults=defaults):
+        return difference.description
+    return None
+
+
+def iter_differences(sent: Any, read: Any, path: str = "", *, defaults: bool = False) -> Iterator[Difference]:
+    """Yield each part in which the decoded value `read` differs from `sent`.
+
+    A description names the part by its `path`, and omits its value, which may be secret. Set `defaults` for values
     that are encoded with a schema. Then three differences in a dict are allowed: `read` has further keys, which the
-    schema fills with defaults; it lacks the key `-type`; or it has the plain value of an enum.
+    schema fills with defaults; it lacks the key `-type`; or it has the plain value of an enum, or a list for a tuple.
     """
     try:
         if sent == read:
-            return None
+            return
     except Exception:  # an array compares element by element and has no truth value
-        return None if type(sent) is type(read) else _describe_mismatch(sent, read, path)
+        if type(sent) is not type(read):
+            yield Difference(sent, read, _describe_mismatch(sent, read, path))
+        return
     if defaults and isinstance(sent, Mapping) and isinstance(read, dict):
-        sent = {key: _unwrap_enums(item) for key, item in sent.items() if key != "-type" or key in read}
-        read = {key: _unwrap_enums(item) for key, item in read.items() if key in sent}
+        sent = {key: _simplify(item) for key, item in sent.items() if key != "-type" or key in read}
+        read = {key: _simplify(item) for key, item in read.items() if key in sent}
+    sent_parts = _get_parts(sent)
+    read_parts = _get_parts(read)
+    if type(sent) is not type(read) or sent_parts is None or read_parts is None:
+        if description := _compare_as_whole(sent, read, path):
+            yield Difference(sent, read, description)
+    elif sent_parts.keys() != read_parts.keys():
+        parts = "keys" if isinstance(sent, Mapping) else "items"
+        yield Difference(sent, read, f"{path or 'it'} would be read with other {parts}")
+    else:
+        for name, sent_part in sent_parts.items():
+            part_path = f"{path}.{name}" if path else str(name)
+            yield from iter_differences(sent_part, read_parts[name], part_path, defaults=defaults)
+
+
+def _compare_as_whole(sent: Any, read: Any, path: str) -> str | None:
+    """Describe how two values differ for which `==` is false. Return None if they are the same time, or both NaN."""
     if type(sent) is not type(read):
         return _describe_mismatch(sent, read, path)
     if isinstance(sent, datetime) and sent.tzinfo and read.tzinfo:
@@ -44,23 +80,13 @@ def describe_difference(sent: Any, read: Any, path: str = "", *, defaults: bool 
         return f"{path or 'it'} has no time zone and would be read with one"
     if sent != sent and read != read:  # NaN
         return None
-    sent_parts = _get_parts(sent)
-    read_parts = _get_parts(read)
-    if sent_parts is None or read_parts is None:
-        return _describe_mismatch(sent, read, path)
-    if sent_parts.keys() != read_parts.keys():
-        return f"{path or 'it'} would be read with other {'keys' if isinstance(sent, Mapping) else 'items'}"
-    for name, sent_part in sent_parts.items():
-        part_path = f"{path}.{name}" if path else str(name)
-        if description := describe_difference(sent_part, read_parts[name], part_path, defaults=defaults):
-            return description
-    return None
+    return _describe_mismatch(sent, read, path)
 
 
-def _unwrap_enums(value: Any) -> Any:
-    """Return the value of an enum, also inside of lists. Anything else is returned as it is."""
-    if type(value) is list:
-        return list(map(_unwrap_enums, value))
+def _simplify(value: Any) -> Any:
+    """Return the value of an enum, also inside of lists, and a list for a tuple. Anything else stays as it is."""
+    if type(value) in (list, tuple):
+        return list(map(_simplify, value))
     return value.value if isinstance(value, Enum) else value
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 from collections.abc import Callable
 from io import BytesIO
@@ -40,8 +41,10 @@ class Avro(Schema):
 
     - A record gets the class with its name. Without one, it gets the class that has most of its fields. If two have
       equally many, it cannot be decoded.
-    - A dict that was read can be sent again without "-type", but not a copy of it, nor one from a class or from the
-      state or internal topics of streams.
+    - A value that fits several records equally well is sent as the first, with a warning. To choose, use a class with
+      the name of the record, or add this name to a dict as "-type".
+    - A dict that was read is sent again as the same record. A copy of it needs "-type", and so does a dict from a class
+      or from the state or internal topics of streams.
     - A tag selects the record, too: {"kind": "order_paid"} is sent as `OrderPaid`, and so with "type", "event_type" and
       "tag". Such a field, a `Literal` field or msgspec's tag also selects the record that has its value as default.
       Otherwise the first record that fits is used, so consumers must look at the tag.
@@ -75,6 +78,13 @@ class Avro(Schema):
             except Exception as error:
                 reason = f"{type(error).__name__}: {error}"
                 raise ValueError(f"The Avro schema is wrong: {reason}. Fix: correct it.") from None
+
+    def _copy_for_part(self, part: str) -> Avro:
+        """Return a copy of this schema for the keys or the values of one topic. `part` is `key` or `value`."""
+        schema = copy.copy(self)
+        if part == "key" and self._text is not None:
+            schema._prepare = PreparerBuilder(for_keys=True).build(self._type)
+        return schema
 
     def _write(self, value: Any) -> bytes:
         """Encode a plain value with the app's schema. Raises ValueError if it does not match."""

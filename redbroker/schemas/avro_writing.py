@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 import re
 import struct
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from datetime import datetime
-from functools import partial
+from datetime import datetime, timedelta
+from decimal import Decimal
+from functools import lru_cache, partial
 from numbers import Integral, Real
 from typing import Any
 
@@ -14,6 +16,8 @@ from redbroker.schemas.avro_reading import decode_default
 from redbroker.schemas.avro_types import Type, format_branch_name
 from redbroker.schemas.libraries import import_library
 from redbroker.schemas.named import Branch, Named, NamedFields, list_tags
+
+log = logging.getLogger(__name__)
 
 Prepare = Callable[[Any], Any]
 """Checks a value, and returns it in the form that fastavro writes with the schema of `reduce_schema`."""
@@ -37,10 +41,11 @@ class PreparerBuilder:
     """Builds the functions that check the values of one schema, and convert them to the form that fastavro writes.
 
     `has_choices` becomes true when it meets a union other than null with one type. Writing a value of such a union
-    requires choosing a branch.
+    requires choosing a branch. `for_keys` says that the values are the keys of a topic.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, for_keys: bool = False) -> None:
+        self._for_keys = for_keys
         self._record_preparers: dict[Type, Prepare] = {}
         self.has_choices = False
 
@@ -55,9 +60,7 @@ class PreparerBuilder:
             branch_preparers = [self.build(branch, label) for branch in avro_type.children]
             return partial(_prepare_union, avro_type, branch_preparers, label)
         accepts, convert = self._build_check_and_converter(avro_type, label)
-        encode_logical = None
-        if avro_type.logical:
-            encode_logical = import_library("fastavro.write").LOGICAL_WRITERS.get(avro_type.logical)
+        encode_logical = self._find_logical_encoder(avro_type)
 
         def prepare(value: Any) -> Any:
             """Encode the logical type, if any (a date becomes an int), and check and convert the raw value."""
@@ -73,6 +76,18 @@ class PreparerBuilder:
             return raw if convert is None else convert(raw)
 
         return prepare
+
+    def _find_logical_encoder(self, avro_type: Type) -> Callable[[Any, dict[str, Any]], Any] | None:
+        """Return the function that converts a date, a decimal and so on to its raw value. None if the type has none."""
+        if avro_type.logical is None:
+            return None
+        if avro_type.logical == "fixed-duration":
+            return _encode_duration
+        # A key keeps fastavro's bytes, which confluent-kafka writes, too. Other bytes would move it to another
+        # partition than its stored records.
+        if avro_type.logical == "bytes-decimal" and not self._for_keys:
+            return _encode_shortest_decimal
+        return import_library("fastavro.write").LOGICAL_WRITERS.get(avro_type.logical)  # type: ignore[no-any-return]
 
     def _build_check_and_converter(self, avro_type: Type, label: str) -> tuple[Callable[[Any], bool], Prepare | None]:
         """Return two functions for a type that is no union: one checks a value's Python type, and one converts it.
@@ -99,8 +114,14 @@ class PreparerBuilder:
             return ACCEPTS[avro_type.kind], None
         prepare_item = self.build(avro_type.children[0], label)
         if avro_type.kind == "array":
-            return _is_array, lambda items: list(map(prepare_item, items))
+            return self._is_array, lambda items: list(map(prepare_item, items))
         return _is_map, lambda items: dict(zip(items, map(prepare_item, items.values()), strict=True))
+
+    def _is_array(self, value: Any) -> bool:
+        """Return whether a value can be an Avro array. Bytes can, unless that could mislead the choice of a branch."""
+        if isinstance(value, bytes):
+            return not self.has_choices
+        return isinstance(value, Sequence) and not isinstance(value, str)
 
     def _build_record_preparer(self, record: Type) -> Prepare:
         """Return and cache the function that prepares each field of a record, and fills in defaults.
@@ -136,6 +157,30 @@ class PreparerBuilder:
         return prepare_record
 
 
+def _encode_shortest_decimal(value: Any, definition: dict[str, Any]) -> Any:
+    """Encode a decimal in the fewest bytes, as Java does. Other values stay as they are.
+
+    fastavro writes a needless first byte if the digits are -128, -32768 and so on: `ff80` instead of `80`.
+    """
+    if not isinstance(value, Decimal):
+        return value
+    data = import_library("fastavro.write").LOGICAL_WRITERS["bytes-decimal"](value, definition)
+    repeats_sign = len(data) > 1 and data[0] == 0xFF and data[1] >= 0x80
+    return data[1:] if repeats_sign else data
+
+
+def _encode_duration(value: Any, _definition: dict[str, Any]) -> Any:
+    """Encode a timedelta as days and milliseconds. Other values stay as they are.
+
+    fastavro would write 30 days as a month, which has no fixed length, and so is not read as a timedelta.
+    """
+    if not isinstance(value, timedelta):
+        return value
+    months = 0
+    ms = value.seconds * 1000 + value.microseconds // 1000
+    return struct.pack("<III", months, value.days, ms)
+
+
 def _prepare_union(union: Type, branch_preparers: list[Prepare], label: str, value: Any) -> Any:
     """Choose the branch of a union for a value, and return the value in the form that fastavro writes.
 
@@ -143,7 +188,7 @@ def _prepare_union(union: Type, branch_preparers: list[Prepare], label: str, val
     carries the name of its class (`Named`) and a branch has this name, only that branch is tried. Otherwise all are
     tried, and the best one is used.
 
-    Raises `MismatchError` if no branch fits, and ValueError if several records fit equally well.
+    Raises `MismatchError` if no branch fits.
     """
     if union.is_optional:
         if value is None:
@@ -176,7 +221,7 @@ def _choose_branch(union: Type, indexes: Iterable[int], label: str, value: Any) 
 
     1. A dict that was decoded from this union (`Branch`) keeps its branch, unless its tags have changed since.
     2. The branch that changes the value least wins. If several do, and they are no records, the first of them wins.
-    3. Between equally good records, the tags decide. If the value has none, this raises ValueError.
+    3. Between equally good records, the tags decide. Without tags, the first record is used, with a warning.
     """
     branches = union.children
     if isinstance(value, Branch):
@@ -191,9 +236,20 @@ def _choose_branch(union: Type, indexes: Iterable[int], label: str, value: Any) 
         return first_index
     if list_tags(value) or (isinstance(value, NamedFields) and value.is_tagged):
         return max(best_indexes, key=lambda index: _rate_tags(branches[index], value))
-    names = " or ".join(branches[index].full_name for index in best_indexes)
-    raise ValueError(
-        f'{label} can be {names}. Fix: use a class with the name of the record, or add this name to a dict as "-type"'
+    record_indexes = [index for index in losses if branches[index].kind == "record"]
+    _warn_of_unclear_record(label, tuple(branches[index].full_name for index in record_indexes))
+    return record_indexes[0]
+
+
+@lru_cache(1_024)
+def _warn_of_unclear_record(label: str, names: tuple[str, ...]) -> None:
+    """Warn once that the value at `label` fits all records with these names, and is sent as the first."""
+    log.warning(
+        "In a value for Avro, %s can be %s, and is sent as %s. Fix: use a class with the name of the record, or add"
+        ' this name to a dict as "-type".',
+        label,
+        " or ".join(names),
+        names[0],
     )
 
 
@@ -245,10 +301,6 @@ def _is_number(value: Any, number_class: type) -> bool:
 
 def _is_mapping(value: Any) -> bool:
     return isinstance(value, (dict, Mapping))  # the check for dict is faster
-
-
-def _is_array(value: Any) -> bool:
-    return isinstance(value, Sequence) and not isinstance(value, str | bytes)
 
 
 def _is_map(value: Any) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 from collections.abc import Callable, Mapping
@@ -57,9 +58,19 @@ def message_to_plain(message: Any, plain_structs: bool = False) -> Any:
 def build_message(descriptor: Any, plain: Any, plain_structs: bool = False) -> Any:
     """Convert a plain value, such as a dict, to a message of this type. Such a message is returned unchanged.
 
-    With `plain_structs`, values of JSON are accepted for `Struct`, `ListValue` and `Value`. Raises TypeError if the
-    value does not have the form of the message.
+    With `plain_structs`, `Struct`, `ListValue` and `Value` are given as values of JSON. Without it, they are dicts of
+    their fields, but a `Struct` or `ListValue` that does not have this form is taken as JSON, too. Raises TypeError if
+    the value does not have the form of the message.
     """
+    if plain_structs or descriptor.full_name not in (STRUCT, LIST):
+        return _build_from_fields(descriptor, plain, plain_structs)
+    with contextlib.suppress(TypeError, ValueError):
+        return _build_from_fields(descriptor, plain, plain_structs=False)
+    return _build_from_fields(descriptor, plain, plain_structs=True)
+
+
+def _build_from_fields(descriptor: Any, plain: Any, plain_structs: bool) -> Any:
+    """Convert a plain value to a message. `plain_structs` says which one form a `Struct` or `ListValue` must have."""
     type_name = descriptor.full_name
     message_class = import_library("google.protobuf.message_factory").GetMessageClass(descriptor)
     if isinstance(plain, message_class):
@@ -104,6 +115,9 @@ def _to_struct_fields(descriptor: Any, plain: Any, plain_structs: bool) -> Mappi
             return plain
         raise TypeError(f"a {descriptor.name} is read as a dict of its fields. Fix: Protobuf(…, plain_structs=True)")
     if descriptor.full_name != VALUE:
+        json_type = Mapping if descriptor.full_name == STRUCT else list
+        if not isinstance(plain, json_type):
+            raise TypeError(f"{descriptor.name} is expected, not {type(plain).__name__}")
         return {descriptor.fields[0].name: plain}  # Struct and ListValue have only one field
     if plain is None:
         return {"null_value": 0}  # the only member of the enum NullValue

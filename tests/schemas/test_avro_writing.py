@@ -1,19 +1,21 @@
-"""`send` chooses the right branch of a union, and raises unless a consumer would get an equal value."""
+"""`send` chooses the right branch of a union, rounds as the schema says, and reports other changes of a value."""
 
 from __future__ import annotations
 
 import json
 from dataclasses import dataclass, make_dataclass
-from datetime import UTC, date, datetime, time
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from typing import Any
+from uuid import UUID
 
 import pytest
 from pydantic import BaseModel, Field
 
 from redbroker import Avro, DeserializationError, RedBroker, SerializationError
-from tests.support.schemas import ORDER, Order, logical, orders_with, record, with_schema
+from redbroker.schemas.avro_writing import _warn_of_unclear_record
+from tests.support.schemas import ORDER, Order, avro_bytes, logical, orders_with, record, with_schema
 
 
 @dataclass(frozen=True)
@@ -43,6 +45,8 @@ DOOR = record("Door", all={"type": "map", "values": {"type": "array", "items": [
 COLOURS = [{"type": "enum", "name": name, "symbols": ["RED"]} for name in ("Light", "Wine")]
 NOON = datetime(2026, 1, 2, 12, tzinfo=UTC)
 MILLIS = logical("long", "timestamp-millis")
+CENTS = logical("bytes", "decimal", precision=12, scale=2)
+ROUNDED_TENTH = 0.10000000149011612
 
 
 @pytest.mark.parametrize(
@@ -52,6 +56,7 @@ MILLIS = logical("long", "timestamp-millis")
         (Door, DOOR, Door(all={"a": [Closed(1), None, Opened(2)]}), b"\2\2a\6\4\2\0\2\4\0\0"),
         (Light | Wine, COLOURS, Wine.RED, b"\2\0"),
         (Any, ["double", "long"], 1, b"\2\2"),
+        (Any, [{"type": "array", "items": "int"}, "bytes"], b"a", b"\2\2a"),
         (Any, [MILLIS, "int"], 1, b"\2\2"),
         (Any, [logical("int", "date"), MILLIS], datetime(1970, 1, 1, tzinfo=UTC), b"\2\0"),
         (Any, [logical("int", "date"), "string"], "2026-01-02", b"\2\x142026-01-02"),
@@ -83,10 +88,39 @@ async def test_the_items_of_a_set_get_their_classes() -> None:
         assert await t.sent("orders") == [{Closed(1), Opened(1)}]
 
 
-async def test_a_dict_names_its_branch_if_several_fit() -> None:
+@pytest.mark.parametrize(
+    ("number", "data"),
+    [("-1.28", "80"), ("-327.68", "8000"), ("-1.29", "ff7f"), ("-0.01", "ff"), ("1.28", "0080"), ("0", "00")],
+)
+async def test_a_decimal_has_the_fewest_bytes_as_in_java(number: str, data: str) -> None:
+    async with orders_with(dict, Avro(record(sum=CENTS))) as (orders, t):
+        value = {"sum": Decimal(number)}
+        await orders.send(value)
+        assert await t.sent("orders") == [value]
+        assert orders.encode(None, value)[1][6:].hex() == data
+
+
+async def test_a_decimal_in_a_key_has_the_bytes_of_confluent_kafka() -> None:
+    schema = Avro(record(sum=CENTS))
+    value = {"sum": Decimal("-1.28")}
+    orders = RedBroker().topic("orders", key=dict, key_schema=schema, value=dict, value_schema=schema)
+    async with orders.app.test() as t:
+        await orders.register_schemas()
+        key_data, value_data = orders.encode(value, value)
+        assert key_data[5:] == avro_bytes(t.schema_registry, value, record(sum=CENTS))[5:] == b"\4\xff\x80"
+        assert value_data[5:] == b"\2\x80"
+
+
+async def test_a_dict_that_fits_several_records_is_the_first_unless_it_names_one(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    _warn_of_unclear_record.cache_clear()
     async with orders_with(dict, Avro(CHANGES)) as (orders, _):
-        with pytest.raises(SerializationError, match=r'can be house.Opened or house.Closed. Fix: .* "-type"'):
-            await orders.send({"id": 1})
+        await orders.send({"id": 1})
+        assert orders.encode(None, {"id": 2})[1][5:] == b"\0\4"
+        [warning] = caplog.messages
+        assert "can be house.Opened or house.Closed, and is sent as house.Opened" in warning
+        assert '"-type"' in warning
         assert orders.encode(None, {"id": 1, "-type": "Closed"})[1][5:] == b"\2\2"
 
 
@@ -127,22 +161,77 @@ async def test_a_table_does_not_change_the_class() -> None:
         assert await app.query("doors").get("front") == Closed(1)
 
 
+@pytest.mark.parametrize("in_class", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "value", "read"),
+    [
+        (MILLIS, NOON.replace(microsecond=1999), NOON.replace(microsecond=1000)),
+        (logical("long", "local-timestamp-millis"), datetime(2026, 1, 2, microsecond=1), datetime(2026, 1, 2)),
+        (logical("int", "time-millis"), time(12, microsecond=1999), time(12, microsecond=1000)),
+        (logical("fixed", "duration", name="Span", size=12), timedelta(45, 1, 1999), timedelta(45, 1, 1000)),
+        ("float", 0.1, ROUNDED_TENTH),
+        ({"type": "array", "items": "float"}, [0.5, 0.1], [0.5, ROUNDED_TENTH]),
+    ],
+)
+async def test_a_value_is_rounded_as_its_schema_says(
+    kind: Any, value: Any, read: Any, in_class: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    cls: Any = make_dataclass("Order", [("field", type(value))]) if in_class else dict
+    async with orders_with(cls, Avro(record(field=kind))) as (orders, t):
+        await orders.send(cls(field=value))
+        assert await t.sent("orders") == [cls(field=read)]
+    assert not caplog.messages
+
+
+async def test_a_tuple_in_a_dict_is_an_array(caplog: pytest.LogCaptureFixture) -> None:
+    async with orders_with(dict, Avro(record(field={"type": "array", "items": "int"}))) as (orders, t):
+        await orders.send({"field": (1, 2)})
+        assert await t.sent("orders") == [{"field": [1, 2]}]
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "read", "why"),
+    [
+        (MILLIS, NOON.astimezone().replace(tzinfo=None), NOON, "field has no time zone and would be read with one"),
+        (MILLIS, int(NOON.timestamp() * 1000), NOON, "is of type int and would be read as datetime"),
+        (logical("long", "local-timestamp-micros"), NOON, NOON.replace(tzinfo=None), "would be read without one"),
+        (logical("int", "date"), NOON, NOON.date(), "would be read as date"),
+        (logical("long", "time-micros"), time(12, tzinfo=UTC), time(12), "would be read as another value"),
+        (logical("string", "uuid"), str(UUID(int=1)), UUID(int=1), "would be read as UUID"),
+        ("double", 2**53 + 1, 2**53, "would be read as float"),
+        ({"type": "array", "items": "int"}, b"a", [97], "would be read as list"),
+    ],
+)
+async def test_a_value_that_is_read_in_another_form_is_sent_with_one_warning(
+    kind: Any, value: Any, read: Any, why: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with orders_with(dict, Avro(record(field=kind))) as (orders, t):
+        await orders.send({"field": value})
+        await orders.send({"field": value})
+        assert await t.sent("orders") == [{"field": read}] * 2
+    [warning] = caplog.messages
+    assert warning.startswith("A value of orders is sent")
+    assert why in warning
+
+
+async def test_one_change_hides_no_other(caplog: pytest.LogCaptureFixture) -> None:
+    async with orders_with(dict, Avro(record(at=MILLIS, size="float"))) as (orders, _):
+        await orders.send({"at": 5, "size": 2**24 + 1})
+        assert len(caplog.messages) == 2
+        with pytest.raises(SerializationError, match="too large for a float"):
+            await orders.send({"at": 5, "size": 1e300})
+
+
 @pytest.mark.parametrize(
     ("kind", "value", "why"),
     [
-        (MILLIS, NOON.replace(tzinfo=None), "field has no time zone and would be read with one"),
-        (MILLIS, NOON.replace(microsecond=1), "would be read as another value"),
-        (MILLIS, 5, "is of type int and would be read as datetime"),
-        (logical("long", "local-timestamp-micros"), NOON, "field has a time zone and would be read without one"),
-        (logical("int", "date"), NOON, "would be read as date"),
-        (logical("long", "time-micros"), time(12, tzinfo=UTC), "would be read as another value"),
         (logical("bytes", "decimal", precision=4, scale=2), Decimal("0.001"), "decimal within its limits is expected"),
-        ("float", 0.1, "field is 0.1 and would be read as another value"),
-        ("double", 2**53 + 1, "would be read as float"),
+        ("float", -1e300, "too large for a float: field is -1e"),
         (["null", "long"], date(2026, 1, 2), "long is expected, and this date is none"),
     ],
 )
-async def test_a_value_that_would_change_is_not_sent(kind: Any, value: Any, why: str) -> None:
+async def test_a_value_that_the_schema_cannot_hold_is_not_sent(kind: Any, value: Any, why: str) -> None:
     async with orders_with(dict, Avro(record(field=kind))) as (orders, _):
         with pytest.raises(SerializationError, match=why):
             await orders.send({"field": value})

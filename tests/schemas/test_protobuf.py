@@ -143,22 +143,44 @@ def test_the_text_of_a_file_shows_which_message_a_record_is() -> None:
         read(b"\0")
 
 
+def make_event_schema() -> Protobuf:
+    """Return a schema with a oneof of `f1` and `f2`, the timestamp `f3`, the struct `f4`, and the float `f5`."""
+    kinds = "int32", "string", ".google.protobuf.Timestamp", ".google.protobuf.Struct", "float"
+    text = protobuf_cases.file_of([(at, "oneof" if at < 3 else "single", each) for at, each in enumerate(kinds, 1)])
+    return Protobuf(protobuf_cases.class_of(text), plain_structs=True)
+
+
 @pytest.mark.parametrize(
     ("value", "why"),
     [
-        ({"f1": 1, "f2": "a"}, "f1 is of type int and would be read as null"),
-        ({"f3": PLAIN["at"].replace(tzinfo=None)}, "f3 has no time zone"),
-        ({"f4": {"id": 2**53 + 1}}, "f4.id is of type int and would be read as float"),
-        ({"f5": 0.1}, "f5 is 0.1 and would be read as another value"),
-        ({"f5": None}, "f5 is of type NoneType and would be read as float"),
+        ({"f1": 1, "f2": "a"}, "f1 is of type int and would be read as null. Fix: set only one field of a oneof"),
+        ({"f5": 1e300}, "too large for a float"),
     ],
 )
-async def test_a_value_that_would_change_is_not_sent(value: Any, why: str) -> None:
-    kinds = "int32", "string", ".google.protobuf.Timestamp", ".google.protobuf.Struct", "float"
-    text = protobuf_cases.file_of([(at, "oneof" if at < 3 else "single", each) for at, each in enumerate(kinds, 1)])
-    async with orders_with(dict, Protobuf(protobuf_cases.class_of(text), plain_structs=True)) as (orders, _):
+async def test_a_value_that_would_lose_a_part_is_not_sent(value: Any, why: str) -> None:
+    async with orders_with(dict, make_event_schema()) as (orders, _):
         with pytest.raises(SerializationError, match=why):
             await orders.send(value)
+
+
+@pytest.mark.parametrize(
+    ("value", "read", "why"),
+    [
+        ({"f1": 0, "f2": "a"}, {"f1": None, "f2": "a"}, "f1 is of type int and would be read as null"),
+        ({"f3": PLAIN["at"].replace(tzinfo=None)}, {"f3": PLAIN["at"]}, "f3 has no time zone"),
+        ({"f4": {"id": 2**53 + 1}}, {"f4": {"id": 2**53}}, "f4.id is of type int and would be read as float"),
+        ({"f5": None}, {"f5": 0}, "f5 is of type NoneType and would be read as float"),
+        ({"f5": 0.1}, {"f5": 0.10000000149011612}, None),
+    ],
+)
+async def test_a_changed_value_is_sent_with_a_warning_unless_it_is_only_rounded(
+    value: Any, read: Any, why: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with orders_with(dict, make_event_schema()) as (orders, t):
+        await orders.send(value)
+        [received] = await t.sent("orders")
+    assert {name: received[name] for name in read} == read
+    assert [why in warning for warning in caplog.messages] == ([True] if why else [])
 
 
 async def test_a_message_that_is_too_deep_for_consumers_is_not_sent() -> None:
@@ -186,11 +208,33 @@ async def test_structs_are_dicts_of_their_fields_unless_they_are_plain(kind: str
         await orders.send({"f1": fields})
         assert describe_difference([{"f1": fields}], await t.sent("orders"), defaults=True) is None
         _, data = orders.encode(None, {"f1": fields})
-        with pytest.raises(SerializationError, match="plain_structs=True"):
-            await orders.send({"f1": plain})
     async with orders_with(dict, Protobuf(message, plain_structs=True)) as (orders, t):
         await orders.send({"f1": plain})
         assert (await t.sent("orders"), orders.encode(None, {"f1": plain})[1]) == ([{"f1": plain}], data)
+
+
+@pytest.mark.parametrize(
+    ("kind", "plain"), [("ListValue", [1, {"a": None}]), ("Struct", {"a": [1]}), ("Struct", {"fields": {"a": 1}})]
+)
+async def test_a_plain_struct_is_sent_with_a_warning_that_names_the_option(
+    kind: str, plain: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    message = protobuf_cases.class_of(protobuf_cases.file_of([(1, "single", f".google.protobuf.{kind}")]))
+    async with orders_with(dict, Protobuf(message, plain_structs=True)) as (orders, _):
+        await orders.register_schemas()
+        _, data = orders.encode(None, {"f1": plain})
+    async with orders_with(dict, Protobuf(message)) as (orders, _):
+        await orders.send({"f1": plain})
+        assert orders.encode(None, {"f1": plain})[1] == data
+    [warning] = caplog.messages
+    assert "plain_structs=True" in warning
+
+
+async def test_a_plain_value_needs_the_option() -> None:
+    message = protobuf_cases.class_of(protobuf_cases.file_of([(1, "single", ".google.protobuf.Value")]))
+    async with orders_with(dict, Protobuf(message)) as (orders, _):
+        with pytest.raises(SerializationError, match="plain_structs=True"):
+            await orders.send({"f1": "a"})
 
 
 @pytest.mark.parametrize("plain", [False, True])

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from redbroker.app.values.class_names import with_names
 from redbroker.app.values.own_serializers import as_base64_json
 from redbroker.app.values.plain_values import converter_for, in_state_as_json
-from redbroker.client.differences import describe_difference
+from redbroker.app.values.round_trip import ROUND_TRIP_FIX, RoundTripCheck
 from redbroker.client.serializers import JSON, describe_error, make_serializer
 from redbroker.schemas.json_schema import JsonSchema
 from redbroker.schemas.named import attach_name
@@ -17,12 +17,6 @@ from redbroker.schemas.protobuf import Protobuf, is_message
 from redbroker.schemas.protobuf_values import message_to_plain
 from redbroker.schemas.schema import Schema
 from redbroker.streams.values.serdes import Serde
-
-ROUND_TRIP_FIX = (
-    "send and declare what the schema is read as: a datetime with the zone and the precision of the timestamp, a date"
-    " for a date, a UUID for a uuid, the name for an enum, a list for an array, and one field of a oneof. A float of"
-    " Python needs the type double"
-)
 
 
 class Conversions(NamedTuple):
@@ -40,13 +34,13 @@ class Conversions(NamedTuple):
     state_serde: Serde
 
 
-def build_conversions(part: str, data_type: Any, schema: Schema) -> Conversions:
+def build_conversions(topic: str, part: str, data_type: Any, schema: Schema) -> Conversions:
     """Return the conversions for keys or values, as `part` says. Raises TypeError if type and schema do not match."""
     if isinstance(schema, JsonSchema):
         return _build_for_json(data_type, schema)
     if is_message(data_type):
         return _build_for_message_class(part, data_type, schema)
-    return _build_for_plain_values(data_type, schema)
+    return _build_for_plain_values(f"A {part} of {topic}", data_type, schema)
 
 
 def _build_for_json(data_type: Any, schema: JsonSchema) -> Conversions:
@@ -71,15 +65,18 @@ def _build_for_message_class(part: str, message_class: Any, schema: Schema) -> C
         return None if value is None else schema._write(check_class(value))
 
     return Conversions(
-        write=_make_verifying_writer(schema, to_plain=check_class, to_type=check_class, find_difference=None),
+        write=_make_verifying_writer(schema, to_plain=check_class, to_type=check_class, compare=None),
         to_type=check_class,
         uses_names=False,
         state_serde=as_base64_json(Serde(write_for_state, message_class.FromString)),
     )
 
 
-def _build_for_plain_values(data_type: Any, schema: Schema) -> Conversions:
-    """Return the conversions for a type that Avro or Protobuf encodes in its plain form: dicts, lists and scalars."""
+def _build_for_plain_values(label: str, data_type: Any, schema: Schema) -> Conversions:
+    """Return the conversions for a type that Avro or Protobuf encodes in its plain form: dicts, lists and scalars.
+
+    `label` names a key or value in warnings.
+    """
     converter = converter_for(data_type)
     uses_names = converter.by_name is not None
     convert_by_name = converter.by_name or converter.typed
@@ -103,15 +100,9 @@ def _build_for_plain_values(data_type: Any, schema: Schema) -> Conversions:
             return convert_by_name(decoded)
         return converter.typed(decoded)
 
-    def find_difference(sent: Any, received: Any) -> str | None:
-        """Describe how the received value differs from the sent one. A dict may be sent in place of an instance."""
-        problem = describe_difference(sent, received, defaults=True)
-        if problem and isinstance(sent, dict):
-            return describe_difference(sent, converter.plain(received), defaults=True)
-        return problem
-
+    round_trip = RoundTripCheck(label, converter.plain)
     return Conversions(
-        write=_make_verifying_writer(schema, to_plain, to_type, find_difference, uses_names=uses_names),
+        write=_make_verifying_writer(schema, to_plain, to_type, round_trip.check, uses_names=uses_names),
         to_type=to_type,
         uses_names=uses_names,
         state_serde=in_state_as_json(data_type, converter),
@@ -122,13 +113,13 @@ def _make_verifying_writer(
     schema: Schema,
     to_plain: Callable[[Any], Any],
     to_type: Callable[[Any], Any],
-    find_difference: Callable[[Any, Any], str | None] | None,
+    compare: Callable[[Any, Any], None] | None,
     *,
     uses_names: bool = False,
 ) -> Callable[[Any], bytes]:
-    """Return a function that encodes a value, decodes it again, and raises ValueError unless the two are equal.
+    """Return a function that encodes a value, decodes it again, and raises ValueError if that fails.
 
-    Without `find_difference`, it only checks that consumers can decode the value.
+    It then passes the value and the decoded one to `compare`, which may raise, too.
     """
     read = bytes if schema._text is None else schema._build_own_reader(uses_names)
 
@@ -138,9 +129,8 @@ def _make_verifying_writer(
             received = to_type(read(data))
         except Exception as error:
             raise ValueError(f"consumers would not decode it: {describe_error(error)}. Fix: {ROUND_TRIP_FIX}") from None
-        problem = None if find_difference is None else find_difference(value, received)
-        if problem:
-            raise ValueError(f"consumers would not decode an equal value: {problem}. Fix: {ROUND_TRIP_FIX}")
+        if compare is not None:
+            compare(value, received)
         return data
 
     return write

@@ -65,14 +65,14 @@ class TopicSchema:
         if isinstance(schema, Protobuf) and is_message(data_type):
             schema = schema._copy_for_message_class()
         if isinstance(schema, Avro) and not is_message(data_type):
-            schema = copy.copy(schema)  # other topics may use it with other types
+            schema = schema._copy_for_part(part)  # other topics may use it with other types
             schema._declared = converter_for(data_type).declared
         self._topic = topic
         self.part = part
         self._schema = schema
         self.definition = schema
         self._subject = schema._subject or f"{topic}-{part}"
-        conversions = build_conversions(part, data_type, schema)
+        conversions = build_conversions(topic, part, data_type, schema)
         self._write = conversions.write
         self._to_type = conversions.to_type
         self._uses_names = conversions.uses_names
