@@ -11,7 +11,6 @@ is configured, or the copy cannot be stored, `process` raises: the subscription 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from typing import Any
 
 from redbroker.app.calls.chain import Chain
@@ -19,6 +18,7 @@ from redbroker.app.calls.context import Context
 from redbroker.app.calls.handler import Handler
 from redbroker.app.handlers.commits import SubscriptionCommits
 from redbroker.app.handlers.event_group import EventGroup
+from redbroker.app.handlers.result_sender import ResultSender
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.retries import History, build_failure_headers, find_earlier_attempts, parse_history
 from redbroker.app.sending.copies import ByteSender, send_copy, send_to_dlq
@@ -76,16 +76,18 @@ class RecordProcessor:
         self._logged_types: set[str] = set()
         self.stopped_at: dict[TopicPartition, int] = {}
         """The offset at which a batch has stopped the subscription. The records before it are done."""
-        self.on_result: Callable[[], object] | None = None
-        """Called when the producer has accepted a result. The next handler may start, so results share round trips."""
+        survives_failures = subscription.dlq is not None or subscription.options["retry"].attempts > 1
+        self.result_sender = ResultSender(sender, self._confirm_session, resends=survives_failures)
 
     async def process(self, record: ConsumerRecord) -> None:
         """Handle one record, and return when it is done. Raises if the subscription must stop."""
         # Load schemas before the delivery is counted: an outage of the registry must not count against the record.
         if self._subscription.topic.has_schemas:
             await self._subscription.topic.load_schemas([record])
+        partition = TopicPartition(record.topic, record.partition)
+        await self.result_sender.wait_if_overdue(partition)
         await self._confirm_session()
-        is_counted = self._commits.counts_delivery(TopicPartition(record.topic, record.partition), record.offset)
+        is_counted = self._commits.counts_delivery(partition, record.offset)
         deliver = self._deliver_counted if is_counted else self._deliver
         try:
             await self._chain.run_attempt(deliver, record, record)
@@ -133,12 +135,11 @@ class RecordProcessor:
         try:
             result = await handler.run(decoded.value, context, results)
             if result_topic is not None and result is not None:
-                await self._confirm_session()
                 partition = TopicPartition(record.topic, record.partition)
                 if results is None and not self._commits.counts_delivery(partition, record.offset):
-                    # The next record may start as soon as the producer has accepted this result.
-                    await self._sender.send(result_topic, result, key=decoded.key, on_accepted=self.on_result)
+                    await self.result_sender.send(partition, result_topic, result, decoded.key)
                 else:
+                    await self._confirm_session()
                     await context.send(result_topic, result, key=decoded.key)
             if results is not None:
                 results.close()

@@ -124,7 +124,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         self.executor = self._make_executor()
         # Without idempotence, a repeated request could change the order of results that are sent concurrently.
         if isinstance(self.executor, KeyedExecutor) and producer.config.enable_idempotence:
-            self.processor.on_result = self.executor.release
+            self.processor.result_sender.start_next_handler = self.executor.release
         self._poll_records_max = max(self.consumer.config.max_poll_records, batch_size)
         self.counts = self._chain.counts
         self.threads = self._chain.threads

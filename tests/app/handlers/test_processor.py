@@ -9,7 +9,7 @@ import time
 import pytest
 
 from redbroker import KafkaError, RedBroker
-from redbroker.app.handlers import runner
+from redbroker.app.handlers import result_sender, runner
 from redbroker.client.connection import Connection
 from redbroker.client.producer import partition_queue
 from tests.support.reading import committed, orders, reader, values
@@ -33,8 +33,9 @@ def copying(url: str, seen: list[bytes]) -> RedBroker:
 
 
 async def test_results_share_their_appends_and_are_stored_before_the_commit(
-    valkey: Server, connection: Connection
+    valkey: Server, connection: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(result_sender, "AHEAD_S", 600)
     appends = []
     seen = []
     is_full = True
@@ -69,6 +70,7 @@ async def test_results_are_gathered_until_a_handler_waits_or_the_time_is_over(
     valkey: Server, connection: Connection, monkeypatch: pytest.MonkeyPatch, exactly_once: bool, gather_s: float
 ) -> None:
     monkeypatch.setattr(runner if exactly_once else partition_queue, "GATHER_S", gather_s)
+    monkeypatch.setattr(result_sender, "AHEAD_S", 600)
     appends = []
     read = asyncio.Event()
 

@@ -1,0 +1,112 @@
+"""Handlers run ahead of their results only briefly, and no record fails because it ran ahead."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from redbroker import RedBroker
+from redbroker.app.handlers.result_sender import AHEAD_S, ResultSender
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.client.connection import Connection
+from redbroker.client.errors import DeliveryError
+from redbroker.client.producer.partition_queue import PartitionQueue
+from redbroker.engine.log.log import Append
+from tests.support.reading import FIRST, orders, reader, values
+from tests.support.servers import Server
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.virtual_time
+
+NUMBERS = [b"%d" % number for number in range(100)]
+HANDLER_S = 0.01
+TIMEOUT_S = 3
+
+
+class Billing:
+    """An app whose handler returns the value of its record. Its results are rejected until `is_rejecting` is false."""
+
+    def __init__(self, url: str, monkeypatch: pytest.MonkeyPatch, *, returns_all: bool = True) -> None:
+        self.charged: list[bytes] = []
+        self.is_rejecting = True
+        self.app = RedBroker(url, delivery_timeout_ms=TIMEOUT_S * 1000, retry_backoff_max_ms=100, retry_backoff_ms=1)
+        self.app.topic("receipts", value=bytes, partitions=1)
+
+        @self.app.topic("orders", value=bytes).subscribe(group="billing", to="receipts", dlq="orders.dlq")
+        async def charge(order: bytes) -> bytes | None:
+            await asyncio.sleep(HANDLER_S)
+            self.charged.append(order)
+            return order if returns_all or order == NUMBERS[0] else None
+
+        append = PartitionQueue._append
+
+        def reject_receipts(queue: PartitionQueue, entry: Append) -> asyncio.Future[Any]:
+            if queue.topic.name != "receipts" or not self.is_rejecting:
+                return append(queue, entry)
+            reply = asyncio.get_running_loop().create_future()
+            reply.set_result(KafkaError(ErrorCode.NOT_ENOUGH_REPLICAS, "A replica is missing."))
+            return reply
+
+        monkeypatch.setattr(PartitionQueue, "_append", reject_receipts)
+
+    def count(self, name: str) -> int:
+        [subscription] = self.app.health()["subscriptions"]
+        return int(subscription[name])
+
+    async def wait_until_all_are_done(self) -> None:
+        await until(lambda: self.count("handled") + self.count("dead") == len(NUMBERS))
+
+
+@pytest.mark.parametrize("returns_all", [True, False])
+async def test_handlers_stop_soon_after_a_result_that_cannot_be_stored(
+    valkey: Server, connection: Connection, monkeypatch: pytest.MonkeyPatch, returns_all: bool
+) -> None:
+    await orders(connection, *NUMBERS)
+    billing = Billing(valkey.url, monkeypatch, returns_all=returns_all)
+    async with billing.app:
+        await until(lambda: bool(billing.charged))
+        await asyncio.sleep(TIMEOUT_S - 1)
+        assert 2 < len(billing.charged) <= AHEAD_S / HANDLER_S + 2
+        billing.is_rejecting = False
+        await billing.wait_until_all_are_done()
+        assert billing.count("dead") == 0
+    assert billing.charged == NUMBERS
+
+
+@pytest.mark.parametrize("timeouts", [1, 2])
+async def test_each_time_limit_fails_one_record_and_the_other_results_keep_their_order(
+    valkey: Server, connection: Connection, monkeypatch: pytest.MonkeyPatch, timeouts: int
+) -> None:
+    await orders(connection, *NUMBERS)
+    billing = Billing(valkey.url, monkeypatch)
+    async with billing.app, reader(connection, "receipts") as receipts:
+        await until(lambda: bool(billing.charged))
+        await asyncio.sleep(timeouts * TIMEOUT_S + 1)
+        billing.is_rejecting = False
+        await billing.wait_until_all_are_done()
+        assert billing.count("dead") == timeouts
+        assert await values(receipts, len(NUMBERS) - timeouts) == NUMBERS[timeouts:]
+    assert billing.charged == NUMBERS
+
+
+async def test_a_result_that_has_overtaken_an_earlier_one_is_stored_again_after_it() -> None:
+    attempts = []
+    stored = []
+
+    class LosingSender:
+        async def send(self, topic: str, value: str, **options: Any) -> SimpleNamespace:
+            attempts.append(value)
+            await asyncio.sleep(AHEAD_S / 10)
+            if value == "late" and attempts.count(value) == 1:
+                raise DeliveryError(ErrorCode.REQUEST_TIMED_OUT, "Not stored in time.", record=cast(Any, None))
+            stored.append(value)
+            return SimpleNamespace(partition=1 if value == "elsewhere" else 0)
+
+    results = ResultSender(cast(Any, LosingSender()), lambda: asyncio.sleep(0), resends=True)
+    results.start_next_handler = lambda: None
+    names = ("first", "late", "elsewhere", "newest")
+    await asyncio.gather(*(results.send(FIRST, "receipts", name, key=None) for name in names))
+    assert stored == ["first", "elsewhere", "newest", "late", "newest"]
