@@ -39,12 +39,14 @@ from redbroker.base.durations import Duration, parse_time_limit_s, to_ms, to_sec
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import format_record_position
+from redbroker.client.config import warn_once
 from redbroker.engine.metadata.configs import KEEP
 from redbroker.engine.shares.delayed import RecordLocation, new_id
 from redbroker.engine.shares.results import TTL_MS
 from redbroker.jobs.changes import STORE_TIMEOUT_S
 from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import (
+    GENERATED_ID,
     ID_HEADER,
     RESERVED_HEADERS,
     RESULT_HEADER,
@@ -287,7 +289,7 @@ class Queue(Generic[V]):
 
         A running job still has its `unique` key, so it cannot send its successor with the same one: add a number, or
         raise `TryAgain`. If one job with a `unique` key has `result=`, give it to all with that key. The headers
-        `job-id`, `job-result` and `job-unique` are reserved.
+        `job-id`, `job-result` and `job-unique` are reserved: with one of them, a warning is logged.
         """
         topic = self.options.get_priority_topic(priority)
         if unique is not None:
@@ -337,7 +339,7 @@ class Queue(Generic[V]):
             job_headers.append((RESULT_HEADER, keep_header))
         if unique:
             job_headers.append((UNIQUE_HEADER, unique))
-        headers = (*headers, *job_headers)
+        headers = join_headers(headers, job_headers)
 
         location = None  # it stays unknown if the job is buffered, and with acks=0
         if start.is_later or unique:  # the job first waits in Redis, outside of the topic
@@ -624,11 +626,43 @@ def check_unique(unique: object) -> None:
 
 
 def check_user_headers(headers: Any) -> Any:
-    """Return the user's headers of a job as pairs. Raises ValueError for one that RedBroker uses for the job itself."""
+    """Return the user's headers of a job as pairs. Log a warning for each name that RedBroker uses for the job itself.
+
+    Raises ValueError for the headers of another job with `result=`, because this job would replace its result.
+    """
     if isinstance(headers, str | bytes) or not isinstance(headers, Iterable):
         return headers  # the type is wrong, for which the producer raises a clear error later
     pairs = tuple(headers.items() if isinstance(headers, Mapping) else headers)
-    for pair in pairs:
-        if isinstance(pair, tuple | list) and pair and pair[0] in RESERVED_HEADERS:
-            raise ValueError(f"The header {pair[0]} is reserved for the job itself. Fix: give yours another name.")
+    reserved_pairs = [pair for pair in pairs if _is_reserved(pair)]
+    names = [name for name, _ in reserved_pairs]
+    has_job_id = any(name == ID_HEADER and _is_generated_id(value) for name, value in reserved_pairs)
+    if has_job_id and RESULT_HEADER in names:
+        raise ValueError(
+            f"The headers {ID_HEADER} and {RESULT_HEADER} are those of another job, whose result would be replaced."
+            " Fix: pass on job.headers, not job.record.headers."
+        )
+    for name in names:
+        warn_once(
+            f"The header {name} is reserved for the job itself, so job.headers does not have it. Fix: give yours"
+            " another name."
+        )
     return pairs
+
+
+def join_headers(user_headers: Any, job_headers: Iterable[tuple[str, str]]) -> list[Any]:
+    """Return all headers of a job. The user's with a reserved name come last, because the first of a name counts."""
+    ordinary_headers = [pair for pair in user_headers if not _is_reserved(pair)]
+    reserved_headers = [pair for pair in user_headers if _is_reserved(pair)]
+    return [*ordinary_headers, *job_headers, *reserved_headers]
+
+
+def _is_reserved(header: object) -> bool:
+    """Return whether this is a pair of a reserved name and a value."""
+    return isinstance(header, tuple | list) and len(header) == 2 and header[0] in RESERVED_HEADERS
+
+
+def _is_generated_id(value: object) -> bool:
+    """Return whether the value of a header has the form of the ids that the SDK generates."""
+    if isinstance(value, bytes | bytearray | memoryview):
+        value = bytes(value).decode(errors="replace")
+    return isinstance(value, str) and GENERATED_ID.fullmatch(value) is not None

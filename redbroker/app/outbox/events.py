@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.app.jobs.job import parse_result_keep_ms
 from redbroker.app.jobs.plain import build_unsupported_error
-from redbroker.app.jobs.queue import Queue, check_unique, check_user_headers
+from redbroker.app.jobs.queue import Queue, check_unique, check_user_headers, join_headers
 from redbroker.app.values.encoding import encode_parts
 from redbroker.client.errors import SerializationError
 from redbroker.client.producer.validation import encode_record
@@ -88,13 +88,15 @@ def make_job_event(
     job_id = new_id()
     topic = queue.options.get_priority_topic(priority)
     due_ms, delay_ms = queue._parse_start_time(delay, at)
-    headers = [*check_user_headers(headers or ()), (ID_HEADER, job_id)]
+    user_headers = check_user_headers(headers or ())
+    job_headers = [(ID_HEADER, job_id)]
     keep_ms = parse_result_keep_ms(result) if result else 0
     if result:
-        headers.append((RESULT_HEADER, str(keep_ms)))
+        job_headers.append((RESULT_HEADER, str(keep_ms)))
     if unique is not None:
         check_unique(unique)
-        headers.append((UNIQUE_HEADER, unique))
+        job_headers.append((UNIQUE_HEADER, unique))
+    headers = join_headers(user_headers, job_headers)
     if delay_ms and not due_ms:
         due_ms = queue.sender.clock.now_ms() + delay_ms
     job = {

@@ -20,6 +20,7 @@ from redbroker.app.jobs.job import Job, TryAgain
 from redbroker.app.jobs.job_results import JobError
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.retries import Retry
+from redbroker.client.config import warn_once
 from redbroker.jobs.records import PRIORITIES
 from tests.support.apps import host_of
 from tests.support.transactions import TransactionalProducer
@@ -560,13 +561,37 @@ async def test_finished_jobs_are_deleted_after_keep_and_others_never() -> None:
 
 
 @pytest.mark.parametrize("name", ["job-id", "job-result", "job-unique"])
-async def test_the_headers_of_jobs_are_reserved(name: str) -> None:
+async def test_a_job_with_a_reserved_header_runs_with_one_warning(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    warn_once.cache_clear()
     app, emails, seen = service()
-    with pytest.raises(ValueError, match=f"{name} is reserved"):
-        emails.every("1h", Email("ann"), unique="news", headers={name: "x"})
+    emails.every("1h", Email("ann"), unique="news", headers={name: "x"})
     async with app.test() as t:
+        await emails.send(Email("now"), headers={name: "x"})
         for headers in ({name: "x"}, [(name, b"x")], iter([("trace", "1"), (name, None)])):
-            with pytest.raises(ValueError, match=f"{name} is reserved"):
-                await emails.send(Email("ann"), headers=headers, delay=1)
+            await emails.send(Email("later"), headers=headers, delay=1)
         await t.advance(2)
-    assert seen == []
+        records = await t.records("emails")
+    assert [to for to, _ in seen if to != "ann"] == ["now", "later", "later", "later"]
+    assert (name, b"x") in records[0].headers
+    assert caplog.text.count(f"{name} is reserved") == 1
+
+
+async def test_reserved_headers_change_neither_the_result_nor_the_cancellation_of_a_job() -> None:
+    app, emails, seen = service()
+    headers = {"job-id": "order-7", "job-result": "1", "job-unique": "other"}
+    async with app.test() as t:
+        sent = await emails.send(Email("ann"), headers=headers, result=True)
+        await emails.send(Email("ben"), headers=headers, unique="ben", delay=1)
+        assert await emails.cancel("ben")
+        await t.advance(2)
+        assert (await sent.status()).state == "succeeded"
+    assert seen == [("ann", 1)]
+
+
+async def test_the_headers_of_another_job_with_a_result_are_rejected() -> None:
+    app, emails, _ = service()
+    async with app.test() as t:
+        await emails.send(Email("ann"), result=True)
+        [record] = await t.records("emails")
+        with pytest.raises(ValueError, match="those of another job"):
+            await emails.send(Email("ben"), headers=record.headers)
