@@ -90,7 +90,7 @@ def describe(
     output: FormatOption = Format.TEXT,
 ) -> None:
     """Show the partitions of a queue, its processes, the attempts of each function in the last hour, its schedules,
-    the next delayed jobs, and the configs of its group.
+    the next delayed jobs, the configs of its group, and other groups that hold finished jobs back.
     """
     from redbroker.admin.queues import queue_snapshot
 
@@ -307,6 +307,7 @@ def compute_seconds_until(time_ms: int) -> float:
 def render_queue(queue: QueueSnapshot) -> RenderableType:
     """Return the page of `queue describe`: its summary, its group, and those of its other tables that have rows."""
     from rich.console import Group as Lines
+    from rich.text import Text
 
     from redbroker.cli.group_view import render_details
 
@@ -344,7 +345,15 @@ def render_queue(queue: QueueSnapshot) -> RenderableType:
     for rows in tables:
         if rows:
             lines += ["", build_table(rows)]
+    for group in dict.fromkeys(queue.get("held_by") or ()):
+        lines += ["", Text(_format_holding_group(group))]
     return Lines(*lines)
+
+
+def _format_holding_group(group: str | None) -> str:
+    """Return the note about another group that holds finished jobs back. None is one that the user may not see."""
+    subject = "a group that you may not see" if group is None else f"group {escape_controls(group)}"
+    return f"{subject} has not read finished jobs, so they stay beyond keep, at most for the retention of the cluster"
 
 
 def _format_run_time(seconds: float) -> str:

@@ -25,6 +25,7 @@ from redbroker.engine.health.expiry import Expiry
 from redbroker.engine.health.pressure import Pressure
 from redbroker.engine.health.status import ClusterStatus
 from redbroker.engine.janitor.janitor import Janitor
+from redbroker.engine.janitor.other_groups import OtherGroups
 from redbroker.engine.keys import MetaKeys, SecurityKeys
 from redbroker.engine.log.log import Log
 from redbroker.engine.metadata.durability import Durability
@@ -267,7 +268,14 @@ async def assemble(
     evictable = Evictable(cast("RedisStorage", storage), topics, status, settings.key_prefix)
     pressure.measure = evictable.estimate_bytes
     janitor = Janitor(
-        storage=storage, log=log, shares=shares, topics=topics, workers=workers, settings=settings, pressure=pressure
+        storage=storage,
+        log=log,
+        shares=shares,
+        other_groups=OtherGroups(groups.group_list, offsets, shares),
+        topics=topics,
+        workers=workers,
+        settings=settings,
+        pressure=pressure,
     )
     relayed_tier = RelayedTier(storage, settings, workers, notifications)
     log.partitions.tier = relayed_tier

@@ -8,6 +8,7 @@ The modules of jobs are imported only when a report needs them. Otherwise, each 
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Final, NotRequired, TypedDict, cast
 
@@ -96,6 +97,12 @@ class QueueSnapshot(GroupSnapshot, QueueRow):
     """The configs of the group, which limit workers with Kafka's clients. None without the permission to see them."""
     next_delayed: list[DelayedJobRow] | None
     """None unless the reader may read all topics of the queue."""
+    held_by: NotRequired[list[str | None] | None]
+    """The other groups that keep finished jobs beyond `keep`, because they have not read them.
+
+    A name is None if the reader may not see the group. The list is None if it cannot be loaded. Older workers
+    omit it.
+    """
 
 
 class JobRow(TypedDict):
@@ -249,6 +256,10 @@ async def load_snapshot(engine: Engine, request: ReportRequest) -> QueueSnapshot
     functions = cast("list[FunctionRow]", await load_function_stats(engine, name))
     may_see_configs = request.allows(Permission.DESCRIBE_CONFIGS_GROUP, name)
     next_delayed = await _load_next_delayed(engine, topics) if may_read_jobs else None
+    held_by = None
+    with contextlib.suppress(KafkaError):  # the master of any group can be unreachable
+        holding_groups = await _find_holding_groups(engine, name, topics)
+        held_by = [group if request.sees_group(group) else None for group in holding_groups]
     return {
         **group_snapshot,
         **row,
@@ -256,7 +267,28 @@ async def load_snapshot(engine: Engine, request: ReportRequest) -> QueueSnapshot
         "functions": functions,
         "configs": configs if may_see_configs else None,
         "next_delayed": next_delayed,
+        "held_by": held_by,
     }
+
+
+async def _find_holding_groups(engine: Engine, queue: str, topics: Collection[Topic]) -> list[str]:
+    """Return the other groups that have not read jobs of a queue that are older than its `keep`, sorted by name."""
+    keep_rule = engine.topics.configs.find_queue_retention(queue)
+    if keep_rule is None:
+        return []
+    _, keep_ms = keep_rule
+    now_ms = int(time.time() * 1000)
+    find_groups_behind = engine.janitor.finished_jobs.find_groups_behind
+    holding_groups = set()
+    for topic in topics:
+        for partition in range(topic.partitions):
+            share = engine.shares.of(topic, partition, queue)
+            end_offset, positions = await find_groups_behind(share, keep_ms, now_ms)
+            # Count the records, because a group may only be behind by a marker.
+            ranges = [(partition, position.offset, end_offset) for position in positions]
+            counts = await count_records_in_ranges(engine, topic, ranges)
+            holding_groups |= {position.group for position, count in zip(positions, counts, strict=True) if count}
+    return sorted(holding_groups)
 
 
 async def _load_schedules(engine: Engine, topics: Collection[Topic]) -> list[ScheduleRow]:

@@ -41,9 +41,10 @@ class FinishedJobs:
         while True:
             await self._clock.sleep_at_least(interval_s)
             self.is_deleting = True
+            now_ms = self._clock.now_ms()
             for topic, partition in self._membership.partitions:
                 try:
-                    await delete(topic, partition, self._keep_ms, self._clock.now_ms())
+                    await delete(topic, partition, self._keep_ms, now_ms)
                 except KafkaError as error:
                     log.info("%s:%d: finished jobs will be deleted later: %s", topic.name, partition, error)
             self.is_deleting = False

@@ -29,6 +29,7 @@ from redbroker.engine.scripts import script
 
 if TYPE_CHECKING:
     from redbroker.engine.health.pressure import Pressure
+    from redbroker.engine.janitor.other_groups import OtherGroups
     from redbroker.engine.log.log import Log
     from redbroker.engine.log.partition import Partition
     from redbroker.engine.metadata.topic import Topic
@@ -77,6 +78,7 @@ class Janitor:
         storage: Storage,
         log: Log,
         shares: Shares,
+        other_groups: OtherGroups,
         topics: Topics,
         workers: Workers,
         settings: Settings,
@@ -97,7 +99,9 @@ class Janitor:
             pressure=pressure,
             stats=self.stats,
         )
-        self.finished_jobs = FinishedJobs(log, shares, settings, pressure, self.stats)
+        self.finished_jobs = FinishedJobs(
+            log=log, shares=shares, other_groups=other_groups, settings=settings, pressure=pressure, stats=self.stats
+        )
 
     async def run(self) -> None:
         """Run all tasks at their intervals, and more often while memory is short; never returns."""
@@ -162,13 +166,13 @@ class Janitor:
     async def trim(self) -> None:
         """Run retention once, by age and by size, and delete finished jobs."""
         await self.retention.run(await self.list_led_partitions())
+        now_ms = int(time.time() * 1000)
         find_keep_rule = self._topics.configs.find_queue_retention
         for partition in await self.list_led_partitions(lambda topic: find_keep_rule(topic.name) is not None):
             try:
                 keep_rule = find_keep_rule(partition.topic.name)  # it may have changed meanwhile
                 if keep_rule is not None:
                     queue, keep_ms = keep_rule
-                    now_ms = int(time.time() * 1000)
                     await self.finished_jobs.delete(partition.topic, partition.name.partition, queue, keep_ms, now_ms)
             except KafkaError as error:
                 log.debug("%s: finished jobs will be deleted later: %s", partition.name, error)

@@ -2,9 +2,10 @@
 --
 -- Each of the `ranges` has a first and a last offset. All other records before `known_end` are finished, and the next
 -- call begins there. With `is_end`, one of the groups has not acquired the records from there on.
+-- With `is_alone`, only `own_group` counts.
 --
 -- KEYS     state shares
--- ARGV     topic_id offset:int
+-- ARGV     topic_id offset:int own_group is_alone:int
 -- RETURNS  known_end is_end ranges
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic share_keys share_ranges
@@ -13,9 +14,10 @@ local id = redis.call('HGET', state, 'id')
 if id ~= topic_id then return wrong_topic(id) end
 local undeclared = undeclared_shares(shares)
 if undeclared then return undeclared end
-local groups = redis.call('HKEYS', shares)
+if redis.call('HEXISTS', shares, own_group) == 0 then return {0, 1, {}} end
+local groups = is_alone == 1 and {own_group} or redis.call('HKEYS', shares)
 local offset_string = string.format('%.0f', offset)
-local acquired_end = #groups == 0 and 0 or math.huge -- all groups have acquired the records before it
+local acquired_end = math.huge -- all groups have acquired the records before it
 local listed_end = math.huge -- `ranges` is complete before it
 local ranges = {}
 for _, group in ipairs(groups) do

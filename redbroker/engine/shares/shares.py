@@ -335,27 +335,28 @@ class SharePartition:
             locked_by_member[parse_member(owner) or ""] += count
         return ShareState(first_offset, next_offset, in_flight, locked_by_member, *other_fields)
 
-    async def find_first_unfinished(self) -> int:
+    async def find_first_unfinished(self, *, alone: bool = False) -> int:
         """Return the first offset that one of the share groups of this partition has not finished.
 
-        It is the log start offset if this group has not read the partition.
+        It is the log start offset if this group has not read the partition. With `alone`, only this group counts.
         """
         keys = self.partition.keys.state, self.partition.keys.shares, self.keys.cancelled
-        args = self.partition.topic.hex, self.group
+        args = self.partition.topic.hex, self.group, int(alone)
         return int(await run_with_share_keys(self._shares.storage, "first_unfinished", keys, args))
 
-    async def load_unfinished(self, end: int) -> tuple[int, list[tuple[int, int]]]:
+    async def load_unfinished(self, end: int, *, alone: bool = False) -> tuple[int, list[tuple[int, int]]]:
         """Return how far all share groups of the partition have acquired its records, and which are unfinished.
 
         The first result is an offset, at most `end`: all groups have acquired all records before it. The second has the
-        first and last offsets of those records that one of the groups has not finished, sorted and merged.
+        first and last offsets of those records that one of the groups has not finished, sorted and merged. With
+        `alone`, only this group counts.
         """
         keys = (self.partition.keys.state, self.partition.keys.shares)
         acquired_end = 0
         is_complete = False
         ranges = []
         while acquired_end < end and not is_complete:
-            args = self.partition.topic.hex, acquired_end
+            args = self.partition.topic.hex, acquired_end, self.group, int(alone)
             acquired_end, is_complete, page = await run_with_share_keys(
                 self._shares.storage, "unfinished_ranges", keys, args
             )
@@ -369,6 +370,12 @@ class SharePartition:
             else:
                 merged.append((first, last))
         return min(acquired_end, end), merged
+
+    async def list_other_groups(self) -> list[str]:
+        """Return the names of the other share groups that have read this partition."""
+        key = self.partition.keys.shares
+        groups = [name.decode() for name in await self._shares.storage.call(key, "HKEYS", key)]
+        return [group for group in groups if group != self.group]
 
     async def load_held_ranges(self, offset: int, count: int) -> list[HeldRange]:
         """Return up to `count` ranges in flight that begin after `offset`, preceded by the one that contains it.

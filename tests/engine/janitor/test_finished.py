@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import io
 import random
 from collections.abc import AsyncIterator
 
 import pytest
+from rich.console import Console
 
+from redbroker.admin.reports import ReportRequest
+from redbroker.admin.reports.queues import load_snapshot
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
+from redbroker.cli.queue import render_queue
 from redbroker.engine import Engine
+from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.health.pressure import Pressure
 from redbroker.engine.log.log import Append, Read
 from redbroker.engine.metadata.topic import Topic
@@ -19,6 +25,7 @@ from tests.support.engines import either_engine
 
 QUEUE = "workers"
 SENT_MS = 1_000
+WEEK_MS = 7 * 86_400_000
 LIMITS = ShareLimits(in_flight_max=100_000)
 
 
@@ -126,3 +133,81 @@ async def test_a_worker_deletes_them_for_a_queue_that_has_stored_its_keep(engine
     await engine.topics.configs.change_group(QUEUE, {"queue.keep.ms": "1000"})
     await engine.janitor.trim()
     assert [await stored(engine, topic) for topic in topics] == [[1], [1], [0, 1]]
+
+
+async def read_until(engine: Engine, topic: Topic, group_type: str, offset: int) -> None:
+    """Let the group `audit` read partition 0 up to an offset."""
+    if group_type == "share":
+        await engine.shares.of(topic, 0, "audit").move(offset)
+    else:
+        await engine.offsets.commit("audit", [Commit(topic.name, 0, offset)])
+
+
+@pytest.mark.parametrize("group_type", ["consumer", "share"])
+@pytest.mark.parametrize("unfinished", [[], [1]])
+async def test_another_group_holds_unread_jobs_back_for_the_retention_of_the_cluster(
+    engine: Engine, group_type: str, unfinished: list[int], caplog: pytest.LogCaptureFixture
+) -> None:
+    topic = await engine.topics.create("jobs", 1, {"retention.ms": -1})
+    for value in range(20):
+        await put(engine, topic, value)
+    await finish(engine, topic, but=set(unfinished))
+    await read_until(engine, topic, group_type, 0)
+    await delete(engine, topic)
+    assert await stored(engine, topic) == list(range(20))
+
+    await read_until(engine, topic, group_type, 14)
+    await delete(engine, topic, SENT_MS + WEEK_MS - 1)
+    assert await stored(engine, topic) == [*unfinished, *range(14, 20)]
+    assert "has not read" not in caplog.text
+
+    for now_ms in (SENT_MS + WEEK_MS, SENT_MS + WEEK_MS + 1):
+        await delete(engine, topic, now_ms)
+        assert await stored(engine, topic) == unfinished
+    assert caplog.text.count("that group 'audit' has not read") == 1
+
+
+@pytest.mark.parametrize(("retention_ms", "expected"), [("-1", [0, 1]), ("60000", [])])
+async def test_the_retention_of_the_cluster_is_its_broker_config(
+    engine: Engine, retention_ms: str, expected: list[int]
+) -> None:
+    await engine.topics.create("jobs", 1, {"retention.ms": -1})
+    await engine.topics.configs.change_broker({"log.retention.ms": retention_ms})
+    topic = engine.topics.all()["jobs"]
+    await put(engine, topic, 0, 1)
+    await finish(engine, topic, but=set())
+    await read_until(engine, topic, "consumer", 0)
+    await delete(engine, topic, SENT_MS + 60_000)
+    assert await stored(engine, topic) == expected
+
+
+@pytest.mark.parametrize(("commit", "expected"), [(Commit("jobs", 1, 0), [0, 1]), (Commit("other", 0, 0), [])])
+async def test_a_consumer_group_holds_all_partitions_of_its_topics_and_no_others(
+    engine: Engine, commit: Commit, expected: list[int]
+) -> None:
+    topic = await engine.topics.create("jobs", 2)
+    await engine.topics.create("other", 1)
+    await put(engine, topic, 0, 1)
+    await finish(engine, topic, but=set())
+    await engine.offsets.commit("audit", [commit])
+    await delete(engine, topic)
+    assert await stored(engine, topic) == expected
+
+
+async def test_the_report_of_a_queue_names_the_groups_that_hold_jobs_back(engine: Engine) -> None:
+    topic = await engine.topics.create(QUEUE, 1)
+    await engine.share_offsets.create(QUEUE, [QUEUE])
+    await engine.topics.configs.change_group(QUEUE, {"queue.keep.ms": "1000"})
+    await put(engine, topic, 0, 1)
+    await finish(engine, topic, but=set())
+    await engine.shares.of(topic, 0, "secret").move(0)
+    for group, offset in (("audit", 1), ("up-to-date", 2)):
+        await engine.offsets.commit(group, [Commit(QUEUE, 0, offset)])
+
+    snapshot = await load_snapshot(engine, ReportRequest(QUEUE, sees_group=lambda group: group != "secret"))
+    assert snapshot is not None
+    assert snapshot["held_by"] == ["audit", None]
+    page = io.StringIO()
+    Console(file=page, width=200).print(render_queue(snapshot))
+    assert "group audit has not read finished jobs" in page.getvalue()
+    assert "a group that you may not see has not read" in page.getvalue()
