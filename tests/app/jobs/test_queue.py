@@ -572,7 +572,7 @@ async def test_a_job_with_a_reserved_header_runs_with_one_warning(name: str, cap
         await t.advance(2)
         records = await t.records("emails")
     assert [to for to, _ in seen if to != "ann"] == ["now", "later", "later", "later"]
-    assert (name, b"x") in records[0].headers
+    assert sum((name, b"x") in record.headers for record in records) == 3
     assert caplog.text.count(f"{name} is reserved") == 1
 
 
