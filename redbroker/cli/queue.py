@@ -169,7 +169,7 @@ def cancel(
     code of an app comes back when the app starts: first remove it there.
     """
     settings = load_settings_preferring_redis(storage)
-    if not confirm(f"cancel {job} of queue {name}", yes=yes, dry_run=dry_run):
+    if not confirm(f"cancel {job} of queue {name}", yes=yes, dry_run=dry_run, output=output):
         return
 
     from redbroker.admin.queues import cancel_job

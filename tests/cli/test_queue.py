@@ -136,6 +136,8 @@ def test_what_waits_for_its_time_is_shown_and_cancelled(storage: Server) -> None
         page = command("queue", "describe", "mails").lines
         assert any(line.startswith("reminder-5 ") and line.endswith(" later") for line in page)
         for name in ("reminder-5", "newsletter"):
+            plan = as_json("queue", "cancel", "mails", name, "--dry-run")
+            assert plan == {"dry_run": f"cancel {name} of queue mails"}
             assert command("queue", "cancel", "mails", name, "--yes").out == f"cancelled {name}\n"
             assert noted(storage)[-1] == f"cancel job mails {name}"
             assert "has no schedule and no waiting job" in command("queue", "cancel", "mails", name, "--yes").err
