@@ -128,7 +128,7 @@ class S3Server:
                 if self._process.poll() is not None or time.monotonic() > deadline:
                     log = (self.folder / "log").read_text()[-2000:]
                     raise RuntimeError(f"the S3 server did not start:\n{log}") from None
-            time.sleep(0.02)
+            time.sleep(0.1)
 
     def __exit__(self, *_: object) -> None:
         if self._process is not None:
