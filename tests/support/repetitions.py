@@ -3,12 +3,16 @@
 @pytest.mark.parametrize("storage", ["valkey", *in_long("cluster", "quorum")])
 @pytest.mark.parametrize("seed", seeds(quick=3, total=30))
 @pytest.mark.parametrize("examples", quick_and_long(20, 200))
+@quick_examples(20)
 """
 
 from __future__ import annotations
 
+import inspect
+from collections.abc import Callable
 from typing import Any
 
+import hypothesis
 import pytest
 
 
@@ -32,3 +36,27 @@ def quick_and_long(quick_amount: Any, long_amount: Any) -> list[Any]:
         pytest.param(quick_amount, id="quick"),
         pytest.param(long_amount, id="long", marks=pytest.mark.long),
     ]
+
+
+def quick_examples(count: int) -> Callable[[Any], Any]:
+    """Split a synchronous test with `@given`: the quick case draws `count` examples, and the `long` case draws all.
+
+    Write it above the decorators of Hypothesis. Both cases run each `@example`.
+    """
+
+    def decorate(test: Any) -> Any:
+        # Hypothesis has no public way to run one test with two settings.
+        long_settings = test._hypothesis_internal_use_settings
+        quick_settings = hypothesis.settings(long_settings, max_examples=count)
+
+        def run(*, drawing: hypothesis.settings, **arguments: Any) -> None:
+            test._hypothesis_internal_use_settings = drawing
+            test(**arguments)
+
+        parameters = list(inspect.signature(test).parameters.values())
+        parameters.append(inspect.Parameter("drawing", inspect.Parameter.KEYWORD_ONLY))
+        run.__signature__ = inspect.Signature(parameters)
+        run.pytestmark = getattr(test, "pytestmark", [])
+        return pytest.mark.parametrize("drawing", quick_and_long(quick_settings, long_settings))(run)
+
+    return decorate
