@@ -6,9 +6,12 @@ import ast
 import importlib.util
 import re
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from functools import cache
 from pathlib import Path
 from types import ModuleType
+
+import pytest
 
 from docs.site_hooks import navigation
 from redbroker.base.errors import ErrorCode
@@ -49,6 +52,14 @@ def for_each(paths: list[Path]) -> Callable[[Callable[[Path], None]], Callable[[
     return decorate
 
 
+@pytest.fixture(scope="module", autouse=True)
+def forget_trees() -> Iterator[None]:
+    """Free the memory of the parsed modules, which several rules share."""
+    yield
+    parsed.cache_clear()
+
+
+@cache
 def parsed(path: Path) -> ast.Module:
     try:
         return ast.parse(path.read_text(), str(path))
@@ -88,12 +99,29 @@ INTERNALS = {
 """The one module that may use what a library does not publish. Its tests fail if the library changes that."""
 PRIVATE = re.compile(r"_[a-zA-Z]\w*")
 DOCUMENTED = {"_asdict", "_exit", "_fields", "_make", "_replace"}
+NAMING_TYPES = {ast.Import, ast.ImportFrom, ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef, ast.Call}
 
 
-def names_defined(tree: ast.Module) -> set[str]:
+def find_naming_nodes(tree: ast.Module) -> list[ast.AST]:
+    """Return the imports, and the nodes that can define or use a private name. To match all nodes takes seconds."""
+    nodes = []
+    for node in ast.walk(tree):
+        node_type = type(node)
+        if node_type is ast.Name:
+            is_relevant = node.id.startswith("_")
+        elif node_type is ast.Attribute:
+            is_relevant = node.attr.startswith("_")
+        else:
+            is_relevant = node_type in NAMING_TYPES
+        if is_relevant:
+            nodes.append(node)
+    return nodes
+
+
+def names_defined(nodes: list[ast.AST]) -> set[str]:
     """Functions, classes, variables, and the attributes that classes set on themselves."""
     names = set()
-    for node in ast.walk(tree):
+    for node in nodes:
         match node:
             case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name) | ast.Name(name, ast.Store()):
                 names.add(name)
@@ -102,17 +130,17 @@ def names_defined(tree: ast.Module) -> set[str]:
     return names
 
 
-def private_names_of_others(tree: ast.Module, ours: set[str]) -> set[str]:
+def private_names_of_others(nodes: list[ast.AST], ours: set[str]) -> set[str]:
     """Private names that are imported from a library, follow one of its names, or are not defined by us."""
     found = set()
     foreign = set()
-    for node in ast.walk(tree):
+    for node in nodes:
         if isinstance(node, ast.Import | ast.ImportFrom):
             for each in node.names:
                 if (path := f"{getattr(node, 'module', '')}.{each.name}".strip(".").split("."))[0] != "redbroker":
                     found.update(path)
                     foreign.add(each.asname or each.name.partition(".")[0])
-    for node in ast.walk(tree):
+    for node in nodes:
         match node:
             case ast.Attribute(owner, name) | ast.Call(
                 ast.Name("getattr" | "hasattr" | "setattr" | "delattr"), [owner, ast.Constant(str(name)), *_]
@@ -127,10 +155,10 @@ def private_names_of_others(tree: ast.Module, ours: set[str]) -> set[str]:
 
 def test_only_one_module_uses_the_private_names_of_a_library() -> None:
     trees = {ids(path): parsed(path) for path in MODULES if ids(path).startswith("redbroker/")}
-    others = {name: tree for name, tree in trees.items() if name not in INTERNALS}
+    others = {name: find_naming_nodes(tree) for name, tree in trees.items() if name not in INTERNALS}
     ours = set().union(*map(names_defined, others.values()))
     assert trees.keys() >= INTERNALS.keys()
-    assert not {name: found for name, tree in others.items() if (found := private_names_of_others(tree, ours))}
+    assert not {name: found for name, nodes in others.items() if (found := private_names_of_others(nodes, ours))}
     for library in ("fakeredis", "uvicorn"):  # also their names without an underscore are mostly not documented
         users = [name for name in trees if re.search(rf"^ *(import|from) {library}\b", (ROOT / name).read_text(), re.M)]
         assert [INTERNALS.get(name) for name in users] == [library]
@@ -147,8 +175,12 @@ def test_the_rule_finds_each_way_to_use_a_private_name() -> None:
         "loop._ready",
         "getattr(loop, '_ready', None)",
     ]
-    assert not [text for text in wrong if not private_names_of_others(ast.parse(text), {"_clear"})]
-    assert not private_names_of_others(ast.parse("import os; os._exit(0); os.__name__; other._clear()"), {"_clear"})
+
+    def find_names(code: str) -> set[str]:
+        return private_names_of_others(find_naming_nodes(ast.parse(code)), {"_clear"})
+
+    assert not [code for code in wrong if not find_names(code)]
+    assert not find_names("import os; os._exit(0); os.__name__; other._clear()")
 
 
 PLAIN_WORDS = {
@@ -179,6 +211,7 @@ def test_texts_use_plain_words() -> None:
     assert not found, "\n" + "\n".join(found)
 
 
+@cache
 def tracked_texts() -> list[Path]:
     """Code, scripts and documents, without generated ones."""
     suffixes = {".py", ".lua", ".md", ".yml", ".yaml", ".c", ".sh", ".toml", ".txt", ".html", ".css", ".js"}
@@ -200,10 +233,16 @@ FROM_AN_INDEX = re.compile(
     """,
     re.VERBOSE | re.IGNORECASE,
 )
+INSTALLER = re.compile(r"(pip[\d.x]*|pipenv|uvx?|poetry|pdm|conda|mamba|--with)\b")
+REQUIREMENT = re.compile(r"redbroker([-_]sdk)?[\Wf]*[\[=]")
+"""Each match of the slow `FROM_AN_INDEX` has one of these two."""
 
 
 def from_an_index(text: str) -> list[str]:
     """Finds commands also in quotes, in lists of arguments, and over several lines of a text or comment."""
+    lower_text = text.lower()
+    if not INSTALLER.search(lower_text) and not REQUIREMENT.search(lower_text):
+        return []
     text = re.sub(r"\n\s*(?=redbroker [a-z])", ";", text)  # the next command
     return FROM_AN_INDEX.findall(re.sub(r"""(?:\bf(?=["'])|[\s"',+\\]|(?<=\n)\#)+""", " ", text))
 
@@ -400,6 +439,7 @@ def test_every_link_in_a_document_has_a_target(path: Path) -> None:
     assert not [anchor for page, anchor in pages if anchor not in anchors(page)]
 
 
+@cache
 def anchors(page: Path) -> set[str]:
     """The anchors of a page's headings, as GitHub makes them. A comment in an example is no heading."""
     text = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.M | re.S)
