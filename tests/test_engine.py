@@ -24,7 +24,7 @@ from tests.engine.redis.replicated import BINARIES
 from tests.support.engines import records_in
 from tests.support.servers import Server
 from tests.support.storages import on_masters
-from tests.support.waiting import until
+from tests.support.waiting import at_best_within, until
 
 
 async def test_the_cluster_id_is_created_once(valkey):
@@ -164,9 +164,13 @@ async def test_a_full_server_can_be_opened_read_and_trimmed(binary):
 async def test_opening_is_quick(tmp_path):
     async with Engine.open(Settings(storage_url=f"embedded:{tmp_path / 'data'}")):
         pass  # everything is imported now
-    started = time.perf_counter()
-    async with Engine.open(Settings(storage_url=f"embedded:{tmp_path / 'data'}")):
-        assert time.perf_counter() - started < 2  # about 0.06 s; the machine may be busy
+
+    async def measure_opening():
+        started = time.perf_counter()
+        async with Engine.open(Settings(storage_url=f"embedded:{tmp_path / 'data'}")):
+            return time.perf_counter() - started
+
+    await at_best_within(2, measure_opening)  # about 0.06 s
 
 
 async def test_the_time_of_the_first_attempt_does_not_count_as_waiting_for_redis():

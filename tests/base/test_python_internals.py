@@ -92,13 +92,16 @@ os._exit(0)
 
 def test_a_fork_of_the_thread_of_a_pool_exits_normally() -> None:
     program = """
-import concurrent.futures, multiprocessing, time
+import concurrent.futures, multiprocessing, threading
+submitted = threading.Event()
 def fork():
-    time.sleep(0.1)  # until the pool has noted its thread
+    submitted.wait()  # then the pool has noted its thread
     child = multiprocessing.get_context("fork").Process(target=forget_pool_thread)
     child.start()
     child.join()
     return child.exitcode
-print(concurrent.futures.ThreadPoolExecutor().submit(fork).result())
+exit_code = concurrent.futures.ThreadPoolExecutor().submit(fork)
+submitted.set()
+print(exit_code.result())
 """
     assert output_of(program) == "0\n"

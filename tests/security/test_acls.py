@@ -18,6 +18,7 @@ from redbroker.security.acls import (
     PermissionType,
     ResourceType,
 )
+from tests.support.repetitions import quick_examples
 
 ALLOW = PermissionType.ALLOW
 DENY = PermissionType.DENY
@@ -74,6 +75,7 @@ def naive(
     return any(acl.permission == ALLOW and acl.operation in enough for acl in mine)
 
 
+@quick_examples(20)
 @given(acl_sets, acl_sets, st.booleans(), principals, hosts, operations, names)
 def test_the_index_decides_like_a_search_through_all_acls(
     before: frozenset[AclBinding],
@@ -108,6 +110,7 @@ def test_an_acl_is_stored_as_text(acl: AclBinding) -> None:
     assert acl.find_problem() is None
 
 
+@quick_examples(20)
 @given(acl_sets, names)
 def test_match_finds_the_acls_that_apply_to_a_resource(acls: frozenset[AclBinding], name: str) -> None:
     found = {acl for acl in acls if AclFilter(TOPIC, PatternType.MATCH, name).matches(acl)}
@@ -172,10 +175,10 @@ def test_ten_thousand_acls_cost_no_more_than_ten() -> None:
         rules = AclRules(acls)
         best = float("inf")
         for _ in range(5):
-            started = time.perf_counter_ns()
+            started = time.thread_time_ns()
             for _ in range(200):
                 rules.allows("User:a", "10.0.0.1", Operation.READ, TOPIC, "topic-00001")
-            best = min(best, time.perf_counter_ns() - started)
+            best = min(best, time.thread_time_ns() - started)
         return best / 200
 
     assert nanoseconds(10_000) < 3 * nanoseconds(12)

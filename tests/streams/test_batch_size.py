@@ -18,6 +18,7 @@ from redbroker.streams.outputs.outputs import Outputs
 from redbroker.streams.stream import Stream
 from tests.support.apps import instance_of
 from tests.support.streams import send_together
+from tests.support.virtual_redis import block_loop
 
 SECOND = timedelta(seconds=1)
 
@@ -52,6 +53,7 @@ CASES: dict[str, tuple[Callable[[Stream], Stream], int]] = {
 
 
 @pytest.mark.parametrize("case", CASES)
+@pytest.mark.virtual_time
 async def test_a_batch_with_many_results_is_divided(case: str, monkeypatch: pytest.MonkeyPatch) -> None:
     most = 200
     sizes = list[int]()
@@ -73,6 +75,7 @@ async def test_a_batch_with_many_results_is_divided(case: str, monkeypatch: pyte
     assert max(sizes) <= most
 
 
+@pytest.mark.virtual_time
 async def test_slow_functions_do_not_stop_the_heartbeats(app: RedBroker) -> None:
     """All records together need 1.5 s. A group waits for heartbeats only as long as its session."""
     pauses = [0.0]
@@ -83,7 +86,7 @@ async def test_slow_functions_do_not_stop_the_heartbeats(app: RedBroker) -> None
             await asyncio.sleep(0)
             pauses.append(time.monotonic() - before)
 
-    app.stream("in", partitions=1).peek(lambda value: time.sleep(0.015)).to("out")
+    app.stream("in", partitions=1).peek(lambda value: block_loop(0.015)).to("out")
     async with app.test() as t:
         beats = asyncio.create_task(beat())
         await send_together(t, "in", [("k", value, value) for value in range(100)])
@@ -92,6 +95,7 @@ async def test_slow_functions_do_not_stop_the_heartbeats(app: RedBroker) -> None
     assert max(pauses) < 1
 
 
+@pytest.mark.virtual_time
 async def test_one_large_value_does_not_make_all_batches_small(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each commit writes it again. So with fewer records in a batch, it would be written more often."""
     monkeypatch.setattr(batch_size, "COMMIT_BYTES", 20_000)

@@ -38,6 +38,7 @@ async def test_a_record_goes_to_the_first_branch_that_matches(app: RedBroker, nu
     assert [value for _, value in found] == ["large 10", "even 2", "rest 3"]
 
 
+@pytest.mark.virtual_time
 async def test_map_async_keeps_the_order_and_its_limit(app: RedBroker, numbers: Stream) -> None:
     running = 0
     most = 0

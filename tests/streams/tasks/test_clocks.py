@@ -12,6 +12,7 @@ import pytest
 
 from redbroker import KafkaError, Producer, RedBroker, tumbling
 from tests.support.failures import paused
+from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.streams import send_together
 from tests.support.waiting import until
@@ -48,8 +49,10 @@ async def counted(app: RedBroker, ahead_min: int, *, is_live: bool, in_value: bo
 PUNCTUAL = Counter(f"c{n}" for n in range(24))
 
 
-@pytest.mark.parametrize("is_live", [True, False])
-@pytest.mark.parametrize("in_value", [True, False])
+@pytest.mark.parametrize(
+    ("is_live", "in_value"), [(True, False), (False, True), (False, False), *in_long((True, True))]
+)
+@pytest.mark.virtual_time
 async def test_a_record_that_is_ahead_counts_and_closes_no_windows(
     is_live: bool, in_value: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -59,7 +62,8 @@ async def test_a_record_that_is_ahead_counts_and_closes_no_windows(
     assert ":0 has the time 2026-03-02T00:59:00.000Z, but was written by 2026-03-02T00:00:" in line
 
 
-@pytest.mark.parametrize("is_live", [True, False])
+@pytest.mark.parametrize("is_live", [False, *in_long(True)])
+@pytest.mark.virtual_time
 async def test_a_record_from_the_future_fails_also_in_a_replay(is_live: bool) -> None:
     assert await counted(shop(), 61, is_live=is_live) == (PUNCTUAL, 1)
 
@@ -97,6 +101,7 @@ async def test_a_time_far_ahead_of_the_clock_or_of_later_records_stops_the_app(m
 
 
 @pytest.mark.parametrize(("in_value", "ahead_min"), [(True, 59), (False, 59), (True, 61)])
+@pytest.mark.virtual_time
 async def test_in_a_replay_it_does_not_hold_back_its_topic(app: RedBroker, in_value: bool, ahead_min: int) -> None:
     options: Any = {"partitions": 1, "dlq": "dead", "timestamp": (lambda each: each["ms"]) if in_value else None}
     joined = app.stream("orders", **options).join(app.table("prices", **options), lambda order, price: price["n"])
@@ -126,9 +131,11 @@ async def test_a_replay_finds_it_also_in_a_batch_that_is_divided() -> None:
 
 
 @pytest.mark.parametrize(("partitions", "ahead_min"), [(1, 59), (4, 9)])
+@pytest.mark.virtual_time
 async def test_a_record_that_makes_others_late_is_named(
     partitions: int, ahead_min: int, caplog: pytest.LogCaptureFixture
 ) -> None:
+    """Each task repeats its warning after ten seconds, so the number of lines is certain only in virtual time."""
     app = shop(partitions)
     assert await counted(app, ahead_min, is_live=True) == (Counter(["fast"]), 0)
     first, *late = caplog.messages
@@ -155,6 +162,7 @@ async def test_a_record_whose_partners_are_forgotten_is_late(app: RedBroker, cap
     assert "1 record came too late for paid" in line and "by orders:0:1." in line
 
 
+@pytest.mark.virtual_time
 async def test_time_goes_on_if_all_clocks_are_ahead() -> None:
     async with shop().test(start=START) as t:
         for minute in range(0, 50, 5):
@@ -163,6 +171,7 @@ async def test_time_goes_on_if_all_clocks_are_ahead() -> None:
         assert await t.sent("counts") == [b"1"]
 
 
+@pytest.mark.virtual_time
 async def test_an_app_that_allows_more_expects_records_from_the_future(caplog: pytest.LogCaptureFixture) -> None:
     assert await counted(shop(timestamp_after_max_ms="1d"), 61, is_live=True) == (Counter(["fast"]), 0)
     assert all("came too late" in line for line in caplog.messages)

@@ -102,6 +102,7 @@ def renumbered(records: list[Record]) -> list[Record]:
     return [each._replace(offset=place) for place, each in enumerate(records[500:])]
 
 
+@pytest.mark.virtual_time
 async def test_a_replay_joins_the_rows_of_their_time() -> None:
     """One task upstream is hours behind the others. With `history`, its records still get the right rows."""
     free = asyncio.Event()
@@ -128,6 +129,7 @@ async def test_a_replay_joins_the_rows_of_their_time() -> None:
         assert sorted(found) == [[hour, hour] for hour in range(5) for _ in range(2)]
 
 
+@pytest.mark.virtual_time
 async def test_a_table_goes_on_when_the_slowest_task_does() -> None:
     """The second price waits, and the order of 7:00 behind it. Meanwhile, the slowest task moves in several steps."""
     free = {1: asyncio.Event(), 4: asyncio.Event()}
