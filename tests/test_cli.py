@@ -11,6 +11,7 @@ from typer.main import get_command
 
 from redbroker.cli.application import COMMANDS, build_application
 from tests.support.command import command
+from tests.support.repetitions import in_long
 from tests.support.servers import Server
 
 
@@ -60,16 +61,18 @@ main()
 @pytest.mark.parametrize(
     ("line", "code", "needed"),
     [
-        ("version", 0, set()),
         ("--help", 0, set()),
-        ("topic create --help", 0, set()),
-        ("topic create", 2, set()),
-        ("nonsense", 2, set()),
-        ("size --per-day 5GB --keep 7d -p 3", 0, {"rich"}),
         ("topic cr<Tab>", 0, set()),
         ("topic list --format json", 0, {"redbroker.engine.assembly"}),
-        ("lag --format json", 0, {"redbroker.engine.assembly", "redbroker.machines.streams"}),
-        ("consume missing", 1, {"redbroker.engine.assembly"}),
+        *in_long(
+            ("version", 0, set()),
+            ("topic create --help", 0, set()),
+            ("topic create", 2, set()),
+            ("nonsense", 2, set()),
+            ("size --per-day 5GB --keep 7d -p 3", 0, {"rich"}),
+            ("lag --format json", 0, {"redbroker.engine.assembly", "redbroker.machines.streams"}),
+            ("consume missing", 1, {"redbroker.engine.assembly"}),
+        ),
     ],
 )
 def test_a_call_imports_only_what_it_needs(valkey: Server, line: str, code: int, needed: set[str]) -> None:

@@ -35,6 +35,7 @@ from tests.interface.sdk import calls
 from tests.interface.settings import CLIENTS
 from tests.support.apps import host_of
 from tests.support.pyright import pyright
+from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.tools import fetched
 from tests.support.type_checker import mypy_report
@@ -349,17 +350,40 @@ def test_the_table_has_each_duration_of_the_interface() -> None:
     assert arguments().keys() == ARGUMENTS.keys()
 
 
-@pytest.mark.parametrize("place", ARGUMENTS)
-def test_an_argument_has_the_same_effect_however_it_is_written(place: str, request: pytest.FixtureRequest) -> None:
+def list_argument_cases() -> list[Any]:
+    """Pair each argument with whether to try all spellings. If it starts an app or client, that is `long`."""
+    slow_calls = {*JOBS, *CLIENT_WAITS, "SentJob.result", "BlockingSentJob.result"}
+    cases = []
+    for place in ARGUMENTS:
+        if place.partition("(")[0] in slow_calls:
+            cases += [(place, False), *in_long((place, True))]
+        else:
+            cases.append((place, True))
+    return cases
+
+
+@pytest.mark.parametrize(("place", "all_spellings"), list_argument_cases())
+def test_an_argument_has_the_same_effect_however_it_is_written(
+    place: str, all_spellings: bool, request: pytest.FixtureRequest
+) -> None:
     call, name = place[:-1].split("(")
     if call in CLIENT_WAITS:
         request.getfixturevalue("monkeypatch").setenv("REDBROKER_STORAGE_URL", request.getfixturevalue("valkey").url)
     is_stream = place in WINDOWS or place in TOPOLOGIES
     number = SECONDS * 1000 if name.endswith("_ms") else SECONDS
-    for duration in SPANS if is_stream else (*SPANS, number):
+    if not all_spellings:
+        right_durations = ("42s", number)
+        wrong_durations = ("soon",)
+    elif is_stream:
+        right_durations = SPANS
+        wrong_durations = (*WRONG, number)
+    else:
+        right_durations = (*SPANS, number)
+        wrong_durations = WRONG
+    for duration in right_durations:
         assert ARGUMENTS[place](duration) == SECONDS, duration
     allowed = {"result": True, "before": "-1s", "after": "-1s"}.get(name)
-    for duration in (each for each in ((*WRONG, number) if is_stream else WRONG) if each != allowed):
+    for duration in (each for each in wrong_durations if each != allowed):
         with pytest.raises(KafkaError if is_stream else ValueError, match=rf"{name} ?= ?{re.escape(repr(duration))}"):
             ARGUMENTS[place](duration)
 

@@ -14,6 +14,7 @@ from redbroker import Connection
 from redbroker.base.earlier_names import MOVED
 from redbroker.settings.config import Settings
 from tests.support.command import command
+from tests.support.repetitions import in_long
 from tests.support.servers import Server
 
 
@@ -69,11 +70,13 @@ def test_public_names_can_be_imported_from_where_they_were(module: str, name: st
     ("module", "name"),
     [
         ("errors", "KafkaError"),
-        ("types", "TopicPartition"),
-        ("config", "SettingsError"),
         ("client.app.app", "RedBroker"),
-        ("client.app.queues.job", "Job"),
-        ("streams.windowed_key", "WindowedKey"),
+        *in_long(
+            ("types", "TopicPartition"),
+            ("config", "SettingsError"),
+            ("client.app.queues.job", "Job"),
+            ("streams.windowed_key", "WindowedKey"),
+        ),
     ],
 )
 def test_the_import_paths_of_0_7_0_work_as_the_first_import_of_a_program(module: str, name: str) -> None:

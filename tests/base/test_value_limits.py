@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from redbroker.base import value_limits
 from redbroker.client.serializers import make_serializer
 from redbroker.streams.values.any_value import ANY
+from tests.support.repetitions import quick_examples
 
 
 @pytest.mark.parametrize("serde", [make_serializer(list), make_serializer(list[dict[str, int]]), ANY])
@@ -21,6 +22,7 @@ def test_each_decoder_has_the_limit(serde: Any) -> None:
         serde.decode(b"[" + b"{}," * 1_000_000 + b"{}]")
 
 
+@quick_examples(12)
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.text('\\",[{a'), min_size=1, max_size=9))
 def test_only_items_count(texts: list[str]) -> None:

@@ -4,8 +4,8 @@ A step takes one virtual second, so nothing is due while the test acts or looks:
 
     x.5 the step acts ─► x+1 delays, pauses and schedules end ─► x+1.4 all is compared
 
-For many more cases: pytest --hypothesis-profile=long tests/jobs/test_changes_model.py
-For half an hour:    MINUTES=30 pytest -s tests/jobs/test_changes_model.py
+For many more cases: pytest --hypothesis-profile=long -m long tests/jobs/test_changes_model.py
+For half an hour:    MINUTES=30 pytest -s -m long tests/jobs/test_changes_model.py
 """
 
 from __future__ import annotations
@@ -54,6 +54,7 @@ from redbroker.metrics.text import Text
 from redbroker.operations.records.schema_values import SchemaValues
 from tests.jobs.model import ATTEMPTS, CONCURRENCY, PAUSE_S, RETRIED, UNFINISHED, Job, Model
 from tests.support.command import command
+from tests.support.repetitions import quick_and_long
 from tests.support.virtual_redis import VirtualRedis
 from tests.support.virtual_time import VirtualLoop, clocks_of_loops
 
@@ -425,12 +426,13 @@ class Machine(RuleBasedStateMachine):
 
 
 @pytest.mark.timeout(3_600 + 60 * MINUTES)
-def test_a_queue_is_like_its_model(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("examples", quick_and_long(3, settings.default.max_examples // 7))
+def test_a_queue_is_like_its_model(examples: int, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL, "redbroker")
     end_s = time.monotonic() + 60 * MINUTES
     rounds = 0
     options = settings(
-        max_examples=settings.default.max_examples // 7,
+        max_examples=examples,
         stateful_step_count=20,
         phases=(Phase.reuse, Phase.generate),  # to shrink an example takes more than five minutes
         suppress_health_check=list(HealthCheck),

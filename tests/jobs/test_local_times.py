@@ -10,6 +10,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from redbroker.jobs.local_times import find_next_time
+from tests.support.repetitions import quick_examples
 
 DAY = 86_400
 MINUTE = timedelta(minutes=1)
@@ -74,6 +75,7 @@ def expected(minute: str, hour: str, zone: ZoneInfo, start: int, end: int) -> li
     return sorted(each for each in found if each >= start)
 
 
+@quick_examples(15)
 @settings(max_examples=150, deadline=None)
 @given(st.sampled_from(CHANGES), minutes, hours)
 @example(("Europe/Berlin", "2026-10-25"), "30", "2")
@@ -90,6 +92,7 @@ def test_each_time_happens_once_when_clocks_are_changed(change: tuple[str, str],
     assert found == expected(minute, hour, zone, start, end)
 
 
+@quick_examples(60)
 @settings(max_examples=300, deadline=None)
 @given(
     st.sampled_from(ZONES),

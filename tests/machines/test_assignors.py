@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.machines.assignors import ASSIGNORS, Partitions, Subscriber, assign_by_range, choose_assignor, uniform
+from tests.support.repetitions import quick_examples
 from tests.support.subsets import subsets
 
 TOPICS = ("a", "b", "c", "d")
@@ -52,6 +53,7 @@ def loads(target: Mapping[str, Partitions]) -> list[int]:
 
 
 @pytest.mark.parametrize("assignor", ASSIGNORS.values(), ids=ASSIGNORS)
+@quick_examples(20)
 @given(st.data())
 def test_every_partition_gets_exactly_one_subscriber(assignor, data) -> None:  # type: ignore[no-untyped-def]
     members, partitions = data.draw(questions())
@@ -63,6 +65,7 @@ def test_every_partition_gets_exactly_one_subscriber(assignor, data) -> None:  #
 
 
 @pytest.mark.parametrize("assignor", ASSIGNORS.values(), ids=ASSIGNORS)
+@quick_examples(20)
 @given(st.data())
 def test_equal_arguments_have_equal_results(assignor, data) -> None:  # type: ignore[no-untyped-def]
     members, partitions = data.draw(questions())
@@ -71,6 +74,7 @@ def test_equal_arguments_have_equal_results(assignor, data) -> None:  # type: ig
     assert assignor(members, partitions, history) == assignor(backwards, partitions, history)
 
 
+@quick_examples(20)
 @given(st.data())
 def test_uniform_is_even_for_equal_subscriptions(data) -> None:  # type: ignore[no-untyped-def]
     members, partitions = data.draw(questions(alike=True))
@@ -78,6 +82,7 @@ def test_uniform_is_even_for_equal_subscriptions(data) -> None:  # type: ignore[
     assert max(loads(target)) - min(loads(target)) <= 1
 
 
+@quick_examples(20)
 @given(st.data())
 def test_uniform_is_as_even_as_the_subscriptions_allow(data) -> None:  # type: ignore[no-untyped-def]
     """No partition could move from a member to one with two fewer, not even through other members."""
@@ -96,6 +101,7 @@ def test_uniform_is_as_even_as_the_subscriptions_allow(data) -> None:  # type: i
         assert all(len(target[giver]) - len(target[taker]) <= 1 for taker in seen)
 
 
+@quick_examples(20)
 @given(st.data())
 def test_uniform_keeps_a_balanced_assignment(data) -> None:  # type: ignore[no-untyped-def]
     members, partitions = data.draw(questions())
@@ -103,6 +109,7 @@ def test_uniform_keeps_a_balanced_assignment(data) -> None:  # type: ignore[no-u
     assert uniform(members, partitions, target) == target
 
 
+@quick_examples(20)
 @given(st.data())
 def test_only_the_partitions_of_a_leaving_member_move(data) -> None:  # type: ignore[no-untyped-def]
     members, partitions = data.draw(questions(alike=True))
@@ -113,6 +120,7 @@ def test_only_the_partitions_of_a_leaving_member_move(data) -> None:  # type: ig
     assert all(before[member] <= after[member] for member in rest)
 
 
+@quick_examples(20)
 @given(st.data())
 def test_only_the_share_of_a_joining_member_moves(data) -> None:  # type: ignore[no-untyped-def]
     members, partitions = data.draw(questions(alike=True))
@@ -122,6 +130,7 @@ def test_only_the_share_of_a_joining_member_moves(data) -> None:  # type: ignore
     assert all(after[member] <= before[member] for member in members)
 
 
+@quick_examples(20)
 @given(st.data())
 def test_new_partitions_move_no_old_ones_for_equal_subscriptions(data) -> None:  # type: ignore[no-untyped-def]
     members, partitions = data.draw(questions(alike=True))
@@ -131,6 +140,7 @@ def test_new_partitions_move_no_old_ones_for_equal_subscriptions(data) -> None: 
     assert all(before[member] <= after[member] for member in members)
 
 
+@quick_examples(20)
 @given(st.data())
 def test_range_assigns_contiguous_ranges_that_differ_by_one_at_most(data) -> None:  # type: ignore[no-untyped-def]
     members, partitions = data.draw(questions())

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.classic_group import (
@@ -32,6 +32,7 @@ from redbroker.machines.classic_group import (
 from redbroker.machines.group import Delayed, Expire, Tick
 from redbroker.settings.config import Settings
 from tests.machines.classic_scenarios import ZERO_MS, Scenario, play
+from tests.support.repetitions import quick_and_long
 
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("classic_*.txt"))
 
@@ -112,7 +113,7 @@ def test_by_default_a_new_group_waits_longer_if_its_members_join_slowly(took_ms:
 CONFIG = Settings(
     group_initial_rebalance_delay_ms=200, group_min_session_timeout_ms=1_000, group_max_size=6, group_bytes_max=1024
 )
-EXAMPLES = int(os.environ.get("REDBROKER_EXAMPLES", "60"))
+EXAMPLES = int(os.environ.get("REDBROKER_EXAMPLES", "60"))  # of the `long` case
 LABELS = [f"m{n}" for n in range(8)]
 PROTOCOLS = st.sampled_from(
     [(("range", b"1"),), (("range", b"2"),), (("range", b"1"), ("sticky", b"1")), (("x", b""),)]
@@ -326,12 +327,10 @@ class Groups(RuleBasedStateMachine):
         raise AssertionError(self.group)
 
 
-TestGroups = Groups.TestCase
-TestGroups.settings = settings(
-    max_examples=EXAMPLES,
-    stateful_step_count=40,
-    suppress_health_check=[HealthCheck.too_slow],
-)
+@pytest.mark.parametrize("examples", quick_and_long(15, EXAMPLES))
+def test_the_invariants_hold_for_any_order_of_events(examples: int) -> None:
+    options = settings(max_examples=examples, stateful_step_count=40, suppress_health_check=[HealthCheck.too_slow])
+    run_state_machine_as_test(Groups, settings=options)
 
 
 def test_two_hundred_joins_are_applied_quickly() -> None:

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.assigned_group import HeartbeatResponse
@@ -24,6 +24,7 @@ from redbroker.settings.config import Settings
 from redbroker.wire.consumer_protocol import read_assignment, read_subscription, write_assignment
 from tests.machines.topics import Topic, of
 from tests.support.errors import code_of
+from tests.support.repetitions import quick_and_long, quick_examples
 
 SETTINGS = Settings(group_consumer_max_size=5)
 
@@ -116,6 +117,7 @@ def test_a_heartbeat_with_all_fields_or_epoch_0_returns_the_assignment_again(sto
     assert story.heartbeat("a", 0) == response
 
 
+@quick_examples(20)
 @given(st.sampled_from(["ba", "bac", "dcab", "cabed"]), st.integers(0, 4), st.integers(1, 15), st.booleans())
 @example("bac", 2, 10, False)
 def test_only_the_partitions_of_a_replaced_member_move(
@@ -524,8 +526,9 @@ class AnyOrder(RuleBasedStateMachine):
             assert all(each.epoch <= self.epoch for each in self.story.group.members.values())
 
 
-TestAnyOrder = AnyOrder.TestCase
-TestAnyOrder.settings = hypothesis_settings(max_examples=60, stateful_step_count=40)
+@pytest.mark.parametrize("examples", quick_and_long(15, 60))
+def test_the_invariants_hold_for_any_order_of_events(examples: int) -> None:
+    run_state_machine_as_test(AnyOrder, settings=hypothesis_settings(max_examples=examples, stateful_step_count=40))
 
 
 def test_two_hundred_members_join_quickly() -> None:

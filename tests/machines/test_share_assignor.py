@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from redbroker.machines.assignors import Partitions, Subscriber
 from redbroker.machines.share_assignor import simple
+from tests.support.repetitions import quick_examples
 
 
 def members(count: int, *topics: str) -> dict[str, Subscriber]:
@@ -25,6 +26,7 @@ subscriptions = st.dictionaries(
 counts = st.fixed_dictionaries({"t": st.integers(0, 9), "u": st.integers(0, 9), "v": st.integers(0, 9)})
 
 
+@quick_examples(20)
 @given(subscriptions, counts, st.lists(st.tuples(subscriptions, counts), max_size=3))
 def test_any_assignment_is_complete_balanced_and_stable(subscribers, partitions, history):
     current: dict[str, Partitions] = {}

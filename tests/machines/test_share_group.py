@@ -10,7 +10,7 @@ from uuid import UUID
 import pytest
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.assigned_group import HeartbeatResponse
@@ -22,6 +22,7 @@ from redbroker.wire.consumer_protocol import read_assignment, read_subscription,
 from tests.machines.topics import Topic, of
 from tests.support.errors import code_of
 from tests.support.later_version import LaterVersion
+from tests.support.repetitions import quick_and_long
 
 SETTINGS = Settings(group_share_max_size=4)
 
@@ -238,5 +239,6 @@ class AnyOrder(RuleBasedStateMachine):
             assert {topic for topic, _ in each.assigned} <= story.group.subscribed_ids(each)
 
 
-TestAnyOrder = AnyOrder.TestCase
-TestAnyOrder.settings = hypothesis_settings(max_examples=60, stateful_step_count=30)
+@pytest.mark.parametrize("examples", quick_and_long(15, 60))
+def test_the_invariants_hold_for_any_order_of_events(examples: int) -> None:
+    run_state_machine_as_test(AnyOrder, settings=hypothesis_settings(max_examples=examples, stateful_step_count=30))

@@ -32,6 +32,7 @@ from redbroker.machines.transaction import (
     ProducerEpoch,
     Transaction,
 )
+from tests.support.repetitions import in_long
 
 PARTITIONS = (0, 1)
 
@@ -305,7 +306,7 @@ def begin(protocol: int, outcomes: tuple[bool, ...], faults: int, epoch: int = 0
 
 
 @pytest.mark.parametrize("protocol", [1, 2])
-@pytest.mark.parametrize(("outcomes", "faults"), [((True, False), 1), ((True,), 2)])
+@pytest.mark.parametrize(("outcomes", "faults"), [((True, False), 1), *in_long(((True,), 2))])
 def test_every_transaction_has_one_outcome(protocol: int, outcomes: tuple[bool, ...], faults: int) -> None:
     assert explore(begin(protocol, outcomes, faults)) > 1000
 

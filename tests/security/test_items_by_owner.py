@@ -8,8 +8,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.security.items_by_owner import ItemsByOwner
+from tests.support.repetitions import quick_examples
 
 
+@quick_examples(20)
 @given(st.lists(st.tuples(st.integers(0, 12), st.sampled_from("abc"))))
 def test_the_counts_are_right_after_every_change(steps: list[tuple[int, str]]) -> None:
     holders: ItemsByOwner[int] = ItemsByOwner()

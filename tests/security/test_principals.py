@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 from redbroker.security.principals import NoPrincipalError, PrincipalRules, format_distinguished_name, read_subject
 from redbroker.settings.config import SettingsError
+from tests.support.repetitions import quick_examples
 
 JAVA = json.loads((Path(__file__).parent / "java_names.json").read_text())
 """X.501 names (DER, in hex), and what `new X500Principal(der).getName()` of Java 25 returns for each."""
@@ -50,6 +51,7 @@ TYPES = [NameOID.COMMON_NAME, NameOID.ORGANIZATION_NAME, NameOID.LOCALITY_NAME, 
 ATTRIBUTES = st.builds(x509.NameAttribute, st.sampled_from(TYPES), st.text('a,+=\\"<>#; é日', min_size=1, max_size=9))
 
 
+@quick_examples(20)
 @given(st.lists(ATTRIBUTES, min_size=1, max_size=4))
 def test_another_reader_of_rfc_2253_finds_the_same_subject(attributes: list[x509.NameAttribute]) -> None:
     name = x509.Name(attributes)

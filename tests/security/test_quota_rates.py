@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.security.quota_rates import Allowance, compute_fair_part
+from tests.support.repetitions import quick_examples
 
 RATE = 1_000_000.0
 EXCHANGE_S = 0.25
@@ -111,6 +112,7 @@ def test_after_a_long_break_clients_may_use_the_quota_of_the_burst_only() -> Non
     assert allowance.use(5 * RATE, 1_000.0) == pytest.approx(3)
 
 
+@quick_examples(20)
 @given(st.lists(st.tuples(st.floats(0, 3), st.floats(0, 5 * RATE)), max_size=50))
 def test_after_the_pause_the_average_is_at_most_the_quota(steps: list[tuple[float, float]]) -> None:
     allowance = Allowance(RATE, RATE, 1, 1.0, 0.0)
@@ -127,6 +129,7 @@ def test_after_the_pause_the_average_is_at_most_the_quota(steps: list[tuple[floa
 demands = st.floats(0, 5 * RATE) | st.just(math.inf)
 
 
+@quick_examples(20)
 @given(st.lists(demands, min_size=1, max_size=9), st.integers(0, 3))
 def test_the_parts_add_up_to_the_quota(demands: list[float], unused: int) -> None:
     workers = len(demands) + unused

@@ -23,6 +23,7 @@ from redbroker.security.quotas import (
     get_entity_names,
 )
 from tests.support.errors import raises_code
+from tests.support.repetitions import quick_examples
 
 ORDER = [
     QuotaEntity("alice", "etl"),
@@ -63,6 +64,7 @@ def test_a_default_applies_to_each_name_separately() -> None:
 names = st.none() | st.text()
 
 
+@quick_examples(20)
 @given(names, names, names)
 def test_an_entity_survives_storage(user: str | None, client_id: str | None, ip: str | None) -> None:
     entity = QuotaEntity(user, client_id, ip)

@@ -23,6 +23,7 @@ from redbroker.security.scram import (
     password_matches,
 )
 from tests.support.logins import scram_final
+from tests.support.repetitions import quick_examples
 
 SECRET = b"s" * 32
 PASSWORD = "pencil"
@@ -148,6 +149,7 @@ def test_unknown_extensions_and_the_own_name_are_accepted(message: bytes) -> Non
     assert server(nonce="xyz").respond_to_first(message).startswith(b"r=abcxyz,s=")
 
 
+@quick_examples(10)
 @settings(max_examples=40)
 @given(st.one_of(st.binary(), st.from_regex(CLIENT_FINAL, fullmatch=True).map(lambda text: text.encode())))
 def test_a_guessed_second_message_never_logs_in(message: bytes) -> None:

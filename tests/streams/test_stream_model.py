@@ -22,6 +22,7 @@ from redbroker.settings.config import Settings
 from tests.streams.kafka.catalogue import CATALOGUE
 from tests.streams.kafka.differences import adjusted, is_compared
 from tests.streams.kafka.driver import Driver
+from tests.support.repetitions import in_long, quick_and_long
 from tests.support.servers import Server
 
 FILES = sorted(Path(__file__).with_name("kafka").glob("*.json"))
@@ -52,6 +53,21 @@ TOPOLOGIES = [
     for name in recorded()[1]
     if name.split()[0] in CATALOGUE and is_compared(name) and ("_history" not in name or VERSIONED(name))
 ]
+LATER_SEED = re.compile(r"(one|two|keyed)-[1-9]")
+"""The random scenarios, except the first of each kind."""
+
+
+def select_typical(topologies: Iterable[str]) -> list[str]:
+    """Return one of all topologies that differ only in their numbers, their result, or the second join of a chain."""
+    by_shape = {}
+    for topology in topologies:
+        shape = re.sub(r" (result|second|grace)=\w+|\d+", "", topology)
+        by_shape[shape] = topology
+    return list(by_shape.values())
+
+
+TYPICAL = select_typical(TOPOLOGIES)
+VARIANTS = [topology for topology in TOPOLOGIES if topology not in TYPICAL]
 
 
 def build(engine: Engine, topology: str) -> Driver:
@@ -114,11 +130,14 @@ def check_joined(found: list[Any], expected: list[Any], is_chain: bool) -> None:
             assert value not in str(joined[:number]), f"{each} had a partner"
 
 
+@pytest.mark.parametrize("all_seeds", quick_and_long(False, True))
 @pytest.mark.parametrize("topology", TOPOLOGIES)
-async def test_each_record_puts_out_the_same(topology: str) -> None:
+async def test_each_record_puts_out_the_same(topology: str, all_seeds: bool) -> None:
+    scenarios = [name for name in recorded()[1][topology] if all_seeds or not LATER_SEED.fullmatch(name)]
+    assert scenarios
     async with Engine.in_memory(SETTINGS, lambda: 0) as engine:
         driver = build(engine, topology)
-        for scenario in recorded()[1][topology]:
+        for scenario in scenarios:
             await driver.start(f"{topology} {scenario}")
             records, expected = read(topology, scenario)
             found = [await driver.send(topic, [record]) for topic, *record in records]
@@ -129,7 +148,7 @@ async def test_each_record_puts_out_the_same(topology: str) -> None:
                 assert list(map(line, records, found)) == list(map(line, records, expected)), scenario
 
 
-@pytest.mark.parametrize("topology", TOPOLOGIES)
+@pytest.mark.parametrize("topology", [*TYPICAL, *in_long(*VARIANTS)])
 async def test_batches_and_restarts_change_nothing(valkey: Server, topology: str) -> None:
     """Tasks process several records at once, and others continue with their state in Redis."""
     records, expected = read(topology, list(recorded()[1][topology])[-1])

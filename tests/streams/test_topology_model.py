@@ -24,6 +24,7 @@ from tests.streams.model.cases import THEMES, Case, Event, Step, case_of, case_w
 from tests.streams.model.judge import judge
 from tests.streams.model.parts import Window
 from tests.streams.model.world import World
+from tests.support.repetitions import in_long
 
 MINUTES = float(os.environ.get("MINUTES", 0))
 CASE = os.environ.get("CASE", "")
@@ -47,6 +48,16 @@ CLASSES = {
     "a closed window fails": ("failure", "Window, no cents, dead-letter, moved=True"),
 }
 """One case for each class of faults: its theme and its features."""
+QUICK_CLASSES = (
+    "a new branch takes the number of an internal topic",
+    "a longer grace opens a window again",
+    "a table gets further groups",
+    "an outage is no idle time",
+    "a reset to a time keeps the rows",
+    "a closed window fails",
+)
+LONG_CLASSES = [name for name in CLASSES if name not in QUICK_CLASSES]
+"""These have faster tests in test_changes.py and in tasks/."""
 
 
 def check(name: str, case: Case) -> Counter[str]:
@@ -80,7 +91,7 @@ if MINUTES or CASE:
 
 else:
 
-    @pytest.mark.parametrize("name", CLASSES)
+    @pytest.mark.parametrize("name", [*QUICK_CLASSES, *in_long(*LONG_CLASSES)])
     def test_nothing_is_wrong_in_silence(name: str) -> None:
         theme, features = CLASSES[name]
         happened = check(name, case_with(theme, features))

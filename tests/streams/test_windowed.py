@@ -13,6 +13,7 @@ from redbroker.streams.stores import cache, window_store
 from redbroker.streams.windows import Windows
 from tests.support.apps import instance_of
 from tests.support.reading import reader, records
+from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.streams import send_together, until_settled
 
@@ -81,9 +82,8 @@ async def process(app: RedBroker, records: list[tuple[str, int]]) -> None:
     ("windows", "sorted_max", "name", "count"),
     [
         (WINDOWS, 10, b"0/10", 200),
-        (WINDOWS, 1_000, b"0/10", 200),
         (session(FIVE), 0, b"1/3", 200),
-        (sliding(FIVE), 0, b"0/5", 600),
+        *in_long((WINDOWS, 1_000, b"0/10", 200), (sliding(FIVE), 0, b"0/5", 600)),
     ],
 )
 async def test_windows_close_in_parts_after_take_overs(

@@ -15,10 +15,12 @@ from redbroker.wire.consumer_protocol import (
     write_assignment,
 )
 from redbroker.wire.schema import MalformedMessage, get_encoder
+from tests.support.repetitions import quick_examples
 
 Owned = SUBSCRIPTION.struct("owned_partitions")
 
 
+@quick_examples(20)
 @given(st.dictionaries(st.text("abc.-_", min_size=1, max_size=9), st.sets(st.integers(0, 2**31 - 1), max_size=5)))
 def test_an_encoded_assignment_can_be_decoded(topics: dict[str, set[int]]) -> None:
     partitions = {TopicPartition(topic, number) for topic, numbers in topics.items() for number in numbers}

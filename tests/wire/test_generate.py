@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.wire.schema import NULL_UUID, MalformedMessage, Struct, get_decoder, get_encoder, parse
+from tests.support.repetitions import quick_examples
 from tests.wire.samples import EVERYTHING, encoded, malformed, object_of
 
 ROOT = parse(EVERYTHING, "Everything")
@@ -198,6 +199,7 @@ def test_a_value_longer_than_the_message_is_malformed(kind: str, flexible: bool)
         one(f"word {kind}", size + "616161", flexible)
 
 
+@quick_examples(20)
 @at_every_version
 @given(data=st.binary(max_size=300))
 def test_random_bytes_are_malformed_or_a_message(version: int, flexible: bool, data: bytes) -> None:

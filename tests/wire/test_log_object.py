@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from redbroker.base.errors import KafkaError
 from redbroker.wire.log_object import BLOCK_BYTES, HEAD_BYTES, AbortedRange, ObjectWriter, check_blocks, read_head
 from redbroker.wire.records import Record, build_batch, iter_batch_headers
+from tests.support.repetitions import quick_examples
 
 TOPIC = uuid.UUID(int=7)
 sizes = st.lists(st.integers(0, 2 * BLOCK_BYTES), min_size=1, max_size=12)
@@ -20,6 +21,7 @@ def a_batch(size: int, count: int = 1, time: int = 5) -> bytes:
     return build_batch([Record(i, time, b"", bytes(size if i == 0 else 0), []) for i in range(count)])
 
 
+@quick_examples(20)
 @given(sizes, st.integers(0, 1_000))
 def test_each_block_has_whole_batches_in_their_order(batch_sizes: list[int], aborted_count: int) -> None:
     writer = ObjectWriter(TOPIC, 3, 9)

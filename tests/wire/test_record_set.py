@@ -19,6 +19,7 @@ from redbroker.wire.record_set import (
     read_varint,
     to_varint,
 )
+from tests.support.repetitions import quick_examples
 
 blobs = st.none() | st.binary(max_size=200)
 records = st.builds(
@@ -45,6 +46,7 @@ def test_varints_are_zig_zag_coded(value: int, data: str) -> None:
     assert to_varint(value).hex() == data
 
 
+@quick_examples(20)
 @given(st.lists(records, max_size=5))
 def test_encoded_records_can_be_decoded(batch: list[Record]) -> None:
     data, count, last_delta, first_ms, max_ms = join_records(batch, 0)
@@ -59,6 +61,7 @@ def test_offsets_are_relative_to_the_base_offset() -> None:
     assert list(iter_decoded_records(data, count, 200, first_ms)) == [Record(205, 1000, None, b"v")]
 
 
+@quick_examples(20)
 @given(
     st.lists(st.integers(-(2**40), 2**40), min_size=1, max_size=4),
     st.lists(st.integers(1, 90), min_size=1, max_size=4),

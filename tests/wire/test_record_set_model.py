@@ -32,6 +32,7 @@ from redbroker.wire.record_set import (
     newest_time,
     to_varint,
 )
+from tests.support.repetitions import quick_examples
 from tests.support.tools import need_compiled
 
 need_compiled(is_compiled())
@@ -130,6 +131,7 @@ def joined(batch: list[Record]) -> bytes:
 # --- the same records -----------------------------------------------------------------------------------------
 
 
+@quick_examples(20)
 @given(
     st.lists(records, max_size=5), int64s, int64s, st.none() | st.integers(0, INT64_MAX), st.sampled_from([SHAPE, BARE])
 )
@@ -142,6 +144,7 @@ def test_valid_batches_return_the_same_records(
     agreed(data, len(batch), base_offset, first_ms, append_time_ms, shape)
 
 
+@quick_examples(20)
 @given(st.lists(records, min_size=1, max_size=5), int64s, st.data())
 def test_the_newest_time_is_the_same(batch: list[Record], first_ms: int, draw: st.DataObject) -> None:
     """Valid records return a time. With one byte changed, the error is the same, too."""
@@ -193,6 +196,7 @@ def test_random_bytes_return_the_same(data: bytes, count: int) -> None:
     agreed(data, count)
 
 
+@quick_examples(20)
 @given(st.lists(records, max_size=4), st.randoms(use_true_random=False))
 def test_malformed_batches_return_the_same(batch: list[Record], dice: random.Random) -> None:
     data = joined(batch)
@@ -444,6 +448,7 @@ def test_threads_can_decode_at_the_same_time() -> None:
     assert results == [True] * 5
 
 
+@quick_examples(20)
 @given(
     st.lists(st.tuples(blobs, blobs | st.integers(0, 20_000).map(bytes), headers), min_size=1, max_size=70), st.data()
 )

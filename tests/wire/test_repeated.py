@@ -18,6 +18,7 @@ from redbroker.engine.metadata.topic import Topic
 from redbroker.wire.records import Record, build_batch, crc32c
 from redbroker.wire.repeated import compiled, place_in_python
 from redbroker.wire.schema import NULL_UUID
+from tests.support.repetitions import quick_examples
 from tests.support.tools import need_compiled
 from tests.support.worker import request_frame
 
@@ -108,6 +109,7 @@ def frame_of(topic: Topic, batch: bytes, number: int, version: int) -> bytes:
     )
 
 
+@quick_examples(200)
 @settings(max_examples=1_500, deadline=None)
 @given(
     topic=st.sampled_from(TOPICS),
@@ -132,6 +134,7 @@ def test_a_batch_is_accepted_only_if_the_long_way_stores_it_unchanged(
         assert (batches, numbers, count) == ([], [], 0)
 
 
+@quick_examples(100)
 @settings(max_examples=500, deadline=None)
 @given(st.data())
 def test_a_frame_with_other_bytes_is_left_to_the_long_way(data: Any) -> None:
@@ -165,6 +168,7 @@ def test_only_small_batches_are_read_together() -> None:
     assert [len(each) for each in read] == [1, 3, 2, 1]
 
 
+@quick_examples(20)
 @given(st.lists(RECORDS, min_size=1, max_size=6), st.integers(0, 1 << 40), st.integers(0, 1 << 30))
 def test_batches_are_placed_as_in_python(groups: list[list[Record]], offset: int, epoch: int) -> None:
     batches: list[Any] = [

@@ -19,11 +19,12 @@ from kio import serial as kio_serial
 
 from redbroker.broker.api import APIS, load_apis
 from redbroker.wire.schema import Field, MalformedMessage, Struct, get_decoder
+from tests.support.repetitions import quick_and_long
 from tests.wire.samples import encoded, malformed, object_of
 
 load_apis()
-MESSAGES_EACH = 12
-BROKEN_MESSAGES_EACH = 30
+MESSAGES_EACH = quick_and_long(3, 12)
+BROKEN_MESSAGES_EACH = quick_and_long(6, 30)
 KAFKA_PYTHON = [
     importlib.import_module(f"kafka.protocol.{name}") for name in ("admin", "consumer", "metadata", "producer", "sasl")
 ]
@@ -101,7 +102,8 @@ def compare(line: Field, mine: Any, theirs: Any, version: int, flexible: bool) -
 
 
 @pytest.mark.parametrize(("api", "side"), SIDES, ids=name_of)
-def test_kafka_python_writes_the_same_bytes(api: Any, side: str) -> None:
+@pytest.mark.parametrize("count", MESSAGES_EACH)
+def test_kafka_python_writes_the_same_bytes(api: Any, side: str, count: int) -> None:
     struct: Struct = getattr(api, side)
     cls = kafka_python_class(api.name + side.capitalize())
     versions = [v for v in range(api.low, api.high + 1) if cls is not None and v <= cls.max_version]
@@ -111,7 +113,7 @@ def test_kafka_python_writes_the_same_bytes(api: Any, side: str) -> None:
     for version in versions:
         flexible = version >= api.flexible
         assert flexible == cls.flexible_version_q(version), f"v{version}"
-        for _ in range(MESSAGES_EACH):
+        for _ in range(count):
             message = object_of(dice, struct, version)
             data = encoded(struct, version, flexible, message)
             theirs = as_kafka_python(struct, message, cls, version, flexible)
@@ -122,7 +124,8 @@ def test_kafka_python_writes_the_same_bytes(api: Any, side: str) -> None:
 
 
 @pytest.mark.parametrize(("api", "side"), SIDES, ids=name_of)
-def test_kio_reads_the_same_values(api: Any, side: str) -> None:
+@pytest.mark.parametrize("count", MESSAGES_EACH)
+def test_kio_reads_the_same_values(api: Any, side: str, count: int) -> None:
     """Only the lowest and highest version, and those that kafka-python does not have, because kio loads slowly."""
     struct: Struct = getattr(api, side)
     dice = random.Random(struct.name)
@@ -139,7 +142,7 @@ def test_kio_reads_the_same_values(api: Any, side: str) -> None:
         flexible = version >= api.flexible
         assert flexible == entity.__flexible__, f"v{version}"
         read = kio_serial.entity_reader(entity)
-        for _ in range(MESSAGES_EACH):
+        for _ in range(count):
             message = object_of(dice, struct, version, tame=True)
             data = encoded(struct, version, flexible, message)
             theirs, size = read(data, 0)
@@ -150,14 +153,15 @@ def test_kio_reads_the_same_values(api: Any, side: str) -> None:
 
 
 @pytest.mark.parametrize(("api", "side"), SIDES, ids=name_of)
-def test_malformed_messages_raise_only_malformed_message(api: Any, side: str) -> None:
+@pytest.mark.parametrize("count", BROKEN_MESSAGES_EACH)
+def test_malformed_messages_raise_only_malformed_message(api: Any, side: str, count: int) -> None:
     struct: Struct = getattr(api, side)
     dice = random.Random(struct.name)
     for version in range(api.low, api.high + 1):
         flexible = version >= api.flexible
         decode = get_decoder(struct, version, flexible)
         valid = [encoded(struct, version, flexible, object_of(dice, struct, version)) for _ in range(3)]
-        for _ in range(BROKEN_MESSAGES_EACH):
+        for _ in range(count):
             data = malformed(dice, dice.choice(valid))
             with contextlib.suppress(MalformedMessage):
                 _, pos = decode(data, 0)

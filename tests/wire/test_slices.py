@@ -17,6 +17,7 @@ from redbroker.wire.records import (
     with_append_time,
 )
 from redbroker.wire.slices import build_batch_from_slices, iter_slices
+from tests.support.repetitions import quick_examples
 
 RECORDS = st.lists(
     st.tuples(
@@ -30,6 +31,7 @@ RECORDS = st.lists(
 )
 
 
+@quick_examples(20)
 @given(RECORDS, st.sampled_from(["none", "gzip", "snappy", "lz4", "zstd"]), st.integers(0, 255), st.booleans())
 def test_the_new_batch_has_exactly_the_kept_records(rows: list[tuple], codec: str, mask: int, stamped: bool) -> None:
     batch = build_batch(

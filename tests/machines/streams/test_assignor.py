@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.machines.streams.assignor import Candidate, Task, Tasks, assign
+from tests.support.repetitions import quick_examples
 from tests.support.subsets import subsets
 
 IDS = ("0", "1", "2")
@@ -43,6 +44,7 @@ def fresh(count: int) -> dict[str, Candidate]:
     return running({f"m{each}": Tasks() for each in range(count)})
 
 
+@quick_examples(20)
 @given(groups, counts, st.sets(st.sampled_from(IDS)), st.integers(0, 4))
 def test_each_task_is_active_once_and_standby_in_other_processes(
     members: dict[str, Candidate], tasks: dict[str, int], stateful: set[str], replicas: int
@@ -59,6 +61,7 @@ def test_each_task_is_active_once_and_standby_in_other_processes(
     assert assign(dict(reversed(members.items())), dict(reversed(tasks.items())), stateful, replicas) == target
 
 
+@quick_examples(20)
 @given(groups, counts)
 def test_processes_with_one_member_differ_by_one_task(members: dict[str, Candidate], tasks: dict[str, int]) -> None:
     alone = {name: each._replace(process_id=name) for name, each in members.items()}
@@ -66,6 +69,7 @@ def test_processes_with_one_member_differ_by_one_task(members: dict[str, Candida
     assert max(loads) - min(loads) <= 1
 
 
+@quick_examples(20)
 @given(st.integers(2, 7), counts, st.integers(0, 2))
 def test_active_tasks_move_only_from_who_leaves_or_to_who_joins(count: int, tasks: dict[str, int], copies: int) -> None:
     before = assign(fresh(count), tasks, set(IDS), copies)

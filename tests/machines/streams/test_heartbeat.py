@@ -14,7 +14,7 @@ from uuid import UUID
 import pytest
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.groups.group_types import unpack
@@ -30,6 +30,7 @@ from redbroker.wire.consumer_protocol import read_assignment, read_subscription,
 from tests.machines.topics import Topic
 from tests.support.errors import code_of
 from tests.support.later_version import LaterVersion
+from tests.support.repetitions import quick_and_long
 
 TOPOLOGY = Topology(
     0,
@@ -280,5 +281,6 @@ class AnyOrder(RuleBasedStateMachine):
             assert sum(len(each.standby) for each in running) == 3 * copies
 
 
-TestAnyOrder = AnyOrder.TestCase
-TestAnyOrder.settings = hypothesis_settings(max_examples=40, stateful_step_count=20)
+@pytest.mark.parametrize("examples", quick_and_long(10, 40))
+def test_the_invariants_hold_for_any_order_of_events(examples: int) -> None:
+    run_state_machine_as_test(AnyOrder, settings=hypothesis_settings(max_examples=examples, stateful_step_count=20))

@@ -13,6 +13,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.streams.internal_topics import PARTITIONS_MAX, Configured, Status, configure
 from redbroker.machines.streams.topology import Copartition, InternalTopic, Subtopology, Topology
 from tests.machines.streams.topologies import SOURCES, topologies
+from tests.support.repetitions import quick_examples
 
 EXISTING = {"a": 2, "b": 6, "c": 6}
 
@@ -122,6 +123,7 @@ def test_a_long_chain_in_the_worst_order_takes_linear_time() -> None:
     assert min(seconds(4000), seconds(4000)) < 120 * seconds(100) + 0.2
 
 
+@quick_examples(20)
 @given(topologies(), st.fixed_dictionaries(dict.fromkeys(SOURCES, st.sampled_from([4, 4, 2, 7]))))
 def test_a_topology_is_ready_and_the_same_when_its_topics_exist(topology: Topology, partitions: dict[str, int]) -> None:
     first = configure(topology, partitions)

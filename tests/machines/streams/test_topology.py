@@ -20,6 +20,7 @@ from redbroker.machines.streams.topology import (
     topology_from_json,
 )
 from tests.machines.streams.topologies import topologies
+from tests.support.repetitions import quick_examples
 
 FIRST = Subtopology("0", ("a", "b"), repartition_sinks=("r", "unread"))
 SECOND = Subtopology(
@@ -60,6 +61,7 @@ def test_only_the_order_of_subtopologies_does_not_count() -> None:
     assert Topology(0, (replace(FIRST, source_topics=("b", "a")), SECOND)) != TOPOLOGY
 
 
+@quick_examples(20)
 @given(topologies())
 def test_a_valid_topology_is_the_same_after_it_was_stored(topology: Topology) -> None:
     check_topology(topology)

@@ -24,6 +24,7 @@ from redbroker.settings.kafka_configs.values import (
     resolve_topic_default,
     without_units,
 )
+from tests.support.repetitions import quick_examples
 
 
 def error(name: str, value: Any) -> str:
@@ -121,6 +122,7 @@ def test_the_minimum_compaction_lag_cannot_exceed_the_maximum():
         parse_topic_configs({"min.compaction.lag.ms": "10", "max.compaction.lag.ms": "5"})
 
 
+@quick_examples(20)
 @given(st.text(max_size=30))
 def test_checks_raise_no_other_error(value):
     for name in TOPIC_CONFIGS:

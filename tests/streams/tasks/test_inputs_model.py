@@ -5,7 +5,7 @@ how many records are there when the app starts, and when its processes start, st
 few lines of Python, which go over all records in the order of time. Live records count as they arrive, so of
 them, only what does not depend on that order is compared.
 
-For many more cases: pytest --hypothesis-profile=long tests/streams/tasks/test_inputs_model.py
+For many more cases: pytest --hypothesis-profile=long -m long tests/streams/tasks/test_inputs_model.py
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from redbroker.streams.outputs import ahead
 from redbroker.streams.tasks import input_buffer
 from redbroker.wire.records import Record, build_batch, iter_records
 from tests.support.apps import instance_of
+from tests.support.repetitions import quick_examples, seeds
 from tests.support.stream_models import END, FLOWS, WITHIN_MS, Event
 from tests.support.streams import until_settled
 from tests.support.virtual_time import VirtualLoop
@@ -204,6 +205,7 @@ async def results(case: Case) -> Results:
 
 
 @pytest.mark.timeout(600)
+@quick_examples(6)
 @settings(max_examples=settings.default.max_examples // 2)
 @given(st.integers(0, 1 << 32).map(case_of))
 def test_results_are_those_of_all_records_in_the_order_of_time(case: Case) -> None:
@@ -272,7 +274,7 @@ def without_count(count: int, counts: list[int]) -> list[int]:
     return [each for each in counts if each != count]
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", seeds(quick=1, total=2))
 def test_the_changes_of_a_row_keep_their_order_if_live_records_do_not(seed: int) -> None:
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(live_counts(seed))

@@ -13,6 +13,7 @@ from redbroker.app.retries import parse_history
 from redbroker.app.testing.app_test import AppTest
 from redbroker.streams.table import Table
 from tests.support.apps import instance_of
+from tests.support.repetitions import in_long, seeds
 from tests.support.streams import send_together
 
 
@@ -43,7 +44,7 @@ async def restart(app: RedBroker, t: AppTest) -> None:
     await t.settle()
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", seeds(quick=1, total=2))
 async def test_a_group_has_the_last_good_value_of_each_of_its_rows(app: RedBroker, seed: int) -> None:
     sums(app.table("orders", partitions=1, dlq="dead"))
     draw = random.Random(seed)
@@ -120,8 +121,23 @@ async def test_a_row_is_subtracted_although_the_total_then_fails(app: RedBroker)
         ]
 
 
-@pytest.mark.parametrize("on", [None, lambda key, order: key])
-@pytest.mark.parametrize("joiner", [lambda a, b: {**a, **b}, lambda a, b: {"cents": +a["cents"], "city": b["city"]}])
+def merge_rows(order: Any, city: Any) -> Any:
+    """Pass a bad row on, so that it fails in a later operation."""
+    return {**order, **city}
+
+
+def pick_fields(order: Any, city: Any) -> Any:
+    """Fail in the join if a row is bad."""
+    return {"cents": +order["cents"], "city": city["city"]}
+
+
+def get_key(key: str, order: Any) -> str:
+    return key
+
+
+@pytest.mark.parametrize(
+    ("joiner", "on"), [(merge_rows, None), (pick_fields, get_key), *in_long((merge_rows, get_key), (pick_fields, None))]
+)
 async def test_joined_tables_are_right_when_the_bad_rows_are_corrected(app: RedBroker, joiner: Any, on: Any) -> None:
     orders, cities, flags = (app.table(name, partitions=1, dlq="dead") for name in ("orders", "cities", "flags"))
     sums(orders.join(cities, joiner, on=on).join(flags, lambda order, flag: order))

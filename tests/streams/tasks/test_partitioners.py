@@ -11,6 +11,7 @@ import pytest
 from redbroker import RedBroker
 from redbroker.wire.partitioner import choose_partition
 from tests.support.command import own_process
+from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 from tests.support.waiting import until
@@ -37,7 +38,7 @@ def shop(joined: list[object], storage: str | None = None, *, repartitions: bool
 
 @pytest.mark.parametrize("repartitions", [False, True])
 @pytest.mark.parametrize(
-    ("customers", "orders"), [(JAVA, JAVA), (LIBRDKAFKA, LIBRDKAFKA), (JAVA, LIBRDKAFKA), (JAVA, FEWER)]
+    ("customers", "orders"), [(LIBRDKAFKA, LIBRDKAFKA), (JAVA, LIBRDKAFKA), *in_long((JAVA, JAVA), (JAVA, FEWER))]
 )
 async def test_a_join_is_complete_or_warns(
     customers: Place, orders: Place, repartitions: bool, caplog: pytest.LogCaptureFixture

@@ -15,6 +15,7 @@ from redbroker.streams.tasks.inputs import Inputs
 from redbroker.streams.tasks.sorted_input import SortedInput
 from redbroker.streams.topology import Source
 from tests.support.apps import instance_of
+from tests.support.repetitions import quick_examples
 from tests.support.waiting import until
 
 NONE: Any = None
@@ -56,6 +57,7 @@ class Reader:
         self.begun = ()
 
 
+@quick_examples(20)
 @given(st.lists(st.integers(1, 9), min_size=1, max_size=12), st.lists(STEPS, max_size=30))
 @example([5, 7, 1], [("read", 2), ("take", 6), ("begin", 8), ("read", 1), ("commit", 1), ("restart", 1)])
 @example([5, 1], [("read", 2), ("take", 2), ("commit", 1), ("restart", 1), ("read", 1), ("take", 9)])

@@ -15,7 +15,8 @@ from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from redbroker.streams.flow import Flow
 from redbroker.streams.operators.process import KeyContext
-from tests.streams.kafka.driver import Driver
+from tests.streams.kafka.driver import Driver, Output
+from tests.support.repetitions import in_long, seeds
 
 SETTINGS = Settings()
 RECORDS = 60
@@ -120,6 +121,19 @@ APPS: dict[str, Callable[[RedBroker], Flow]] = {
     "results with a later time": later,
 }
 
+VARIANTS = {
+    "inner join",
+    "left join",
+    "join with earlier records",
+    "join with records of the same time",
+    "lookup",
+    "lookup in a history",
+    "inner join of tables",
+    "tumbling",
+    "hopping, final",
+}
+"""Apps that differ from another one only in their arguments."""
+
 
 def records(seed: int) -> list[tuple[str, tuple[str, int | None, int]]]:
     """Topic, and a record with key, value and time. Some are late, and some come after a pause."""
@@ -134,26 +148,29 @@ def records(seed: int) -> list[tuple[str, tuple[str, int | None, int]]]:
     return found
 
 
-@pytest.mark.parametrize("name", APPS)
-async def test_a_restart_after_each_record_changes_no_result(name: str) -> None:
+async def run_steps(name: str, seed: int, *, restarts: bool) -> list[tuple[str, Any, list[Output]]]:
+    """Send the records of a seed one by one. Return the topic, the record and the results of each."""
+    app = RedBroker(application_id="app")
+    steps = []
+    async with Engine.in_memory(SETTINGS, lambda: 0) as engine:
+        driver = Driver(engine, app, APPS[name](app))
+        await driver.start()
+        for topic, record in records(seed):
+            if topic in app.topology.sources:
+                steps.append((topic, record, await driver.send(topic, [record])))
+                if restarts:
+                    await driver.commit()
+                    await driver.start()
+    return steps
+
+
+@pytest.mark.parametrize("seed", seeds(quick=1, total=3))
+@pytest.mark.parametrize("name", [*(name for name in APPS if name not in VARIANTS), *in_long(*sorted(VARIANTS))])
+async def test_a_restart_after_each_record_changes_no_result(name: str, seed: int) -> None:
     """Tasks keep values that they have read or written. A new one shows what an operator has not loaded."""
-    for seed in range(3):
-        results: list[Any] = []
-        for restarts in False, True:
-            app = RedBroker(application_id="app")
-            async with Engine.in_memory(SETTINGS, lambda: 0) as engine:
-                driver = Driver(engine, app, APPS[name](app))
-                await driver.start()
-                steps = []
-                for topic, record in records(seed):
-                    if topic in app.topology.sources:
-                        steps.append((topic, record, await driver.send(topic, [record])))
-                        if restarts:
-                            await driver.commit()
-                            await driver.start()
-                results.append(steps)
-        assert results[0] == results[1], seed
-        assert any(found for _, _, found in results[0])
+    expected = await run_steps(name, seed, restarts=False)
+    assert await run_steps(name, seed, restarts=True) == expected
+    assert any(results for _, _, results in expected)
 
 
 HOUR = timedelta(hours=1)
@@ -212,10 +229,9 @@ async def test_the_cost_of_a_record_does_not_grow_with_those_of_its_key(name: st
 @pytest.mark.parametrize(
     "name",
     [
-        "lookup in a long history",
         "lookup in a long history after a grace",
         "session with a long retention",
-        "sliding with a long grace",
+        *in_long("lookup in a long history", "sliding with a long grace"),
     ],
 )
 async def test_nor_does_it_grow_if_they_come_one_by_one(name: str) -> None:

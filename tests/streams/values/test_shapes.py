@@ -16,6 +16,7 @@ from redbroker import RedBroker, tumbling
 from redbroker.app.values.encoding import cached_serializer
 from redbroker.streams.values.own_types import Types
 from redbroker.streams.values.serdes import JSON
+from tests.support.repetitions import quick_examples
 
 
 class Genre(enum.Enum):
@@ -38,11 +39,13 @@ TYPES = Types(cached_serializer)
 TYPES.register_value_functions(lambda: (Genre, Level))
 
 
+@quick_examples(20)
 @given(values(date(2026, 1, 1), frozenset([1])))
 def test_a_value_comes_back_with_all_its_types(value: Any) -> None:
     assert repr(TYPES.state.decode(TYPES.state.encode(value))) == repr(value)
 
 
+@quick_examples(20)
 @given(values().filter(lambda value: value is not None))
 def test_other_readers_get_plain_json(value: Any) -> None:
     plain = JSON.encode(value) or b""
