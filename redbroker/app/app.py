@@ -225,7 +225,8 @@ class RedBroker(StreamSources, EarlierAttributes):
         retry        when to run a failed job again. An attempt also counts if the process died. Default: 5 attempts
         dlq          the dead-letter topic for jobs that failed for the last time. True: `<name>.dlq`. None: they are
                      logged and counted. The queue counts all dead letters in this topic as its own
-        keep         how long finished jobs stay in the topic after they were sent. Others are never deleted
+        keep         how long finished jobs stay in the topic after they were sent; longer if another group has
+                     not read them. Unfinished jobs are never deleted
         partitions   of a new topic. Default: 1, which any number of processes can share. More are useful if a single
                      Redis master of a cluster cannot store so many jobs
         priorities   accept `send(priority="high")` and "low". These jobs are in topics of their own, `<name>.high` and

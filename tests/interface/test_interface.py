@@ -12,8 +12,8 @@ from tests.interface.sdk import find_public_attributes, sdk
 
 HELP = """
 Programs, scripts, dashboards or other versions that use this would fail. Fix: keep it. A better form can have a new
-name. If it must change, correct the line in tests/interface/{}.txt in the same commit, and write into
-docs/guides/upgrading.md what users do before the upgrade."""
+name. Only if it was a wrong result or a security hole, correct the line in tests/interface/{}.txt in the same commit,
+and add a row to docs/guides/upgrading.md."""
 
 
 @pytest.mark.parametrize("name", LISTS)
