@@ -43,6 +43,11 @@ NO_HANDSHAKE_MESSAGE = (
     "no reply. If this port has no TLS: a Redis Cluster needs tls-cluster yes, and another server redis:// in"
     " storage_url"
 )
+RESET_AFTER_HANDSHAKE_MESSAGE = (
+    "the server has reset the connection after the TLS handshake; fix: set storage_tls_cert_file and"
+    " storage_tls_key_file if Redis needs a client certificate"
+)
+RESET_ERRORS = (ConnectionResetError, BrokenPipeError)
 NAME_MISMATCH_ERRORS = (62, 64)
 """OpenSSL's errors for a certificate that is valid, but for another host name or IP address."""
 
@@ -92,7 +97,7 @@ class Connection(asyncio.BufferedProtocol):
         self._flush_scheduled = False
         self._writing_paused = False
         self._idle_timer: asyncio.TimerHandle | None = None
-        self._abort_reason: Exception | None = None
+        self._close_reason: Exception | None = None
         self._reader = hiredis.Reader()
         self._reader.setmaxbuf(READER_KEPT_BYTES)
         self._buffer = bytearray(READ_BUFFER_BYTES)
@@ -167,7 +172,7 @@ class Connection(asyncio.BufferedProtocol):
         for command in sent:
             self.submit(command)
         if self.closed.is_set():
-            end_control_commands(sent, self._abort_reason or ConnectionError("closed by the server"))
+            end_control_commands(sent, self._close_reason or ConnectionError("closed by the server"))
         replies = []
         for command in sent:
             replies.append(await command)  # noqa: PERF401
@@ -254,7 +259,8 @@ class Connection(asyncio.BufferedProtocol):
         self.closed.set()
         if self._idle_timer is not None:
             self._idle_timer.cancel()
-        self.owner.lost(self, self._abort_reason or exc or ConnectionError("closed by the server"))
+        self._close_reason = self._close_reason or exc  # for later calls of `ask`
+        self.owner.lost(self, self._close_reason or ConnectionError("closed by the server"))
 
     def abort(self, reason: Exception) -> None:
         """Close the connection at once, and report `reason` to the owner.
@@ -263,7 +269,7 @@ class Connection(asyncio.BufferedProtocol):
         send it. These old commands could then run after the commands of the next connection, and overwrite their
         writes.
         """
-        self._abort_reason = self._abort_reason or reason
+        self._close_reason = self._close_reason or reason
         if isinstance(reason, TimeoutError) and not self.closed.is_set():
             self._transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, DISCARD_UNSENT)
         self._transport.abort()
@@ -307,6 +313,9 @@ async def open_connection(
         if connection is not None:
             with contextlib.suppress(Exception):
                 connection.abort(ConnectionError("login failed"))
+        if access.tls is not None and connection is not None and isinstance(error, RESET_ERRORS):
+            # With TLS 1.3, a server rejects a client after the handshake. Its reset can hide the alert that says why.
+            raise TimeoutError(RESET_AFTER_HANDSHAKE_MESSAGE) from None
         if access.tls is not None and isinstance(error, TimeoutError | ConnectionResetError):
             # Without a connection object, the TLS handshake has not finished: the port may have no TLS.
             raise TimeoutError(NO_HANDSHAKE_MESSAGE if connection is None else "") from None

@@ -156,7 +156,6 @@ async def test_a_unix_socket_can_be_used(redis7: Server) -> None:
 
 
 @pytest.mark.needs("redis-server", "openssl")
-@pytest.mark.real_time("on a busy machine, the refusal of a client without a certificate can look like no reply")
 async def test_tls_works_and_certificates_are_checked() -> None:
     with TlsServer() as server:
         assert isinstance(server, TlsServer)

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import ssl
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from redbroker.base.errors import KafkaError
+from redbroker.engine.redis import connection
 from redbroker.engine.redis.discovery import discover
 from redbroker.engine.redis.target import parse_target
 from redbroker.engine.storage import Address, StorageError
 from redbroker.settings.config import Settings
 from tests.support.certificates import Authority
-from tests.support.clusters import TlsServer
+from tests.support.clusters import TlsServer, make_certificate
 from tests.support.servers import Server, wait_until
 from tests.support.storages import opened
 from tests.support.waiting import until
@@ -48,6 +52,40 @@ async def test_new_certificates_are_used_without_a_restart(tmp_path: Path, caplo
             server.command("CLIENT", "KILL", "TYPE", "normal")
             assert await storage.call(b"k", "GET", "k") == b"1", "the last certificate stays in use"
             assert f"storage_tls_cert_file: {cert} has no valid certificate in PEM format" in caplog.text
+
+
+async def test_a_missing_client_certificate_is_named_if_redis_rejects_it_before_the_login(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    open_socket = connection._open_socket
+
+    async def open_until_rejected(*arguments: Any) -> connection.Connection:
+        rejected = await open_socket(*arguments)
+        await rejected.closed.wait()
+        return rejected
+
+    monkeypatch.setattr(connection, "_open_socket", open_until_rejected)
+    with TlsServer() as server:
+        assert isinstance(server, TlsServer)
+        server.command("CONFIG", "SET", "tls-auth-clients", "yes")
+        with pytest.raises(StorageError, match="; fix: set storage_tls_cert_file and storage_tls_key_file"):
+            await discover(parse_target(Settings(storage_url=server.tls_url, storage_tls_ca_file=server.certificate)))
+
+
+async def test_a_missing_client_certificate_is_named_if_a_reset_hides_the_alert(tmp_path: Path) -> None:
+    certificate, key = make_certificate(tmp_path)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificate, key)
+
+    async def reset(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1)
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, connection.DISCARD_UNSENT)
+        writer.transport.abort()
+
+    async with await asyncio.start_server(reset, "127.0.0.1", 0, ssl=context) as server:
+        url = f"rediss://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        with pytest.raises(StorageError, match="; fix: set storage_tls_cert_file and storage_tls_key_file"):
+            await discover(parse_target(Settings(storage_url=url, storage_tls_ca_file=certificate)))
 
 
 async def test_a_cluster_may_report_addresses_that_its_certificates_lack(tmp_path: Path) -> None:
