@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import subprocess
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -21,6 +20,7 @@ from redbroker.client.blocking import SendLimit
 from redbroker.client.errors import DeliveryError
 from redbroker.settings.config import SettingsError
 from tests.support.servers import Server, wait_until
+from tests.support.warm_python import WARM
 
 ROOT = Path(__file__).parents[2]
 
@@ -230,7 +230,7 @@ try:
 except KeyboardInterrupt:
     print("interrupted", flush=True)
 """
-    process = subprocess.Popen([sys.executable, "-c", script], cwd=ROOT, stdout=subprocess.PIPE, text=True)
+    process = subprocess.Popen([*WARM, "-c", script], cwd=ROOT, stdout=subprocess.PIPE, text=True)
     try:
         assert process.stdout is not None
         assert process.stdout.readline() == "0\n"
@@ -274,7 +274,7 @@ elif {end!r} == "forked":
 else:
     producer.send_nowait("t", b"v", partition=0)
 """
-    process = subprocess.Popen([sys.executable, "-c", script], cwd=ROOT, stdout=subprocess.PIPE, text=True)
+    process = subprocess.Popen([*WARM, "-c", script], cwd=ROOT, stdout=subprocess.PIPE, text=True)
     try:
         assert process.stdout is not None
         if end == "interrupted":

@@ -5,7 +5,8 @@ from __future__ import annotations
 import inspect
 from typing import Any
 
-from hypothesis import example, given
+import pytest
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from redbroker.base.errors import KafkaError
@@ -14,6 +15,7 @@ from redbroker.engine import Engine, keys
 from redbroker.engine.slots import key_slot
 from redbroker.settings.config import Settings
 from tests.support.members import Member
+from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server
 
 KINDS = sorted(name for name, each in vars(keys).items() if inspect.isclass(each) and name.endswith("Keys"))
@@ -46,19 +48,29 @@ def keys_of(kind: str, name: Any) -> set[bytes]:
 any_owner = st.sampled_from(KINDS).flatmap(owners)
 
 
-@given(any_owner, any_owner)
-@example(("PartitionKeys", TopicPartition("g", 0)), ("GroupKeys", "0"))
-@example(("PartitionKeys", TopicPartition("g", 12)), ("GroupKeys", "12"))
-@example(("PartitionKeys", TopicPartition("s", 1)), ("TaskKeys", ("s", "s", 1)))
-def test_two_owners_never_share_a_key(one: tuple[str, Any], other: tuple[str, Any]) -> None:
-    assert one == other or not keys_of(*one) & keys_of(*other)
+@pytest.mark.parametrize("examples", quick_and_long(30, settings.default.max_examples))
+def test_two_owners_never_share_a_key(examples: int) -> None:
+    @settings(max_examples=examples)
+    @given(any_owner, any_owner)
+    @example(("PartitionKeys", TopicPartition("g", 0)), ("GroupKeys", "0"))
+    @example(("PartitionKeys", TopicPartition("g", 12)), ("GroupKeys", "12"))
+    @example(("PartitionKeys", TopicPartition("s", 1)), ("TaskKeys", ("s", "s", 1)))
+    def check_example(one: tuple[str, Any], other: tuple[str, Any]) -> None:
+        assert one == other or not keys_of(*one) & keys_of(*other)
+
+    check_example()
 
 
-@given(any_owner)
-def test_all_keys_of_one_owner_are_in_one_slot(owner: tuple[str, Any]) -> None:
-    found = keys_of(*owner)
-    assert len(found) == len(getattr(keys, owner[0]).__slots__)
-    assert len({key_slot(key) for key in found}) == 1
+@pytest.mark.parametrize("examples", quick_and_long(30, settings.default.max_examples))
+def test_all_keys_of_one_owner_are_in_one_slot(examples: int) -> None:
+    @settings(max_examples=examples)
+    @given(any_owner)
+    def check_example(owner: tuple[str, Any]) -> None:
+        found = keys_of(*owner)
+        assert len(found) == len(getattr(keys, owner[0]).__slots__)
+        assert len({key_slot(key) for key in found}) == 1
+
+    check_example()
 
 
 async def test_a_group_named_by_a_number_keeps_its_members_when_its_key_changes(valkey: Server) -> None:

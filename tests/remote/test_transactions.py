@@ -14,6 +14,7 @@ from redbroker import Aborted, Consumer, Producer, RedBroker
 from redbroker.base.errors import KafkaError
 from redbroker.remote.channel import Channel
 from tests.support.reading import values
+from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.whole_log import read_all
@@ -53,7 +54,8 @@ async def stored(url: str, topic: str) -> list[bytes]:
     return [each[3] for each in read_all(int(url.rpartition(":")[2]), topic).records[topic, 0][:-1]]
 
 
-async def test_each_record_has_one_result_in_order(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("count", quick_and_long(25, 60))
+async def test_each_record_has_one_result_in_order(url: str, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
     app = RedBroker(url)
     name = uuid4().hex
     draws = random.Random(1)
@@ -70,12 +72,12 @@ async def test_each_record_has_one_result_in_order(url: str, monkeypatch: pytest
 
     async with app:
         lose(monkeypatch, lambda api: draws.choice(["request", "response", *[None] * 10]))
-        for number in range(60):
+        for number in range(count):
             await source.send(number)
             await asyncio.sleep(0.02)
-        await until(lambda: 59 in results, 90)
+        await until(lambda: count - 1 in results, 90)
         monkeypatch.undo()
-    assert await stored(url, sink.name) == [b"%d" % each for each in range(60)]
+    assert await stored(url, sink.name) == [b"%d" % each for each in range(count)]
 
 
 @pytest.mark.parametrize("lost", ["request", "response"])

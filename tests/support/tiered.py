@@ -33,11 +33,12 @@ async def tiered_engine(url: str, bucket: Path | str, *, port: int = 9092, **set
 
 async def put(engine: Engine, topic: Topic, count: int, *, at_ms: int = 1_000, size: int = 1_000) -> None:
     """Append this many batches of two records each. The value of a record begins with its offset."""
-    for _ in range(count):
-        [bounds] = await engine.log.bounds([(topic, 0)])
-        first = bounds.log_end_offset
+    [bounds] = await engine.log.bounds([(topic, 0)])
+    appends = []
+    for first in range(bounds.log_end_offset, bounds.log_end_offset + 2 * count, 2):
         records = [Record(i, at_ms + first + i, b"k", b"%d " % (first + i) + bytes(size), []) for i in range(2)]
-        [result] = await engine.log.append([Append.of(topic, 0, build_batch(records))], acks=-1, timeout_ms=5_000)
+        appends.append(Append.of(topic, 0, build_batch(records)))
+    for result in await engine.log.append(appends, acks=-1, timeout_ms=5_000):
         assert isinstance(result, Appended), result
 
 

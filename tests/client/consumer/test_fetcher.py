@@ -22,6 +22,7 @@ from redbroker.client.consumer.partition_state import PartitionState
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Log
 from tests.support.reading import FIRST, append, orders, reader, values
+from tests.support.repetitions import quick_and_long
 from tests.support.slow_storage import SlowStorage
 from tests.support.transactions import begun
 from tests.support.truncation import save_log, start_epoch, truncate_log
@@ -173,7 +174,8 @@ async def test_a_failed_truncation_check_is_repeated(
         assert await values(consumer, 3) == [b"e", b"f", b"g"]
 
 
-async def test_consumers_read_the_whole_log_despite_truncations(connection: Connection) -> None:
+@pytest.mark.parametrize("seconds", quick_and_long(1.5, 5))
+async def test_consumers_read_the_whole_log_despite_truncations(connection: Connection, seconds: float) -> None:
     """Consumers poll one or many records, pause and are slow, while logs are truncated or get new leader epochs."""
     chance = random.Random(1)
     engine = connection.engine
@@ -235,7 +237,7 @@ async def test_consumers_read_the_whole_log_despite_truncations(connection: Conn
     reads: list[dict[tuple[int, int], Any]] = [{} for _ in range(6)]
     changes = [asyncio.create_task(each) for each in (produce(), produce(), fail_over(), cut())]
     consumers = [asyncio.create_task(consume(read)) for read in reads]
-    await asyncio.wait([*changes, *consumers], timeout=5, return_when=asyncio.FIRST_COMPLETED)
+    await asyncio.wait([*changes, *consumers], timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
     changing = False
     await asyncio.gather(*changes)
     for partition in partitions:

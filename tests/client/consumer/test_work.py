@@ -18,6 +18,7 @@ from redbroker.client.errors import DeliveryError, Fenced, SerializationError
 from redbroker.client.producer.producer import Producer
 from redbroker.engine.keys import GroupKeys
 from tests.support.reading import FIRST, append, committed, orders, reader, values
+from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server
 from tests.support.through import FIRST_EPOCH
 from tests.support.waiting import until
@@ -208,8 +209,8 @@ asyncio.run(main())
 """
 
 
-async def test_every_record_has_one_result_though_processes_are_killed(valkey: Server) -> None:
-    count = 3_000
+@pytest.mark.parametrize("count", quick_and_long(1_000, 3_000))
+async def test_every_record_has_one_result_though_processes_are_killed(valkey: Server, count: int) -> None:
     command = [*WARM, "-c", MEMBER, valkey.unix_url]
     async with Connection(valkey.unix_url) as connection:
         topic = await orders(connection, partitions=4)
@@ -224,7 +225,7 @@ async def test_every_record_has_one_result_though_processes_are_killed(valkey: S
 
         members = [subprocess.Popen(command) for _ in range(3)]  # noqa: ASYNC220
         try:
-            for member, killed_at in zip(members, (300, 1_500, count), strict=True):
+            for member, killed_at in zip(members, (count // 10, count // 2, count), strict=True):
                 await until(functools.partial(done, killed_at), 60)
                 member.kill()
         finally:

@@ -21,6 +21,7 @@ from redbroker.engine.log.appends import Appended
 from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.topic import Topic
 from redbroker.wire.records import iter_records
+from tests.support.repetitions import quick_and_long
 from tests.support.waiting import until
 
 TOPIC = Topic("orders", UUID(int=1), 1)
@@ -118,32 +119,42 @@ async def deliver(count: int, state: ProducerState) -> list[Any]:
         return await asyncio.gather(*futures, return_exceptions=True)
 
 
-@settings(max_examples=150)
-@given(st.lists(st.sampled_from([STORED, STORED, STORED, REPLY_LOST, TIMED_OUT, NO_LEADER]), max_size=40))
-def test_after_retriable_errors_records_are_stored_once_and_in_order(script: list[int]) -> None:
-    log = ScriptedLog(script)
-    results = asyncio.run(deliver(40, state_for(log)))
-    assert log.records == [b"%d" % number for number in range(40)]
-    assert [sent.offset for sent in results] == list(range(40))
-    assert log.most_in_flight <= 5
+@pytest.mark.parametrize("examples", quick_and_long(40, 150))
+def test_after_retriable_errors_records_are_stored_once_and_in_order(examples: int) -> None:
+    @settings(max_examples=examples)
+    @given(st.lists(st.sampled_from([STORED, STORED, STORED, REPLY_LOST, TIMED_OUT, NO_LEADER]), max_size=40))
+    def check_example(script: list[int]) -> None:
+        log = ScriptedLog(script)
+        results = asyncio.run(deliver(40, state_for(log)))
+        assert log.records == [b"%d" % number for number in range(40)]
+        assert [sent.offset for sent in results] == list(range(40))
+        assert log.most_in_flight <= 5
+
+    check_example()
 
 
-@settings(max_examples=150)
-@given(st.lists(st.sampled_from([STORED, STORED, REPLY_LOST, TIMED_OUT, NO_LEADER, REJECTED, FAILOVER]), max_size=40))
-@example([STORED, REPLY_LOST, STORED, FAILOVER, FAILOVER])
-def test_rejected_records_fail_and_do_not_block_the_next_ones(script: list[int]) -> None:
-    log = ScriptedLog(script)
-    results = asyncio.run(deliver(40, state_for(log)))
-    for number, sent in enumerate(results):
-        if isinstance(sent, DeliveryError):
-            assert sent.record.value == b"%d" % number
-            assert sent.code is ErrorCode.CLUSTER_AUTHORIZATION_FAILED
-        else:
-            assert log.records[sent.offset] == b"%d" % number
-    offsets = [sent.offset for sent in results if not isinstance(sent, DeliveryError)]
-    assert len(offsets) == len(set(offsets))
-    if FAILOVER not in script:  # it can remove the sequence of a stored batch, which is then stored again, later
-        assert offsets == sorted(offsets)
+@pytest.mark.parametrize("examples", quick_and_long(40, 150))
+def test_rejected_records_fail_and_do_not_block_the_next_ones(examples: int) -> None:
+    @settings(max_examples=examples)
+    @given(
+        st.lists(st.sampled_from([STORED, STORED, REPLY_LOST, TIMED_OUT, NO_LEADER, REJECTED, FAILOVER]), max_size=40)
+    )
+    @example([STORED, REPLY_LOST, STORED, FAILOVER, FAILOVER])
+    def check_example(script: list[int]) -> None:
+        log = ScriptedLog(script)
+        results = asyncio.run(deliver(40, state_for(log)))
+        for number, sent in enumerate(results):
+            if isinstance(sent, DeliveryError):
+                assert sent.record.value == b"%d" % number
+                assert sent.code is ErrorCode.CLUSTER_AUTHORIZATION_FAILED
+            else:
+                assert log.records[sent.offset] == b"%d" % number
+        offsets = [sent.offset for sent in results if not isinstance(sent, DeliveryError)]
+        assert len(offsets) == len(set(offsets))
+        if FAILOVER not in script:  # it can remove the sequence of a stored batch, which is then stored again, later
+            assert offsets == sorted(offsets)
+
+    check_example()
 
 
 async def test_batches_in_flight_are_limited_for_each_topic_and_master(monkeypatch: pytest.MonkeyPatch) -> None:

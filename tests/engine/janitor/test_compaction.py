@@ -25,6 +25,7 @@ from redbroker.engine.scripts import script
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
 from tests.support.log_transactions import LogWriter, read_committed
+from tests.support.repetitions import in_long, quick_and_long
 from tests.support.storages import on_masters
 
 Row = tuple[int, bytes, bytes | None]
@@ -120,7 +121,8 @@ BATCHES = st.lists(
 
 
 @pytest.mark.parametrize("keys_bytes", [1 << 26, 4_096])
-def test_the_newest_record_of_each_key_is_kept_at_its_offset(valkey: Any, keys_bytes: int) -> None:
+@pytest.mark.parametrize("examples", quick_and_long(3, 12))
+def test_the_newest_record_of_each_key_is_kept_at_its_offset(valkey: Any, keys_bytes: int, examples: int) -> None:
     async def agrees(rounds: list[list[Any]]) -> None:
         async with compacted_log(valkey.url, compaction_keys_bytes_max=keys_bytes) as compacted:
             for batches in rounds:
@@ -139,7 +141,7 @@ def test_the_newest_record_of_each_key_is_kept_at_its_offset(valkey: Any, keys_b
                 assert not isinstance(bounds, KafkaError)
                 assert bounds.nbytes == sum(len(fields[1]) for _, fields in entries)
 
-    @settings(max_examples=12, suppress_health_check=list(HealthCheck))
+    @settings(max_examples=examples, suppress_health_check=list(HealthCheck))
     @given(st.lists(BATCHES, min_size=1, max_size=2))
     def model(rounds: list[list[Any]]) -> None:
         asyncio.run(agrees(rounds))
@@ -370,7 +372,7 @@ async def test_a_failover_ends_a_compaction_without_any_change(compacted: Compac
 
 
 @pytest.mark.parametrize("step", ["compact_write", "compact_copy", "compact_index", "compact_swap"])
-@pytest.mark.parametrize("executed", [False, True])
+@pytest.mark.parametrize("executed", [*in_long(False), True])
 async def test_the_next_compaction_deletes_what_a_crashed_one_has_left(
     valkey: Any, step: str, executed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -404,7 +406,7 @@ async def test_the_next_compaction_deletes_what_a_crashed_one_has_left(
         assert not await compacted.storage.call(keys.log, "EXISTS", *keys.compaction)
 
 
-@pytest.mark.parametrize("kind", ["valkey", "redis7"])
+@pytest.mark.parametrize("kind", ["valkey", *in_long("redis7")])
 async def test_a_step_that_runs_twice_changes_nothing_more(
     kind: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:

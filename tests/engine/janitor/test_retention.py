@@ -20,6 +20,7 @@ from redbroker.engine.tier.objects import LogObject
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support import tiered
+from tests.support.repetitions import in_long, seeds
 from tests.support.storages import on_masters
 from tests.support.tiered import (
     LOCAL_NOTHING,
@@ -36,7 +37,7 @@ from tests.support.tiered import (
 HOUR_MS = 3_600_000
 
 
-@pytest.fixture(params=["valkey", "redis7"])
+@pytest.fixture(params=["valkey", *in_long("redis7")])
 async def engine(request: pytest.FixtureRequest) -> AsyncIterator[Engine]:
     async with Engine.open(
         Settings(storage_url=request.getfixturevalue(request.param).url, num_partitions=1)
@@ -95,12 +96,13 @@ async def test_batches_without_a_timestamp_are_deleted_with_the_next_one_that_ha
 
 
 async def test_if_no_batch_has_a_timestamp_their_age_counts_from_the_first_check(engine: Engine) -> None:
-    topic = await engine.topics.create("t", configs={"retention.ms": "200"})
+    topic = await engine.topics.create("t", configs={"retention.ms": str(HOUR_MS)})
     await put(engine, topic, *[-1] * 70)
     await engine.janitor.trim()
     await put(engine, topic, -1)
     await engine.janitor.trim()
     assert (await bounds(engine, topic))[0] == 0
+    await engine.topics.configure("t", {"retention.ms": "200"})
     await asyncio.sleep(0.25)
     await engine.janitor.trim()
     assert (await bounds(engine, topic))[:2] == (70, 71)
@@ -323,7 +325,7 @@ async def test_without_copying_the_bucket_is_only_read_and_retention_still_appli
     assert await in_bucket(worker) == []
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(quick=4, total=12))
 async def test_an_object_is_deleted_when_kafka_would_delete_a_segment(worker: Engine, seed: int) -> None:
     """The oldest object goes if its newest record is too old, or if the rest of the log has `retention.bytes`."""
     random = Random(seed)

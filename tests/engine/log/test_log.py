@@ -19,6 +19,7 @@ from redbroker.engine.slots import key_slot
 from tests.engine.log.logs import a_batch, a_topic, calls, get, log_at, log_on, put
 from tests.support.clusters import Cluster
 from tests.support.errors import code_of
+from tests.support.repetitions import in_long
 from tests.support.rewriting_proxy import error as failing
 from tests.support.rewriting_proxy import proxy_to
 from tests.support.servers import Server
@@ -584,7 +585,7 @@ async def test_a_reader_at_the_end_sends_no_request_and_misses_no_record(topic: 
         assert quiet > 50
 
 
-@pytest.mark.parametrize("kind", ["valkey", "redis7"])
+@pytest.mark.parametrize("kind", ["valkey", *in_long("redis7")])
 @pytest.mark.parametrize(
     "sizes", [[(20, 5_000), (20_000, 200)], [(20_000, 200), (20, 5_000)], [(3_000, 11_000), (900_000, 30)]]
 )

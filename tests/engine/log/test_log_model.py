@@ -6,6 +6,7 @@ import asyncio
 import uuid
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
@@ -18,17 +19,19 @@ from redbroker.engine.redis.storage import RedisStorage
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.errors import code_of
+from tests.support.repetitions import quick_and_long
 
 PRODUCERS = (1, 2, 2**62 + 1)
 
 
-def test_the_log_agrees_with_a_list(valkey: Any) -> None:
+@pytest.mark.parametrize("examples", quick_and_long(8, 25))
+def test_the_log_agrees_with_a_list(valkey: Any, examples: int) -> None:
     class Model(LogModel):
         url = valkey.url
 
     run_state_machine_as_test(
         Model,
-        settings=settings(max_examples=25, stateful_step_count=30, suppress_health_check=list(HealthCheck)),
+        settings=settings(max_examples=examples, stateful_step_count=30, suppress_health_check=list(HealthCheck)),
     )
 
 

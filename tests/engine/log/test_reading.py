@@ -31,12 +31,12 @@ from redbroker.settings.config import Settings
 from redbroker.wire.records import EPOCH_END, Record, build_batch, count_records, read_header
 from tests.support.errors import code_of
 from tests.support.log_transactions import LogWriter, batches_of
+from tests.support.repetitions import in_long
 from tests.support.signs import still_waits
 from tests.support.slow_storage import SlowStorage
 from tests.support.transactions import TransactionalProducer
 from tests.support.truncation import save_log, start_epoch, truncate_log
 
-SECONDS = 3.5
 SECONDS_MAX = 30
 WORKERS = 3
 APPENDERS = 3
@@ -293,13 +293,13 @@ async def a_scenario(url: str, dice: random.Random) -> AsyncIterator[Scenario]:
         await each.close()
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize(("seed", "seconds"), [(1, 1.0), *in_long((1, 3.5), (2, 3.5))])
 async def test_readers_get_exactly_the_batches_of_the_log(
-    valkey: Any, seed: int, monkeypatch: pytest.MonkeyPatch
+    valkey: Any, seed: int, seconds: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reading, "PROVEN_S", 0.02)  # the calls are slower than usual
     async with a_scenario(valkey.url, random.Random(seed)) as scenario:
-        await scenario.run(SECONDS)
+        await scenario.run(seconds)
     assert scenario.has_seen_all, scenario.counts
 
 

@@ -25,13 +25,17 @@ from redbroker.engine.redis.storage import RedisStorage
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.log_transactions import LogWriter, read_committed
+from tests.support.repetitions import quick_and_long
 from tests.support.truncation import start_epoch
 
 STEPS = ["write"] * 5 + ["commit", "abort", "abort", "produce", "compact", "read", "read", "trim", "start_epoch"]
 SHARES = [0, 0, 0, 0.1, 0.3, 0.6, 1]
 
 
-def test_consumers_receive_exactly_the_committed_records(valkey: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("examples", quick_and_long(12, 60))
+def test_consumers_receive_exactly_the_committed_records(
+    valkey: Any, examples: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(reading, "ABORTED_MAX", 2)
     monkeypatch.setattr(aborted, "PAGE", 2)
     monkeypatch.setattr(aborted, "LOADED_MAX", 2)
@@ -51,7 +55,7 @@ def test_consumers_receive_exactly_the_committed_records(valkey: Any, monkeypatc
             await model.log.close()
             await notifications.close()
 
-        @settings(max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
+        @settings(max_examples=examples, deadline=None, suppress_health_check=list(HealthCheck))
         @given(st.lists(st.tuples(st.sampled_from(STEPS), st.integers(0, 6), st.integers(0, 3)), min_size=20))
         def run(steps: list[tuple[str, int, int]]) -> None:
             runner.run(agrees(steps))

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from redbroker.engine.log import recent
 from redbroker.engine.log.recent import Recent, RecentRecords
 from redbroker.wire.records import Record, build_batch, with_offset
+from tests.support.repetitions import quick_and_long
 
 BATCHES = st.lists(st.tuples(st.integers(1, 3), st.sampled_from((0, 10, 3_000, 20_000))), min_size=1, max_size=40)
 
@@ -41,26 +42,28 @@ class Filled:
         return self.recent.has(offset)
 
 
-@settings(max_examples=200)
-@example([(1, 10), (1, 3_000), *[(1, 10)] * 14], 0, 120, 500)  # the next run begins with a batch that would fit
-@given(BATCHES, st.integers(0, 120), st.integers(0, 120), st.sampled_from((0, 500, 4_000, 10_000, 100_000)))
-def test_slices_are_the_bytes_that_consumers_get_from_redis(
-    batches: list[tuple[int, int]], skipped: int, readable: int, nbytes: int
-) -> None:
-    async def check() -> None:
-        filled = Filled(batches)
-        end = filled.expected[-1][1]
-        offset = min(5 + skipped, end - 1)
-        limit = min(offset + readable, end)
-        expected = b""
-        for _, next_offset, batch in filled.expected:
-            if offset < next_offset <= limit:
-                if expected and len(expected) + len(batch) > nbytes:
-                    break
-                expected += batch
-        assert filled.read(offset, limit, nbytes) == expected
+@pytest.mark.parametrize("examples", quick_and_long(50, 200))
+def test_slices_are_the_bytes_that_consumers_get_from_redis(examples: int) -> None:
+    @settings(max_examples=examples)
+    @example([(1, 10), (1, 3_000), *[(1, 10)] * 14], 0, 120, 500)  # the next run begins with a batch that would fit
+    @given(BATCHES, st.integers(0, 120), st.integers(0, 120), st.sampled_from((0, 500, 4_000, 10_000, 100_000)))
+    def check_example(batches: list[tuple[int, int]], skipped: int, readable: int, nbytes: int) -> None:
+        async def check() -> None:
+            filled = Filled(batches)
+            end = filled.expected[-1][1]
+            offset = min(5 + skipped, end - 1)
+            limit = min(offset + readable, end)
+            expected = b""
+            for _, next_offset, batch in filled.expected:
+                if offset < next_offset <= limit:
+                    if expected and len(expected) + len(batch) > nbytes:
+                        break
+                    expected += batch
+            assert filled.read(offset, limit, nbytes) == expected
 
-    asyncio.run(check())
+        asyncio.run(check())
+
+    check_example()
 
 
 async def test_after_a_gap_or_a_new_epoch_only_later_records_are_there() -> None:
@@ -83,6 +86,7 @@ async def test_the_oldest_records_leave_first(size: int) -> None:
     assert filled.records.nbytes <= 150_000
 
 
+@pytest.mark.virtual_time
 async def test_records_leave_after_some_minutes(monkeypatch: Any) -> None:
     monkeypatch.setattr(recent, "KEPT_S", 0.05)
     filled = Filled([(1, 10), (1, 20_000)])

@@ -17,13 +17,14 @@ from redbroker.engine.metadata.security import Security
 from redbroker.settings.config import Settings
 from tests.engine.metadata.test_topic_cache import AHEAD
 from tests.support.background import running
+from tests.support.repetitions import seeds
 from tests.support.waiting import until
 
 KEYS = MetaKeys("rb")
 SECURITY = SecurityKeys("rb")
 TABLES = ("users", "acls", "quotas")
 NAMES = ("a", "b", "c d", "ü")
-SEEDS = [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 20))]
+SEEDS = seeds(quick=1, total=20)
 
 
 def a_security(storage, **options):

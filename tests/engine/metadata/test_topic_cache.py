@@ -20,6 +20,7 @@ from redbroker.engine.storage import parse_hash
 from redbroker.settings.kafka_configs.values import resolve_topic_defaults
 from tests.engine.metadata.test_topics import KEYS, TIERED, Opened, worker
 from tests.support.errors import error_of
+from tests.support.repetitions import seeds
 
 NAMES = ("a", "b", "c", "d.e", "d_e")
 DATA = (KEYS.topics, KEYS.configs, KEYS.group_configs, KEYS.deleted, KEYS.versions, KEYS.journal)
@@ -83,7 +84,7 @@ async def act(topics, choices):
         await choices.choice(actions)()
 
 
-@pytest.mark.parametrize("seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 40))])
+@pytest.mark.parametrize("seed", seeds(quick=1, total=40))
 async def test_the_cache_equals_redis_whatever_happens_between_reloads(storage, seed):
     choices = random.Random(seed)
     current = [worker(storage, Opened()) for _ in range(3)]

@@ -28,6 +28,7 @@ from redbroker.machines.quorum.state import QuorumState, Shard
 from tests.support.background import running
 from tests.support.clusters import Cluster
 from tests.support.quorum import COPY_OPTIONS, COPY_TIMEOUT_MS, Quorum, a_quorum
+from tests.support.repetitions import in_long
 from tests.support.servers import Server, started, wait_until
 from tests.support.transactional_clients import END, ConfluentKafka
 from tests.support.waiting import until
@@ -41,7 +42,7 @@ SLOWER_S = 4.0
 """How much longer a pause may be on a busy machine."""
 
 
-@pytest.fixture(scope="module", params=["servers", "cluster"])
+@pytest.fixture(scope="module", params=["servers", *in_long("cluster")])
 def quorum(request: pytest.FixtureRequest) -> Iterator[Quorum]:
     with a_quorum(shards=2, redis_cluster=request.param == "cluster") as quorum:
         for server in (server for shard in quorum.shards for server in shard):
@@ -126,25 +127,6 @@ def test_writes_continue_while_a_master_is_silent(quorum: Quorum) -> None:
     assert stored(quorum) == before
 
 
-@pytest.mark.parametrize("quorum", ["cluster"], indirect=True, scope="module")
-def test_the_copy_list_moves_if_its_slot_moves_to_another_master(quorum: Quorum) -> None:
-    quorum.wait_in_sync()
-    nodes = Cluster([server for shard in quorum.shards for server in shard], 2)
-    slot = quorum.state().shards[0].slots[0][0]
-    source = quorum.master(0)
-    target = quorum.master(1)
-
-    def lists(master: Server) -> set[int]:
-        return {key_slot(key) for key in master.command("KEYS", "rb-copies*")}
-
-    written(quorum, lambda: asyncio.to_thread(lambda: list(nodes.migrate_key_by_key(slot, target))))
-    assert lists(source) == {quorum.state().shards[0].slots[0][0]} != {slot}
-    assert lists(target) == {quorum.state().shards[1].slots[0][0]}
-    wait_until(lambda: (slot, slot) in quorum.state().shards[1].slots, what="the voters note the new master")
-    written(quorum, lambda: asyncio.to_thread(source.kill))
-    source.start()
-
-
 @pytest.mark.parametrize("quorum", ["servers"], indirect=True, scope="module")
 def test_a_new_leader_of_the_voters_keeps_the_master(quorum: Quorum) -> None:
     quorum.wait_in_sync()
@@ -164,6 +146,7 @@ def test_a_new_leader_of_the_voters_keeps_the_master(quorum: Quorum) -> None:
 
 
 @pytest.mark.parametrize("quorum", ["servers"], indirect=True, scope="module")
+@pytest.mark.long
 def test_a_group_and_its_transactions_continue_when_masters_are_killed(quorum: Quorum) -> None:
     """A Kafka client copies records through a worker. Each copy and its committed offset are one transaction."""
     quorum.wait_in_sync()
@@ -197,6 +180,25 @@ def test_a_group_and_its_transactions_continue_when_masters_are_killed(quorum: Q
         worker.stop()
         for server in kills.values():
             server.restart()
+
+
+@pytest.mark.parametrize("quorum", ["cluster"], indirect=True, scope="module")
+def test_the_copy_list_moves_if_its_slot_moves_to_another_master(quorum: Quorum) -> None:
+    quorum.wait_in_sync()
+    nodes = Cluster([server for shard in quorum.shards for server in shard], 2)
+    slot = quorum.state().shards[0].slots[0][0]
+    source = quorum.master(0)
+    target = quorum.master(1)
+
+    def lists(master: Server) -> set[int]:
+        return {key_slot(key) for key in master.command("KEYS", "rb-copies*")}
+
+    written(quorum, lambda: asyncio.to_thread(lambda: list(nodes.migrate_key_by_key(slot, target))))
+    assert lists(source) == {quorum.state().shards[0].slots[0][0]} != {slot}
+    assert lists(target) == {quorum.state().shards[1].slots[0][0]}
+    wait_until(lambda: (slot, slot) in quorum.state().shards[1].slots, what="the voters note the new master")
+    written(quorum, lambda: asyncio.to_thread(source.kill))
+    source.start()
 
 
 class StoredAtOnce:
@@ -292,7 +294,7 @@ async def test_a_resting_shard_is_left_alone_until_its_master_is_killed() -> Non
         assert behind.command("ROLE")[2] == ahead.port
 
 
-@pytest.mark.parametrize("hanging", [0, 1], ids=["master", "replica"])
+@pytest.mark.parametrize("hanging", [0, *in_long(1)], ids=["master", "replica"])
 async def test_a_rest_does_not_count_as_silence(hanging: int) -> None:
     async with a_resting_shard(copy_timeout_s=2.0) as (servers, keeper):
         observer = keeper._observers[servers[hanging].address]

@@ -16,7 +16,7 @@ from redbroker.engine.redis.acked_pipeline import WAIT_SLICE_MS
 from redbroker.engine.redis.pipeline import CHECK_S
 from redbroker.engine.slots import SLOTS, key_slot
 from redbroker.settings.config import Settings
-from tests.engine.redis.replicated import BINARIES, stopped
+from tests.engine.redis.replicated import BINARIES, SLOW_BINARIES, stopped
 from tests.support.clusters import a_cluster, a_master
 from tests.support.errors import raises_code
 from tests.support.servers import Server, wait_until
@@ -162,7 +162,7 @@ async def test_a_master_that_was_a_replica_meanwhile_does_not_confirm_earlier_wr
             assert master.command("HGET", state, "duplicates") is None
 
 
-@pytest.mark.parametrize("binary", BINARIES)
+@pytest.mark.parametrize("binary", SLOW_BINARIES)
 async def test_acks_all_waits_for_a_replica_that_was_down_when_the_worker_started(binary: str) -> None:
     """The worker starts after a failover, before the old master is back."""
     with a_cluster(3, 1, binary=binary) as cluster:

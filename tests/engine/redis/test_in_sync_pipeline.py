@@ -26,7 +26,7 @@ from redbroker.engine.scripts import script
 from redbroker.machines.quorum.state import QuorumState, Shard
 from tests.engine.log.logs import calls
 from tests.engine.redis.replicated import stopped
-from tests.support.clusters import a_master
+from tests.support.clusters import a_master, in_step
 from tests.support.replication_client import replication_client
 from tests.support.servers import Server
 from tests.support.storages import ONCE, Load, keys_of, opened
@@ -99,7 +99,7 @@ async def test_a_copy_that_joins_is_a_replica_from_then_on(copies: list[Server],
         await acked(storage, "joins", replicas=0)
     assert storage.non_replicas(0).count(b"port") == 2
     name(copies[0], copies[1:])
-    await asyncio.sleep(0.1)  # the replicas have everything
+    await asyncio.to_thread(in_step, copies[0], 2)
     for _ in range(3):
         with pytest.raises(KafkaError):
             await acked(storage, "joins", 9)  # rejected, so nothing is written

@@ -21,6 +21,7 @@ from redbroker.settings.config import Settings
 from tests.engine.health.test_pressure import put
 from tests.support.clusters import Cluster
 from tests.support.command import command
+from tests.support.repetitions import in_long
 from tests.support.servers import Server
 
 LIMIT = 16_000_000
@@ -45,7 +46,9 @@ def fill(server: Server, name: str, count: int, nbytes: int, *, database: int = 
     server.commands(("SELECT", database), ("EVAL", FILL, 0, name, count, nbytes, *("EX", 3600) * expires))
 
 
-@pytest.mark.parametrize("case", ["same database", "other database", "no permissions", "mixed sizes", "lasting keys"])
+@pytest.mark.parametrize(
+    "case", ["other database", "no permissions", "lasting keys", *in_long("same database", "mixed sizes")]
+)
 async def test_a_cache_does_not_count_as_full_but_what_cannot_be_evicted_does(server: Server, case: str) -> None:
     if case == "mixed sizes":
         fill(server, "counter", 5_000, 10)
@@ -75,7 +78,10 @@ async def test_a_cache_does_not_count_as_full_but_what_cannot_be_evicted_does(se
 
 @pytest.mark.parametrize(
     ("small", "count", "large", "nbytes"),
-    [("counter", 5_000, 14, 900_000), ("counter", 3_000, 70, 190_000), ("rb:{r:stored-by-0.7}:", 3_000, 70, 190_000)],
+    [
+        ("rb:{r:stored-by-0.7}:", 3_000, 70, 190_000),
+        *in_long(("counter", 5_000, 14, 900_000), ("counter", 3_000, 70, 190_000)),
+    ],
 )
 async def test_a_cache_with_very_uneven_values_neither_counts_as_full_nor_hides_records(
     server: Server, small: str, count: int, large: int, nbytes: int, monkeypatch: pytest.MonkeyPatch

@@ -25,6 +25,7 @@ from redbroker.wire.records import Record, build_batch
 from tests.engine.redis.replicated import stopped
 from tests.support.background import running
 from tests.support.clusters import Cluster, a_cluster
+from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.storages import impatient, opened
 from tests.support.waiting import ATTEMPTS
@@ -162,7 +163,7 @@ async def spread(masters_alone: Cluster) -> AsyncIterator[SpreadTopic]:
     masters_alone.heal()
 
 
-@pytest.mark.parametrize("met", [True, False], ids=["met before", "never met"])
+@pytest.mark.parametrize("met", [*in_long(True), False], ids=["met before", "never met"])
 async def test_a_master_that_hangs_delays_only_the_first_read_of_others(spread: SpreadTopic, met: bool) -> None:
     if met:
         assert await spread.answered_without(None) == list(range(PARTITIONS))

@@ -146,6 +146,7 @@ async def test_without_permission_for_cluster_shards_the_count_comes_from_cluste
 
 
 @pytest.mark.parametrize("binary", SLOW_BINARIES)
+@pytest.mark.long
 async def test_a_new_replica_counts_for_the_partitions_of_its_master_when_it_is_in_sync(
     binary: str, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -206,6 +207,7 @@ async def test_a_new_replica_counts_for_the_partitions_of_its_master_when_it_is_
 
 
 @pytest.mark.parametrize("binary", SLOW_BINARIES)
+@pytest.mark.long
 async def test_the_count_does_not_fall_when_servers_stop(binary: str) -> None:
     with a_cluster(3, 1, binary=binary) as cluster:
         master = cluster.master_of(0)

@@ -19,6 +19,7 @@ from redbroker.settings.config import Settings
 from tests.engine.redis.replicated import SLOW_BINARIES, TOO_FEW, accepted, put, rejected, stopped
 from tests.support.clusters import a_cluster, a_master, a_sentinel
 from tests.support.engines import read_partition
+from tests.support.repetitions import in_long
 from tests.support.replication_client import replication_client
 from tests.support.servers import Server, free_port, wait_until
 from tests.support.waiting import at_best_within, until
@@ -57,7 +58,7 @@ async def check_rejected_while_hanging(engine: Engine, replica: Server) -> None:
     await accepted(engine)
 
 
-@pytest.mark.parametrize("ahead", [0, 10**9])
+@pytest.mark.parametrize("ahead", [*in_long(0), 10**9])
 @pytest.mark.parametrize("binary", SLOW_BINARIES)
 async def test_a_migration_tool_is_not_counted_as_a_replica(binary: str, ahead: int) -> None:
     with a_master(binary=binary) as (master, replica):

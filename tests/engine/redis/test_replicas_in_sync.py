@@ -21,6 +21,7 @@ from tests.engine.redis.replicated import accepted, put, rejected, stopped
 from tests.support.clusters import a_master, in_step
 from tests.support.moving_address import MovingAddress
 from tests.support.servers import free_port
+from tests.support.waiting import until
 
 SET = "redbroker cluster config --set min.insync.replicas=2"
 UNSET = "redbroker cluster config --unset min.insync.replicas"
@@ -128,7 +129,6 @@ async def test_a_replica_that_hangs_leaves_and_is_waited_for_when_it_is_back(mon
             assert await rejected(engine)
 
 
-@pytest.mark.real_time("the replica has a second to join")
 @pytest.mark.parametrize("known", [True, False], ids=["it has left", "the process has never seen it"])
 async def test_a_replica_that_is_back_is_waited_for_at_once(monkeypatch: pytest.MonkeyPatch, known: bool) -> None:
     """Otherwise a planned failover to it would lose what the other two copies still acknowledge."""
@@ -144,9 +144,14 @@ async def test_a_replica_that_is_back_is_waited_for_at_once(monkeypatch: pytest.
             await accepted(engine)
             replica.command("REPLICAOF", "127.0.0.1", detour.url.rpartition(":")[2])  # so it acknowledges last
             await asyncio.to_thread(in_step, master, 2)
-            for _ in range(10):
+            [node] = engine.storage.masters.nodes.values()
+
+            async def joins_after_a_write() -> bool:
+                """Only writes can let it join: both `REJOIN_S` and `metadata_refresh_ms` are too long."""
                 await accepted(engine)
-                await asyncio.sleep(0.1)
+                return len(node.acked.in_sync.members) == 2
+
+            await until(joins_after_a_write)
             replica.command("REPLICAOF", "NO", "ONE")
             assert await put(engine, timeout_ms=900) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
 

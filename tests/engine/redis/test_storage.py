@@ -13,7 +13,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from tests.support.errors import raises_code
 from tests.support.servers import Server
 from tests.support.storages import ONCE, Load, keys_of, make_script, opened
-from tests.support.waiting import at_best_within
+from tests.support.waiting import at_best_within, until
 
 
 async def test_arguments_of_all_types_arrive_unchanged(valkey: Server) -> None:
@@ -131,11 +131,11 @@ async def test_calls_to_a_dead_server_fail_after_storage_retry_ms() -> None:
 
 async def test_if_a_call_fails_later_ones_for_the_same_log_fail() -> None:
     with Server() as server:
-        async with opened(server.url, storage_retry_ms=200) as storage:
+        async with opened(server.url, storage_retry_ms=1_500) as storage:
             server.kill()
-            await asyncio.sleep(0.05)
+            await until(lambda: storage.stats.lost)
             first = storage.run(ONCE, keys_of("log"), [1, b""])
-            await asyncio.sleep(0.1)
+            await asyncio.sleep(0.75)  # so the retries of the next calls end later
             second = storage.run(ONCE, keys_of("log"), [2, b""])
             other = storage.run(ONCE, keys_of("other"), [1, b""])
             await asyncio.wait([first])

@@ -24,6 +24,7 @@ from redbroker.engine.log.log import Append
 from redbroker.engine.shares.shares import Acknowledgement, AcquiredRange, ShareLimits
 from redbroker.wire.records import Record, build_batch
 from tests.support.engines import either_engine
+from tests.support.repetitions import quick_and_long
 from tests.support.waiting import StepRunner
 
 GROUP = "workers"
@@ -62,8 +63,9 @@ def started(request: pytest.FixtureRequest) -> Iterator[tuple[asyncio.Runner, En
 
 
 @pytest.mark.parametrize("dead_letters", [False, True], ids=["finish", "copy"])
+@pytest.mark.parametrize("examples", quick_and_long(12, settings.default.max_examples // 2))
 def test_each_record_is_acquired_until_it_is_finished(
-    started: tuple[asyncio.Runner, Engine], dead_letters: bool
+    started: tuple[asyncio.Runner, Engine], dead_letters: bool, examples: int
 ) -> None:
     runner, engine = started
     engine.shares.on_dead = lambda share, ranges: None
@@ -279,7 +281,6 @@ def test_each_record_is_acquired_until_it_is_finished(
             assert state.next_offset == self.end
             assert state.in_flight <= len(self.deleted)
 
-    examples = settings.default.max_examples // 2
     run_state_machine_as_test(Model, settings=settings(max_examples=examples, stateful_step_count=20))
 
 

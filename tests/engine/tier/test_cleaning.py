@@ -17,6 +17,7 @@ from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.tier.cleaning import CLOCK_SKEW_MS_MAX
 from redbroker.engine.tier.objects import LogObject, format_partition_path
+from tests.support.repetitions import in_long, seeds
 from tests.support.servers import Server
 from tests.support.tiered import (
     LOCAL_NOTHING,
@@ -32,7 +33,7 @@ from tests.support.tiered import (
 from tests.support.waiting import until
 
 
-@pytest.fixture(params=["folder", "s3", "redis cluster"])
+@pytest.fixture(params=["folder", *in_long("s3", "redis cluster")])
 async def engine(request: Any, tmp_path: Path) -> AsyncIterator[Engine]:
     url = request.getfixturevalue("s3").url if request.param == "s3" else tmp_path / "bucket"
     redis = request.getfixturevalue("cluster" if request.param == "redis cluster" else "valkey")
@@ -80,6 +81,7 @@ async def test_nothing_is_deleted_if_the_clocks_differ(engine: Engine) -> None:
     assert await in_bucket(engine) == before
 
 
+@pytest.mark.parametrize("engine", ["folder", "s3", *in_long("redis cluster")], indirect=True)
 async def test_all_objects_of_a_deleted_topic_are_deleted_and_those_of_the_next_one_stay(engine: Engine) -> None:
     await copied_topic(engine, 30)
     await engine.topics.delete("t")
@@ -173,7 +175,7 @@ async def test_redis_restarts_without_the_last_deletions(tmp_path: Path) -> None
                 assert await read_all(engine, topic) == list(range(60))
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(each, marks=pytest.mark.long) for each in range(2, 12))])
+@pytest.mark.parametrize("seed", seeds(quick=1, total=12))
 async def test_whatever_happens_the_bucket_has_exactly_what_the_log_needs(
     valkey: Any, tmp_path: Path, seed: int
 ) -> None:
@@ -194,8 +196,13 @@ async def test_whatever_happens_the_bucket_has_exactly_what_the_log_needs(
         async def switch() -> None:
             await engine.topics.configure("t", {"remote.storage.enable": "false" if now().tiered else "true"})
 
+        async def put_one_by_one() -> None:
+            topic = now()
+            for _ in range(6):
+                await put(engine, topic, 1, size=400)
+
         steps: list[Callable[[], Awaitable[Any]]] = [
-            lambda: put(engine, now(), 6, size=400),
+            put_one_by_one,
             lambda: copy(engine, now()),
             lambda: copy(engine, now()),
             engine.janitor.trim,

@@ -32,6 +32,7 @@ from redbroker.operations.recovery import claim, recover
 from redbroker.settings.config import Settings
 from tests.support.clusters import Cluster
 from tests.support.later_version import lost_in, update
+from tests.support.repetitions import in_long
 from tests.support.s3 import S3Server
 from tests.support.servers import Server
 from tests.support.streams_members import join_streams
@@ -84,7 +85,7 @@ async def filled(engine: Engine) -> tuple[Topic, int]:
     return topic, copied
 
 
-@pytest.mark.parametrize("store", ["folder", "s3"])
+@pytest.mark.parametrize("store", ["folder", *in_long("s3")])
 async def test_an_emptied_redis_is_restored(valkey: Any, bucket: str, store: str, request: Any) -> None:
     if store == "s3":
         s3: S3Server = request.getfixturevalue("s3")
@@ -218,7 +219,7 @@ async def killed_after(calls: int, monkeypatch: pytest.MonkeyPatch) -> AsyncIter
         yield
 
 
-@pytest.mark.parametrize("first", [1, *(pytest.param(each, marks=pytest.mark.long) for each in (2, 3))])
+@pytest.mark.parametrize("first", [1, *in_long(2, 3)])
 async def test_a_recovery_can_be_killed_at_each_step(
     valkey: Any, bucket: str, monkeypatch: pytest.MonkeyPatch, first: int
 ) -> None:
@@ -444,7 +445,7 @@ async def test_the_snapshot_before_a_damaged_one_is_used(valkey: Any, bucket: st
         await again(valkey.url, bucket, before_ms=0)
 
 
-@pytest.mark.parametrize("epochs", [1, 2])
+@pytest.mark.parametrize("epochs", [*in_long(1), 2])
 async def test_objects_before_a_missing_one_are_kept_until_it_is_back(
     valkey: Any, bucket: str, tmp_path: Path, epochs: int
 ) -> None:

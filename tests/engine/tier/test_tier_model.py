@@ -42,6 +42,7 @@ from redbroker.wire import log_object
 from redbroker.wire.markers import build_marker_batch
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
 from tests.support.log_transactions import committed
+from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server
 from tests.support.tiered import clean, tiered_engine
 from tests.system.faults.scenarios import patched_scripts
@@ -586,8 +587,10 @@ def compare(place: Place, examples: int) -> None:
     )
 
 
-def test_each_offset_is_read_with_the_bytes_written(place: Place) -> None:
-    compare(place, settings.default.max_examples // 6)
+@pytest.mark.timeout(1_200)
+@pytest.mark.parametrize("examples", quick_and_long(4, settings.default.max_examples // 6))
+def test_each_offset_is_read_with_the_bytes_written(place: Place, examples: int) -> None:
+    compare(place, examples)
 
 
 SABOTAGE = {

@@ -6,11 +6,13 @@ import asyncio
 import contextlib
 
 import hiredis
+import pytest
 
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.slots import key_slot
 from tests.support.clusters import Cluster
 from tests.support.errors import raises_code
+from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server
 from tests.support.storages import ONCE, Load, keys_of, on_masters, opened
 
@@ -49,10 +51,15 @@ async def test_a_manual_failover_under_load_causes_no_error(cluster: Cluster) ->
         await acked.check()
 
 
-async def test_after_a_master_is_killed_each_acknowledged_write_exists_once(cluster: Cluster) -> None:
+@pytest.mark.parametrize("all_masters", quick_and_long(False, True))
+async def test_after_a_master_is_killed_each_acknowledged_write_exists_once(
+    cluster: Cluster, all_masters: bool
+) -> None:
+    master = cluster.master_of(slot_of("c2"))
+    names = [name for name in NAMES if all_masters or cluster.master_of(slot_of(name)) is master]
     async with opened(cluster.url) as storage:
-        async with Load(storage, NAMES, replicas=1) as load:
-            cluster.master_of(slot_of("c2")).kill()
+        async with Load(storage, names, replicas=1) as load:
+            master.kill()
             # The new master has no replica: writes are not acknowledged until the old master is back.
             await asyncio.sleep(3)
             await asyncio.to_thread(cluster.heal)
@@ -124,13 +131,12 @@ async def test_if_a_rejected_call_fails_later_ones_for_the_same_log_fail() -> No
     server = FaultyServer()
     listening = await asyncio.start_server(server.serve, "127.0.0.1", 0)
     port = listening.sockets[0].getsockname()[1]
-    async with opened(f"redis://127.0.0.1:{port}", storage_retry_ms=100) as storage:
+    async with opened(f"redis://127.0.0.1:{port}", storage_retry_ms=1_000) as storage:
         server.loading = True
         calls = [storage.run(ONCE, keys_of("loading"), [1, b""])]
-        await asyncio.sleep(0.1)
+        await asyncio.sleep(0.5)  # so the retries of the second call would end later
         calls.append(storage.run(ONCE, keys_of("loading"), [2, b""]))
-        while not calls[0].done():  # noqa: ASYNC110
-            await asyncio.sleep(0)
+        await asyncio.wait(calls[:1])
         server.loading = False
         for call in calls:
             with raises_code(ErrorCode.NOT_LEADER_OR_FOLLOWER):
@@ -151,10 +157,11 @@ async def test_writes_stay_in_order_while_slots_move_at_once(cluster: Cluster) -
         assert load.errors == []
 
 
-async def test_writes_stay_in_order_while_slots_move_key_by_key(cluster: Cluster) -> None:
+@pytest.mark.parametrize("moved_slots", quick_and_long(2, 4))
+async def test_writes_stay_in_order_while_slots_move_key_by_key(cluster: Cluster, moved_slots: int) -> None:
     async with opened(cluster.url, storage_retry_ms=2000) as storage:
         async with Load(storage, NAMES[::2]) as load, Load(storage, NAMES[1::2], replicas=1) as acked:
-            for name in NAMES[:4]:
+            for name in NAMES[:moved_slots]:
                 slot = slot_of(name)
                 for _ in cluster.migrate_key_by_key(slot, other_master(cluster, slot)):
                     await asyncio.sleep(0.05)
