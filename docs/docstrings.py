@@ -13,10 +13,15 @@ ROW = re.compile(r"(\S+(?: \S+){0,3}?)  +(\S.*)")
 def markdown(docstring: str) -> list[str]:
     """The blocks of a docstring."""
     blocks = []
+    example_margin = 0
     for paragraph in re.split(r"\n\n+", docstring.strip("\n")) if docstring else ():
         text = textwrap.dedent(paragraph)
         if is_python(text) or text.startswith(">>> "):
-            blocks.append(fenced(text, "python"))
+            # After an empty line, an example can continue in the body of a statement such as `async with`.
+            margin = len(paragraph) - len(paragraph.lstrip(" "))
+            if not blocks or not blocks[-1].startswith("```python"):
+                example_margin = margin
+            blocks.append(fenced(textwrap.indent(text, " " * (margin - example_margin)), "python"))
         elif text != paragraph:
             blocks.append(fenced(text))
         elif ROW.match(text) and not text.startswith(("* ", "- ")):

@@ -113,3 +113,11 @@ async def test_the_example_of_a_class_uses_all_its_methods_and_runs(valkey: Serv
     async with redbroker.Producer(valkey.url, num_partitions=2) as producer:
         await producer.send("orders", b'{"id": 7}', partition=0)
     await run(example.replace("redis://localhost:6379", valkey.url), f"{shown.__name__}'s docstring", names)
+
+
+@pytest.mark.parametrize("shown", [redbroker.Consumer, redbroker.Admin], ids=lambda kind: kind.__name__)
+def test_the_reference_keeps_the_indentation_of_an_example(shown: type) -> None:
+    lines = re.findall(r"^ {4}(.*)$|^$", inspect.getdoc(shown) or "", re.M)
+    example = "\n".join(lines).strip()
+    assert "\n\n    " in example
+    assert example in (ROOT / "docs" / "reference" / "sdk-clients.md").read_text()
