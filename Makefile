@@ -8,7 +8,7 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test lowest newest through thin servers release check check-types check-rest bench faults simulate containers clients suites format docs site dashboards clean
+.PHONY: help demo test lowest newest through thin servers earlier release check check-types check-rest bench faults simulate containers clients suites format docs site dashboards clean
 
 help:            ## show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -56,6 +56,9 @@ thin: .venv/.test    ## install redbroker-sdk outside the clone, and run a servi
 
 servers: .venv/.test ## run a short job on the oldest and newest Redis and Valkey; needs micromamba
 	@sh .ci/servers
+
+earlier: .venv/.test ## run the examples and the manual's code of earlier releases with today's package
+	@$(PY) -m tests.system.earlier $(ARGS)
 
 release:         ## run all that must pass before a release; PARTS="lowest faults": only these parts
 	@sh .ci/release $(PARTS)

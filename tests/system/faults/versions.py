@@ -42,15 +42,20 @@ class Version:
 TODAY = Version("today", ROOT, sys.executable)
 
 
-def released(commit: str) -> Version:
-    """A commit, installed as `make test` installs it. If something is missing, this program ends with what to do."""
+def find_commit(commit: str) -> str:
+    """Return the short hash of a commit. If the clone lacks it, this program ends with what to do."""
     found = git("rev-parse", "--verify", "--quiet", f"{commit}^{{commit}}")
     if found.returncode:
         sys.exit(
             f"{ROOT} has no commit {commit}. Fix: correct its name. If it is right, the clone lacks older commits: git"
             " fetch --unshallow"
         )
-    name = found.stdout.decode().strip()[:8]
+    return found.stdout.decode().strip()[:8]
+
+
+def released(commit: str) -> Version:
+    """A commit, installed as `make test` installs it. If something is missing, this program ends with what to do."""
+    name = find_commit(commit)
     root = VERSIONS / name
     installed = root / ".venv" / ".test"
     if not installed.exists():

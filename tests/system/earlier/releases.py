@@ -1,0 +1,46 @@
+"""The releases whose examples and manual must keep working, and how their own tests run with today's package."""
+
+from __future__ import annotations
+
+RELEASES = {
+    "0.7.0": "c5f2ad04",
+    "0.8.0": "984bcab9",
+}
+"""The commit of each release."""
+
+TESTS = (
+    "tests/examples/test_*.py",
+    "tests/clients/test_*_page.py",
+    "tests/system/test_*_page.py",
+    "tests/**/test_*port.py::test_the_commands_of_the_manual_work",
+    "tests/**/test_asyncapi.py::test_the_example_of_the_guide",
+)
+"""The tests of a release that run its examples or the code of its manual."""
+
+DESELECTED = (
+    "tests/clients/test_sdk_page.py::test_the_example_of_a_class_uses_all_its_methods_and_runs",
+    "tests/clients/test_streams_page.py::test_the_reference_is_complete",
+)
+"""These would check that today's classes are documented completely, so each new method would fail them."""
+
+NOT_RUN = {
+    "docs/reference/sdk-*.md": "signatures, fragments, and two examples that run only with their indentation restored",
+}
+"""Why code of a release may not run, by its file. Other Python code that has not run is a failure."""
+
+EDITS = {
+    # Tests listen only on loopback.
+    'script.replace("redis://': 'script.replace("0.0.0.0", "127.0.0.1").replace("redis://',
+    # Inner names that have changed.
+    "redbroker.engine.cluster.": "redbroker.engine.metadata.",
+    "redbroker.reports.applications": "redbroker.admin.reports.applications",
+    "import applications_of": "import get_application_store as applications_of",
+    "import context_of, mock_client": "import extract_context as context_of, get_mock_client as mock_client",
+    "import field_of": "import make_user_field as field_of",
+    "import KafkaError, raised": "import KafkaError, value_or_raise as raised",
+    "import mock_client": "import get_mock_client as mock_client",
+}
+"""Strings that are replaced in the folder `tests` of each release. Its examples and its manual are never edited.
+
+A name that users rely on does not belong here: if it is gone, restore it.
+"""
