@@ -8,7 +8,7 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test lowest newest through thin servers earlier release check check-types check-rest bench faults simulate containers clients suites format docs site dashboards clean
+.PHONY: help demo test coverage lowest newest through thin servers earlier release check check-types check-rest bench faults simulate containers clients suites format docs site dashboards clean
 
 help:            ## show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -19,6 +19,9 @@ demo: .venv/.demo   ## send real flights through real clients while a worker is 
 # Tests often wait, so that six processes use two cores. Each takes whole files, whose tests share servers.
 test: .venv/.compiled ## run the tests, except the long ones and the client matrix; ARGS="-k fetch": run some
 	@$(PY) -m pytest -n 6 --dist loadfile $(ARGS)
+
+coverage: .venv/.test ## run the same tests, and report which statements they do not run
+	@$(PY) -m tests.support.coverage -n 6 --dist loadfile $(ARGS)
 
 # Otherwise each of these processes would compile all tests. An error shows again when they run.
 .venv/.compiled: .venv/.test
