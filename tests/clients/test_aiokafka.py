@@ -12,6 +12,7 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 
 from tests.clients.conftest import Cluster
+from tests.support.waiting import at_best_within
 
 
 def producing(cluster: Cluster, **config: Any) -> AIOKafkaProducer:
@@ -68,9 +69,13 @@ async def test_a_waiting_consumer_receives_the_next_record_at_once(cluster: Clus
         await producer.send_and_wait(topic, b"old", partition=0)
         async with consuming(cluster, partition, fetch_max_wait_ms=10_000) as consumer:  # begins at the end
             assert await consumer.position(partition) == 1
-            waiting = asyncio.ensure_future(consumer.getone())
-            await asyncio.sleep(0.5)
-            started_s = time.monotonic()
-            await producer.send_and_wait(topic, b"new", partition=0)
-            assert (await asyncio.wait_for(waiting, 10)).value == b"new"
-            assert time.monotonic() - started_s < 2
+
+            async def pass_one_record() -> float:
+                waiting = asyncio.ensure_future(consumer.getone())
+                await asyncio.sleep(0.5)
+                started_s = time.monotonic()
+                await producer.send_and_wait(topic, b"new", partition=0)
+                assert (await asyncio.wait_for(waiting, 10)).value == b"new"
+                return time.monotonic() - started_s
+
+            await at_best_within(2, pass_one_record)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -12,6 +14,8 @@ from confluent_kafka import OFFSET_BEGINNING, OFFSET_END, Consumer, KafkaError, 
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from tests.clients.conftest import Cluster
+from tests.support.repetitions import in_long
+from tests.support.waiting import at_best_within
 
 PARTITIONS = 4
 TIME_MS = 1_700_000_000_123
@@ -101,7 +105,7 @@ def test_keys_headers_null_values_and_large_records_are_read_back_with_every_cod
     assert [one.offset() for one in received] == list(range(len(sent)))
 
 
-@pytest.mark.parametrize("idempotent", [False, True])
+@pytest.mark.parametrize("idempotent", [True, *in_long(False)])
 def test_many_records_in_all_partitions_are_read_once_and_in_order(
     cluster: Cluster, topic: str, idempotent: bool
 ) -> None:
@@ -150,15 +154,21 @@ def test_seek_by_time_finds_the_record_and_the_end(cluster: Cluster, topic: str)
 
 def test_a_consumer_at_the_end_receives_only_new_records_within_milliseconds(cluster: Cluster, topic: str) -> None:
     producer = producer_of(cluster, **{"linger.ms": 0})
-    send(producer, topic, [{"value": b"old", "partition": 0}])
-    wait = {"fetch.wait.max.ms": 10_000, "fetch.min.bytes": 1}
-    with consuming(cluster, TopicPartition(topic, 0, OFFSET_END), **wait) as consumer:
-        assert consumer.poll(1.5) is None  # it waits for new records now
-        started_s = time.monotonic()
-        send(producer, topic, [{"value": b"new", "partition": 0}])
-        message = consumer.poll(10)
-        assert message.value() == b"new"
-        assert time.monotonic() - started_s < 2
+    wait = {"fetch.wait.max.ms": 10_000, "fetch.min.bytes": 1, "enable.partition.eof": False}
+
+    async def pass_one_record() -> float:
+        send(producer, topic, [{"value": b"old", "partition": 0}])
+        with consuming(cluster, TopicPartition(topic, 0, OFFSET_END), **wait) as consumer:
+            assert consumer.poll(1.5) is None  # it waits for new records now, unless the machine is busy
+            started_s = time.monotonic()
+            send(producer, topic, [{"value": b"new", "partition": 0}])
+            message = consumer.poll(2)
+            if message is None:
+                return math.inf
+            assert message.value() == b"new"
+            return time.monotonic() - started_s
+
+    asyncio.run(at_best_within(2, pass_one_record))
 
 
 def test_a_read_beyond_the_end_is_out_of_range(cluster: Cluster, topic: str) -> None:

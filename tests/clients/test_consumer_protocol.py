@@ -17,6 +17,7 @@ BUSY_S = 1.0
 """The time that a rebalance may take with two workers, a load and three members on two cores."""
 
 
+@pytest.mark.long
 def test_members_join_leave_are_killed_and_return(consumer_cluster: Cluster, topic: str) -> None:
     members_come_and_go(consumer_cluster, "confluent-kafka", topic, protocol="consumer")
 
@@ -37,6 +38,7 @@ def test_members_join_leave_and_are_killed_with_a_redis_cluster(cluster_nodes: N
         scene.finish(first)
 
 
+@pytest.mark.long
 def test_other_members_keep_their_partitions_and_rebalance_fast(consumer_cluster: Cluster, topic: str) -> None:
     with a_scene(consumer_cluster, "confluent-kafka", topic, protocol="consumer") as scene:
         first = scene.join()
@@ -62,6 +64,7 @@ def test_other_members_keep_their_partitions_and_rebalance_fast(consumer_cluster
         scene.finish(first, second)
 
 
+@pytest.mark.long
 def test_a_static_member_that_restarts_in_time_gets_its_partitions_back(consumer_cluster: Cluster, topic: str) -> None:
     with a_scene(consumer_cluster, "confluent-kafka", topic, protocol="consumer") as scene:
         longer = ("--group", scene.group, "--set", "consumer.session.timeout.ms=45s")  # a process starts meanwhile

@@ -14,6 +14,7 @@ from kafka import TopicPartition as PythonPartition
 
 from tests.clients import test_aiokafka, test_confluent_kafka, test_kafka_python, test_kcat
 from tests.clients.conftest import Cluster, two_workers
+from tests.support.repetitions import in_long
 
 Pair = tuple[bytes | None, bytes | None]
 Found = Sequence[tuple[int, int, bytes | None, bytes | None, list[tuple[str, bytes]]]]
@@ -100,17 +101,15 @@ WRITERS = [confluent_writes, aiokafka_writes, kafka_python_writes, kcat_writes]
 READERS = [confluent_reads, aiokafka_reads, kafka_python_reads, kcat_reads]
 
 
-LONG = pytest.mark.long  # the storage does not read the records, so each codec is tested with one storage
-CODECS = ["gzip", "snappy", "lz4"]
+CLUSTER = "cluster of 3 + 3"
 
 
 @pytest.mark.parametrize(
     ("each_storage", "codec"),
     [
-        *(("embedded", codec) for codec in CODECS),
-        *(("cluster of 3 + 3", codec) for codec in ("none", "zstd")),
-        *(pytest.param("embedded", codec, marks=LONG) for codec in ("none", "zstd")),
-        *(pytest.param("cluster of 3 + 3", codec, marks=LONG) for codec in CODECS),
+        (CLUSTER, "snappy"),  # the clients frame it in different ways
+        *in_long(*((CLUSTER, codec) for codec in ("none", "gzip", "lz4", "zstd"))),
+        *in_long(*(("embedded", codec) for codec in ("none", "gzip", "snappy", "lz4", "zstd"))),
     ],
     indirect=["each_storage"],
 )

@@ -7,6 +7,7 @@ import pytest
 from tests.clients.conftest import Cluster
 from tests.clients.groups import a_scene, members_come_and_go
 from tests.support.kafkajs import node_modules
+from tests.support.repetitions import in_long
 from tests.support.tools import fetched
 
 CLUSTER = "cluster of 3 + 3"
@@ -16,11 +17,8 @@ CLUSTER = "cluster of 3 + 3"
     ("each_storage", "client"),
     [
         ("embedded", "confluent-kafka"),
-        pytest.param("embedded", "aiokafka", marks=pytest.mark.long),
-        pytest.param("embedded", "kafka-python", marks=pytest.mark.long),
-        (CLUSTER, "confluent-kafka"),
-        pytest.param(CLUSTER, "aiokafka", marks=pytest.mark.long),
-        pytest.param(CLUSTER, "kafka-python", marks=pytest.mark.long),
+        *in_long(("embedded", "aiokafka"), ("embedded", "kafka-python")),
+        *in_long((CLUSTER, "confluent-kafka"), (CLUSTER, "aiokafka"), (CLUSTER, "kafka-python")),
     ],
     indirect=["each_storage"],
 )
@@ -36,6 +34,7 @@ def test_members_of_kafkajs_join_leave_crash_and_return(group_cluster: Cluster, 
     members_come_and_go(group_cluster, "kafkajs", topic, node_modules=found, session_timeout_ms=25_000)
 
 
+@pytest.mark.long
 def test_cooperative_members_keep_their_partitions_during_a_rebalance(cluster: Cluster, topic: str) -> None:
     with a_scene(cluster, "confluent-kafka", topic, strategy="cooperative-sticky", session_timeout_ms=45_000) as scene:
         first = scene.join()
@@ -51,6 +50,7 @@ def test_cooperative_members_keep_their_partitions_during_a_rebalance(cluster: C
         scene.finish(first, second)
 
 
+@pytest.mark.long
 def test_no_partition_moves_if_a_static_member_restarts_in_time(cluster: Cluster, topic: str) -> None:
     with a_scene(cluster, "confluent-kafka", topic, session_timeout_ms=45_000) as scene:
         first = scene.join(instance="pod-1")

@@ -1,18 +1,19 @@
 """Malicious and broken clients: the worker continues to run, its memory is limited, and other clients are not affected.
 
-`REDBROKER_FUZZ_SECONDS=60 pytest tests/clients/test_hostile_frames.py -k fuzz` fuzzes longer than the default second.
+`REDBROKER_FUZZ_SECONDS=60 pytest tests/clients/test_hostile_frames.py -m long -k fuzz` fuzzes for a minute.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
 import random
 import resource
 import struct
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, cast
 
@@ -27,6 +28,7 @@ from redbroker.broker.server import Server
 from redbroker.broker.session import CloseConnection
 from redbroker.wire import schema
 from tests.support.raw import API_VERSIONS, ECHO_KEY, Stage, connected, framed, request, serving_raw
+from tests.support.repetitions import in_long, quick_and_long
 from tests.support.waiting import until
 from tests.wire.samples import object_of
 
@@ -67,11 +69,17 @@ async def crowd(server: Server, count: int, sent: bytes) -> AsyncIterator[None]:
         yield
 
 
-def sound_requests() -> Iterator[tuple[Api, int, bytes]]:
-    """Return a short random request of every API and version, without the size of the frame."""
+@functools.cache
+def sound_requests(every_version: bool) -> list[tuple[Api, int, bytes]]:
+    """Return a short random request of every API, without the size of the frame.
+
+    Without `every_version`, the APIs take turns: one has its oldest version, and the next one its newest.
+    """
     dice = random.Random(1)
+    requests = []
     for api in list(APIS.values()):
-        for version in range(api.low, api.high + 1):
+        one_version = api.high if api.key % 2 else api.low
+        for version in range(api.low, api.high + 1) if every_version else [one_version]:
             flexible = version >= api.flexible
             head = struct.pack(">hhih", api.key, version, 1, 1) + b"c" + (b"\0" if flexible else b"")
             frames = []
@@ -79,10 +87,15 @@ def sound_requests() -> Iterator[tuple[Api, int, bytes]]:
                 parts: list[Any] = [head]
                 schema.get_encoder(api.request, version, flexible)(object_of(dice, api.request, version), parts.append)
                 frames.append(b"".join(parts))
-            yield api, version, next((frame for frame in frames if 30 < len(frame) < 300), min(frames, key=len))[:600]
+            chosen = next((frame for frame in frames if 30 < len(frame) < 300), min(frames, key=len))
+            requests.append((api, version, chosen[:600]))
+    return requests
 
 
-SOUND = list(sound_requests())
+@pytest.fixture(params=quick_and_long(False, True))
+def sound(request: pytest.FixtureRequest) -> list[tuple[Api, int, bytes]]:
+    """Valid requests: one for each API, and in the long run one for each version."""
+    return sound_requests(every_version=request.param)
 
 
 # --- the decoder alone ----------------------------------------------------------------------------------------
@@ -102,19 +115,28 @@ def test_random_bytes_are_decoded_or_rejected(frame: bytes) -> None:
     decodes_or_rejects(frame)
 
 
-@given(st.sampled_from(SOUND), st.binary(max_size=100))
-@settings(max_examples=500)
-def test_random_bytes_after_a_valid_header_are_decoded_or_rejected(sound: tuple[Api, int, bytes], tail: bytes) -> None:
-    head = struct.pack(">hhih", sound[0].key, sound[1], 1, -1) + (b"\0" if sound[1] >= sound[0].flexible else b"")
-    decodes_or_rejects(head + tail)
+@pytest.mark.parametrize("examples", quick_and_long(100, 500))
+def test_random_bytes_after_a_valid_header_are_decoded_or_rejected(examples: int) -> None:
+    versions = [(api, version) for api in APIS.values() for version in range(api.low, api.high + 1)]
+
+    @given(st.sampled_from(versions), st.binary(max_size=100))
+    @settings(max_examples=examples)
+    def check(api_version: tuple[Api, int], tail: bytes) -> None:
+        api, version = api_version
+        head = struct.pack(">hhih", api.key, version, 1, -1) + (b"\0" if version >= api.flexible else b"")
+        decodes_or_rejects(head + tail)
+
+    check()
 
 
 @pytest.mark.parametrize(
     "claim", [struct.pack(">i", HUGE), b"\xff\xff\xff\xff\x07", b"\xff\xff\xff\xff\xff\xff\xff\x7f"]
 )
-def test_huge_sizes_of_arrays_and_strings_are_rejected_without_allocating_memory(claim: bytes) -> None:
+def test_huge_sizes_of_arrays_and_strings_are_rejected_without_allocating_memory(
+    sound: list[tuple[Api, int, bytes]], claim: bytes
+) -> None:
     before = resident_bytes()
-    for api, version, frame in SOUND:
+    for api, version, frame in sound:
         body = 11 + (version >= api.flexible)
         for at in range(body, len(frame) + 1):
             decodes_or_rejects(frame[:at] + claim)
@@ -122,8 +144,8 @@ def test_huge_sizes_of_arrays_and_strings_are_rejected_without_allocating_memory
     assert resident_bytes() - before < 30_000_000
 
 
-def test_every_truncated_request_is_decoded_or_rejected() -> None:
-    for _, _, frame in SOUND:
+def test_every_truncated_request_is_decoded_or_rejected(sound: list[tuple[Api, int, bytes]]) -> None:
+    for _, _, frame in sound:
         for length in range(len(frame)):
             decodes_or_rejects(frame[:length])
 
@@ -149,12 +171,14 @@ def mutated(chance: random.Random, frame: bytes) -> bytes:
     return bytes(data)
 
 
-def test_fuzzed_requests_are_decoded_or_rejected() -> None:
+@pytest.mark.parametrize(("every_version", "fuzz_s"), [(False, 0.2), *in_long((True, FUZZ_S))])
+def test_fuzzed_requests_are_decoded_or_rejected(every_version: bool, fuzz_s: float) -> None:
+    sound = sound_requests(every_version=every_version)
     seed = int(time.time())
     chance = random.Random(seed)
-    ends_s = time.monotonic() + FUZZ_S
+    ends_s = time.monotonic() + fuzz_s
     while time.monotonic() < ends_s:
-        frame = mutated(chance, chance.choice(SOUND)[2])
+        frame = mutated(chance, chance.choice(sound)[2])
         try:
             decodes_or_rejects(frame)
         except BaseException:
@@ -165,14 +189,16 @@ def test_fuzzed_requests_are_decoded_or_rejected() -> None:
 # --- over a socket --------------------------------------------------------------------------------------------
 
 
-async def test_fuzzed_streams_never_stop_the_worker(stage: Stage) -> None:
+@pytest.mark.parametrize(("every_version", "fuzz_s"), [(False, 0.4), *in_long((True, FUZZ_S))])
+async def test_fuzzed_streams_never_stop_the_worker(stage: Stage, every_version: bool, fuzz_s: float) -> None:
     """Send only random bytes. Each connection is closed or idle afterwards, and none needs memory."""
     seed = int(time.time())
     print(f"seed {seed}")
     chance = random.Random(seed)
-    sound = [frame for api, _, frame in SOUND if api.name == "ApiVersions"] + [request(ECHO_KEY, 1)[4:]]
+    requests = sound_requests(every_version=every_version)
+    sound = [frame for api, _, frame in requests if api.name == "ApiVersions"] + [request(ECHO_KEY, 1)[4:]]
     async with serving_raw(stage, stalled_connection_ms=300) as server:
-        ends_s = time.monotonic() + FUZZ_S
+        ends_s = time.monotonic() + fuzz_s
         while time.monotonic() < ends_s:
             async with connected(server) as client:
                 stream = b"".join(framed(mutated(chance, chance.choice(sound))) for _ in range(chance.randint(1, 20)))
@@ -233,15 +259,16 @@ async def trickling(client: Any) -> None:
         await asyncio.sleep(0.02)
 
 
-async def test_thousands_of_connections_are_opened_and_closed(stage: Stage) -> None:
+@pytest.mark.parametrize("rounds", quick_and_long(2, 4))
+async def test_thousands_of_connections_are_opened_and_closed(stage: Stage, rounds: int) -> None:
     async with serving_raw(stage, connections_max=200) as server:
-        for _ in range(4):
+        for number in range(1, rounds + 1):
             async with crowd(server, 300, request(ECHO_KEY, 1)):
-                await until(lambda: server.metrics.connections_refused >= 100)
+                await until(lambda refused=100 * number: server.metrics.connections_refused >= refused)
                 assert len(server.connections) <= 200
             await until(lambda: not server.connections)
         await serves_others(server)
-        assert server.metrics.connections_refused >= 400
+        assert server.metrics.connections_refused >= 100 * rounds
 
 
 async def test_a_connection_reset_releases_all_memory(stage: Stage) -> None:

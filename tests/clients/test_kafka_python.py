@@ -11,6 +11,7 @@ import pytest
 from kafka import KafkaConsumer, KafkaProducer, TopicPartition
 
 from tests.clients.conftest import Cluster
+from tests.support.repetitions import in_long
 
 
 @contextmanager
@@ -44,7 +45,7 @@ def take(consumer: KafkaConsumer, count: int) -> list[Any]:
     return received
 
 
-@pytest.mark.parametrize("idempotent", [False, True])
+@pytest.mark.parametrize("idempotent", [False, *in_long(True)])
 def test_many_records_are_read_once_and_in_order_with_fetch_sessions(
     cluster: Cluster, topic: str, idempotent: bool
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
 from collections.abc import AsyncIterator
 from typing import Any
@@ -17,6 +18,7 @@ from redbroker.broker.audit import Event
 from redbroker.broker.server import Server
 from redbroker.security.scram import ITERATIONS_NEW
 from tests.support.logins import PASSWORD, login_required, set_password
+from tests.support.repetitions import in_long
 from tests.support.secure_clients import exchange, librdkafka, need_client
 from tests.support.secure_servers import Login
 
@@ -34,8 +36,14 @@ def login(server: Server, mechanism: str, user: str = "alice", password: str = P
     return Login(address=f"127.0.0.1:{server.port}", mechanism=mechanism, user=user, password=password)
 
 
-@pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"])
-@pytest.mark.parametrize("client", ["confluent-kafka", "kafka-python", "aiokafka", "kcat"])
+ALL_PAIRS = itertools.product(
+    ["confluent-kafka", "kafka-python", "aiokafka", "kcat"], ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"]
+)
+QUICK_PAIRS = [("confluent-kafka", "SCRAM-SHA-256"), ("kafka-python", "SCRAM-SHA-512"), ("aiokafka", "PLAIN")]
+OTHER_PAIRS = [pair for pair in ALL_PAIRS if pair not in QUICK_PAIRS]
+
+
+@pytest.mark.parametrize(("client", "mechanism"), [*QUICK_PAIRS, *in_long(*OTHER_PAIRS)])
 async def test_a_client_logs_in(server: Server, client: str, mechanism: str) -> None:
     need_client(client)
     assert await asyncio.to_thread(exchange, client, login(server, mechanism), "orders") == ""
@@ -74,6 +82,7 @@ async def test_an_admin_client_manages_users(server: Server) -> None:
     await asyncio.to_thread(manage)
 
 
+@pytest.mark.long
 async def test_clients_renew_their_logins_under_load(valkey: Any) -> None:
     """They log in again every two seconds, on the same connections, and no record is lost or repeated."""
 

@@ -13,6 +13,7 @@ from kafka import KafkaProducer
 
 from tests.clients.conftest import Cluster, WorkerProcess
 from tests.support.command import command
+from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server, wait_until
 
 RATE = 2_000_000
@@ -100,6 +101,7 @@ def leaders(cluster: Cluster) -> list[list[int]]:
     return list(by_worker.values())
 
 
+@pytest.mark.long
 def test_the_quota_holds_on_three_workers_and_moves_with_the_load(three: Cluster) -> None:
     first, second, *_ = leaders(three)
     load = Load(three, "limited")
@@ -121,6 +123,7 @@ def test_the_quota_holds_on_three_workers_and_moves_with_the_load(three: Cluster
         pytest.fail(f"shares of the quota: {on_one_worker=}, {while_it_moves=}")
 
 
+@pytest.mark.long
 def test_a_consumer_gets_its_quota(three: Cluster) -> None:
     """A response can contain the quota of one second."""
     producer = Producer({"bootstrap.servers": three.bootstrap, "client.id": "free", "linger.ms": 5})
@@ -153,6 +156,24 @@ def quotas_in_three_seconds(cluster: Cluster) -> float:
     return sum(size for at_s, size in sizes if at_s > end_s - 3) / RATE
 
 
+def test_only_the_client_with_a_quota_is_throttled(three: Cluster) -> None:
+    set_quota(three, "--client-id", "slow", "--produce", "100kB")
+
+    def is_throttled(client_id: str) -> bool:
+        pauses: list[object] = []
+        producer = Producer(
+            {"bootstrap.servers": three.bootstrap, "client.id": client_id, "throttle_cb": pauses.append}
+        )
+        for _ in range(30):
+            producer.produce("load", VALUE, partition=0)
+        assert producer.flush(30) == 0
+        return bool(pauses)
+
+    wait_until(lambda: is_throttled("slow"), what="the worker knows the quota")
+    assert not is_throttled("free")
+
+
+@pytest.mark.long
 def test_another_client_is_not_limited(three: Cluster) -> None:
     load = Load(three, "free")
     load.partitions = list(range(12))
@@ -160,13 +181,14 @@ def test_another_client_is_not_limited(three: Cluster) -> None:
         wait_until(lambda: load.share(1) > 2, what="twice the quota of others")
 
 
-def test_a_client_that_does_not_pause_is_limited_too(three: Cluster) -> None:
+@pytest.mark.parametrize("count", quick_and_long(500, 800))
+def test_a_client_that_does_not_pause_is_limited_too(three: Cluster, count: int) -> None:
     """kafka-python ignores throttle times."""
     producer = KafkaProducer(bootstrap_servers=three.bootstrap, client_id="limited", batch_size=50_000, linger_ms=5)
     begin_s = time.monotonic()
-    futures = [producer.send("load", VALUE, partition=number % 12) for number in range(800)]
+    futures = [producer.send("load", VALUE, partition=number % 12) for number in range(count)]
     for future in futures:
         future.get(20)
     duration_s = time.monotonic() - begin_s
     producer.close()
-    assert duration_s > (800 * len(VALUE) / RATE - 1) * 0.8
+    assert duration_s > (count * len(VALUE) / RATE - 1) * 0.8

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from tests.clients.conftest import Cluster
 from tests.clients.groups import a_scene, members_come_and_go
+from tests.support.repetitions import in_long
 from tests.system.test_coordinator import impatient_workers
 
 pytestmark = pytest.mark.system
@@ -15,17 +14,13 @@ CLASSIC = "classic"
 CONSUMER = "consumer"
 
 
-def also_long(value: str) -> Any:
-    """A parameter that only `pytest -m long` tests. The other one tests the same guarantee."""
-    return pytest.param(value, marks=pytest.mark.long)
-
-
-@pytest.mark.parametrize("each_storage", [also_long("embedded"), "cluster of 3 + 3"], indirect=True)
+@pytest.mark.parametrize("each_storage", ["embedded", "cluster of 3 + 3"], indirect=True)
+@pytest.mark.long
 def test_sdk_members_join_leave_are_killed_and_return(group_cluster: Cluster, topic: str) -> None:
     members_come_and_go(group_cluster, "sdk", topic)
 
 
-@pytest.mark.parametrize("protocol", [also_long(CLASSIC), CONSUMER])
+@pytest.mark.parametrize("protocol", [CONSUMER, *in_long(CLASSIC)])
 def test_sdk_and_confluent_kafka_members_share_a_group_and_survive_kills(
     consumer_cluster: Cluster, topic: str, protocol: str
 ) -> None:
@@ -44,7 +39,8 @@ def test_sdk_and_confluent_kafka_members_share_a_group_and_survive_kills(
         scene.finish(ours, back)
 
 
-@pytest.mark.parametrize("protocol", [CLASSIC, also_long(CONSUMER)])
+@pytest.mark.parametrize("protocol", [CLASSIC, CONSUMER])
+@pytest.mark.long
 def test_confluent_kafka_members_process_the_records_of_a_killed_app(
     consumer_cluster: Cluster, topic: str, protocol: str
 ) -> None:
@@ -63,7 +59,8 @@ def test_confluent_kafka_members_process_the_records_of_a_killed_app(
         scene.finish(back)
 
 
-@pytest.mark.parametrize("protocol", [also_long(CLASSIC), CONSUMER])
+@pytest.mark.parametrize("protocol", [CLASSIC, CONSUMER])
+@pytest.mark.long
 def test_a_mixed_group_survives_the_kill_of_a_worker(
     monkeypatch: pytest.MonkeyPatch, topic: str, protocol: str
 ) -> None:

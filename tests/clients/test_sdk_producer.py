@@ -38,6 +38,7 @@ def test_a_kafka_client_reads_records_of_the_sdk(cluster: Cluster, topic: str, c
     assert [message.timestamp()[1] for message in read] == [1_000 + n for n in range(RECORDS)]
 
 
+@pytest.mark.long
 def test_a_client_without_further_packages_reads_batches_with_the_default_compression(
     cluster: Cluster, topic: str
 ) -> None:

@@ -14,6 +14,7 @@ from redbroker.engine.log.log import Append
 from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 from tests.support.certificates import Authority
 from tests.support.logins import PASSWORD, login_required
+from tests.support.repetitions import in_long
 from tests.support.secure_clients import exchange, librdkafka, need_client
 from tests.support.secure_servers import Login, SecureServers
 from tests.support.secure_workers import secure_workers
@@ -32,7 +33,11 @@ def workers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecureServers]
 
 @pytest.mark.parametrize(
     ("client", "listener", "mechanism"),
-    [("kafkajs", "sasl_ssl", "SCRAM-SHA-512"), ("kcat", "mutual", ""), ("confluent-kafka", "sasl_ssl", "PLAIN")],
+    [
+        ("kcat", "mutual", ""),
+        ("confluent-kafka", "sasl_ssl", "PLAIN"),
+        *in_long(("kafkajs", "sasl_ssl", "SCRAM-SHA-512")),
+    ],
 )
 def test_a_client_logs_in_writes_and_reads(
     workers: SecureServers, client: str, listener: str, mechanism: str, topic: str

@@ -19,7 +19,10 @@ PAGE = Path(__file__).parents[2] / "docs" / "guides" / "security.md"
 
 
 @pytest.mark.needs("kcat", "openssl")
-def test_ten_commands_lead_to_tls_a_login_and_permissions(valkey: Server, tmp_path: Path) -> None:
+def test_ten_commands_lead_to_tls_a_login_and_permissions(
+    valkey: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The short commands of `redbroker` run in this process, because the start of each would take most of the time."""
     start, send = re.findall(r"^```sh\n(.*?)^```", PAGE.read_text(), re.M | re.S)
     assert len(re.sub(r"<<END$.*?^END$", "", start + send, flags=re.M | re.S).splitlines()) <= 10
 
@@ -42,8 +45,15 @@ def test_ten_commands_lead_to_tls_a_login_and_permissions(valkey: Server, tmp_pa
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     *before, worker = adapted(start).splitlines()
     exports = "\n".join(line for line in before if line.startswith("export"))
-    prepared = run("\n".join(["set -e", *before]))
+    short_commands = [line for line in before if line.startswith("redbroker ")]
+    prepared = run("\n".join(["set -e", *(line for line in before if line not in short_commands)]))
     assert prepared.returncode == 0, prepared.stderr
+    monkeypatch.chdir(tmp_path)
+    for name, value in re.findall(r"(\w+)=(\S+)", exports):
+        monkeypatch.setenv(name, value)
+    for line in short_commands:
+        result = command(*shlex.split(line)[1:])
+        assert result.code == 0, result.err
     with subprocess.Popen(
         ["bash", "-c", f"{exports}\nexec {worker}"], cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True
     ) as process:
@@ -56,7 +66,7 @@ def test_ten_commands_lead_to_tls_a_login_and_permissions(valkey: Server, tmp_pa
             assert "The login failed" in run(f"sed -i '/password/s/=.*/=wrong/' kcat.conf\n{send}").stderr
         finally:
             process.terminate()
-    assert run(f"{exports}\nredbroker consume orders -o start").stdout == "hello\n"
+    assert command("consume", "orders", "-o", "start").out == "hello\n"
 
 
 def test_the_other_commands_of_the_page_run(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.clients.share_groups.scenes import record
+from tests.clients.share_groups.scenes import KINDS, record
 from tests.clients.transactions.answers import read, wrong
+from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server
 from tests.support.wire_client import WireClient
 from tests.support.worker_process import WorkerProcess
@@ -22,10 +23,12 @@ DIFFERENT = read((FOLDER / "differences.txt").read_text())
 
 
 @pytest.mark.timeout(300)
-def test_a_worker_answers_as_kafka_does() -> None:
+@pytest.mark.parametrize("kinds", quick_and_long(("unknown", "classic", "share"), KINDS))
+def test_a_worker_answers_as_kafka_does(kinds: tuple[str, ...]) -> None:
     with Server() as storage, WorkerProcess(storage.unix_url, group_initial_rebalance_delay_ms="0") as worker:
-        answers = asyncio.run(record(WireClient("127.0.0.1", worker.wait_ready())))
-    assert answers.keys() == KAFKA.keys()
+        answers = asyncio.run(record(WireClient("127.0.0.1", worker.wait_ready()), kinds))
+    left_out = {f"to a group: {kind}" for kind in KINDS if kind not in kinds}
+    assert answers.keys() == KAFKA.keys() - left_out
     found = [f"{scene}: {each}" for scene, cells in answers.items() for each in wrong(scene, cells, KAFKA, DIFFERENT)]
     assert not found, "\n" + "\n".join(found)
 

@@ -16,9 +16,11 @@ from confluent_kafka.admin import AdminClient
 from examples.clients import QUIET, create_topic
 from examples.processes import Process, stop_all
 from tests.support.certificates import Authority
+from tests.support.raw import serving_raw
 from tests.support.secure_clients import exchange, librdkafka
 from tests.support.secure_servers import Login
 from tests.support.servers import Server
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.system
 
@@ -80,6 +82,19 @@ def served(address: str, workers: Workers) -> bytes | None:
         return client.getpeercert(binary_form=True)
 
 
+async def test_a_worker_finds_a_new_certificate_by_itself(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("redbroker.broker.connections.tls.CHECK_S", 0.02)
+    authority = Authority(tmp_path)
+    certificate = authority.issue("worker", "127.0.0.1")
+    async with serving_raw(listeners="public=ssl://127.0.0.1:0", tls_cert_file=certificate.both) as server:
+        certificates = server.certificates
+        assert certificates
+        first_contexts = certificates._contexts
+        authority.issue("worker", "127.0.0.1")
+        await until(lambda: certificates._contexts is not first_contexts)
+
+
+@pytest.mark.long
 def test_no_record_is_lost_while_the_certificate_changes(workers: Workers) -> None:
     create_topic(workers.inside[0], "renewed", 4)
     errors: list[Any] = []

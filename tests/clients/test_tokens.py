@@ -12,8 +12,9 @@ import confluent_kafka
 import pytest
 from cryptography.hazmat.primitives.asymmetric.rsa import generate_private_key
 
+from redbroker.broker.api import sasl_authenticate
 from redbroker.broker.server import Server
-from tests.support.logins import login_required
+from tests.support.logins import login_client, login_required
 from tests.support.secure_clients import exchange
 from tests.support.secure_servers import Login
 from tests.support.tokens import AUDIENCE, NAME, Issuer
@@ -65,6 +66,7 @@ def with_oidc(login: Login, seconds: float) -> str:
     return errors[0] if errors else ""
 
 
+@pytest.mark.long
 async def test_clients_renew_their_tokens_under_load(valkey: Any, issuer: Issuer) -> None:
     """librdkafka and kafka-python log in again on the same connection. aiokafka connects again. No record is lost."""
     async with login_required(valkey.url, **settings(issuer)) as server:
@@ -78,6 +80,15 @@ async def test_clients_renew_their_tokens_under_load(valkey: Any, issuer: Issuer
         assert logins >= server.metrics.connections_accepted + 3
         assert server.metrics.connections_closed["session_expired"] >= 2
         assert server.broker.audit.counts["login_failed"] == 0
+
+
+async def test_a_session_ends_with_its_token(valkey: Any, issuer: Issuer) -> None:
+    async with login_required(valkey.url, **settings(issuer)) as server, login_client(server) as client:
+        await client.begin("OAUTHBEARER")
+        message = f"n,,\x01auth=Bearer {issuer.token(lifetime_s=600)}\x01\x01"
+        response = await client.ask(sasl_authenticate.API, auth_bytes=message.encode())
+        assert response.error_code == 0
+        assert 500_000 < response.session_lifetime_ms <= 602_000
 
 
 async def test_clients_report_that_a_token_is_rejected(valkey: Any, issuer: Issuer) -> None:

@@ -16,6 +16,7 @@ from confluent_kafka.admin import AdminClient
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from tests.clients.conftest import Cluster
+from tests.support.repetitions import in_long, quick_and_long
 from tests.support.secure_clients import need_client
 from tests.support.servers import Server, free_port
 from tests.support.transactional_clients import CLIENTS, END, Failed, TransactionalClient
@@ -34,7 +35,10 @@ FENCED = {
 Connect = Callable[..., TransactionalClient]
 
 
-@pytest.fixture(params=[*FAST, *(pytest.param(name, marks=pytest.mark.matrix) for name in CLIENTS if name not in FAST)])
+SLOW = [pytest.param(name, marks=pytest.mark.matrix) for name in CLIENTS if name not in FAST]
+
+
+@pytest.fixture(params=[FAST[0], *in_long(*FAST[1:]), *SLOW])
 def client(request: pytest.FixtureRequest) -> str:
     """The name of a client. `make clients` runs the slow ones."""
     need_client(request.param)
@@ -58,6 +62,7 @@ def end(producer: TransactionalClient, topic: str) -> None:
     producer.end(commit=True)
 
 
+@pytest.mark.parametrize("client", [*FAST, *SLOW], indirect=True)
 def test_consumers_see_committed_transactions_in_all_partitions(connect: Connect, topic: str) -> None:
     with connect(topic) as producer:
         for number in range(6):
@@ -153,9 +158,9 @@ def test_a_transaction_commits_although_one_of_its_topics_was_deleted(
         assert worker.read(target, 1, committed=True) == {0: ["kept"]}
 
 
-def test_transactions_follow_each_other_without_a_pause(topic: str) -> None:
+@pytest.mark.parametrize("count", quick_and_long(10, 50))
+def test_transactions_follow_each_other_without_a_pause(topic: str, count: int) -> None:
     """Kafka's clients send a request again after 20 to 100 ms if the markers of the last transaction are missing."""
-    count = 50
     port = free_port()
     with Server() as storage, WorkerProcess(storage.unix_url, http_port=str(port)) as worker:
         bootstrap = f"127.0.0.1:{worker.wait_ready()}"

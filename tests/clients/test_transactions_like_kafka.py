@@ -11,17 +11,35 @@ import asyncio
 import pytest
 
 from tests.clients.transactions.answers import DIFFERENT, KAFKA, record, wrong
+from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server
 from tests.support.wire_client import WireClient
 from tests.support.worker_process import WorkerProcess
 
+ONE_VERSION = (
+    "AddOffsetsToTxn v4",
+    "AddPartitionsToTxn v3",
+    "Describe",
+    "EndTxn v5",
+    "Fetch after EndTxn v4",
+    "InitProducerId v3",
+    "List",
+    "OffsetFetch",
+    "Produce v11",
+    "TxnOffsetCommit v4",
+    "WriteTxnMarkers",
+)
+"""The beginnings of scenes that have each API once."""
+
 
 @pytest.mark.timeout(300)
-def test_a_worker_answers_as_kafka_does() -> None:
+@pytest.mark.parametrize("beginnings", quick_and_long(ONE_VERSION, ("",)))
+def test_a_worker_answers_as_kafka_does(beginnings: tuple[str, ...]) -> None:
     """One test, because the scenes wait for time-outs at the same time."""
     with Server() as storage, WorkerProcess(storage.unix_url, group_initial_rebalance_delay_ms="0") as worker:
-        answers = asyncio.run(record(WireClient("127.0.0.1", worker.wait_ready())))
-    found = [f"{scene}: {each}" for scene in KAFKA for each in wrong(scene, answers[scene])]
+        answers = asyncio.run(record(WireClient("127.0.0.1", worker.wait_ready()), *beginnings))
+    scenes = [scene for scene in KAFKA if scene.startswith(beginnings)]
+    found = [f"{scene}: {each}" for scene in scenes for each in wrong(scene, answers[scene])]
     assert not found, "\n" + "\n".join(found)
 
 

@@ -348,6 +348,18 @@ def other_site(target: str) -> Iterator[str]:
         server.server_close()
 
 
+def test_requests_that_another_site_causes_are_rejected(site: Site) -> None:
+    form = httpx.post(f"{site.url}/topics", data={"name": "a"}, headers={"Origin": "http://evil.example"}, **QUICK)
+    assert form.status_code == 403
+    image = site.get("/static/icon.svg", headers={"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": "image"})
+    assert image.status_code == 403
+    headers = site.get("/topics").headers
+    assert "frame-ancestors 'none'" in headers["content-security-policy"]
+    assert headers["cross-origin-resource-policy"] == "same-origin"
+    assert site.post("/nothing").status_code == 404, "the console accepts its own forms"
+
+
+@pytest.mark.long
 def test_a_browser_cannot_be_used_by_another_site(valkey: Server, chromium: Any) -> None:
     with running_console(valkey.url, advertise="console:9092") as site:
         attack(site.url.rpartition(":")[2], chromium)

@@ -2,7 +2,7 @@
 On a phone, each page shows all that it shows on a wide screen.
 
 The test opens one page of every kind that links lead to, from the overview on. So it finds new pages itself: link them,
-and add to `fill` what they show.
+and add to `fill` what they show. `make test` reads the HTML of all of them, and opens only a few in a browser.
 """
 
 from __future__ import annotations
@@ -13,12 +13,14 @@ from typing import Any
 from urllib.parse import urljoin, urlsplit
 
 import orjson
+import pytest
 
 from redbroker import Admin, Connection, Consumer, Producer, RedBroker, Retry
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
 from redbroker.jobs.activity import Period, build_record_key
 from redbroker.machines.share_group import ShareHeartbeat
 from tests.support.console import Site
+from tests.support.repetitions import quick_and_long
 from tests.support.streams import until_settled
 
 PAGES_MAX = 90
@@ -99,8 +101,15 @@ def kind(url: str) -> str:
     return path + "?" + "&".join(sorted(re.findall(r"state=\w+|[^=&]+(?==)", parts.query)))
 
 
+def check_markup(markup: str, path: str) -> None:
+    """Fail if `HOSTILE` has become an element or an attribute of a page, or was run as a template."""
+    for injected in ("<hostile-element", "<script>console", "' hostile=1", str(7919 * 7907)):
+        assert injected not in markup, path
+    assert markup.count("<h1") == 1, path
+
+
 def pages(site: Site) -> list[str]:
-    """Return one page of each kind."""
+    """Return one page of each kind. Check the HTML of each."""
     found = {kind("/"): "/"}
     for path in (waiting := ["/"]):
         response = site.get(path)
@@ -110,6 +119,7 @@ def pages(site: Site) -> list[str]:
             del found[kind(path)]
             continue
         assert len(response.content) < PAGE_BYTES_MAX, path
+        check_markup(response.text, path)
         for link in re.findall(r'<a [^>]*?href="([^"]*)"', response.text):
             assert link.isprintable() and " " not in link, f"{path}: this URL has raw characters: {link}"
             url = urljoin(path, html.unescape(link))
@@ -179,13 +189,18 @@ def test_a_folded_table_stays_so_when_it_is_renewed_and_unfolds_on_a_wide_screen
     tab.locator("table:not([data-folded])").wait_for()
 
 
-def test_on_every_page_hostile_values_stay_text_and_a_phone_shows_every_column(site: Site, tab: Any) -> None:
+@pytest.mark.parametrize("in_browser", quick_and_long(r"/groups|/topics/[^/?]+|/stream\?name=shop", ".*"))
+def test_on_every_page_hostile_values_stay_text_and_a_phone_shows_every_column(
+    site: Site, tab: Any, in_browser: str
+) -> None:
     site.run(fill)
     found = pages(site)
     assert any(path.startswith("/dead-letters/orders.dlq/0/") for path in found), found
     assert "/stream?name=shop" in found
     tab.set_viewport_size(PHONE)
-    for path in found:
+    chosen = [path for path in found if re.fullmatch(in_browser, path)]
+    assert len(chosen) >= 3, found
+    for path in chosen:
         response = tab.goto(path, wait_until="load")
         assert response.status == 200, path
         seen = tab.evaluate(CHECK.replace("%d", str(7919 * 7907)))

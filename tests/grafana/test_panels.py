@@ -16,7 +16,7 @@ from examples.load import Load
 from examples.processes import Process, stop_all
 from grafana.__main__ import files
 from grafana.panels import ALERTS, DASHBOARDS
-from grafana.prometheus import Prometheus
+from grafana.prometheus import Prometheus, filled
 from tests.support.app_load import AppLoad
 from tests.support.certificates import Authority
 from tests.support.quorum import a_quorum
@@ -75,6 +75,28 @@ def test_prometheus_accepts_the_configuration_and_the_rules() -> None:
         assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.needs("prometheus", "promtool")
+def test_the_query_of_each_panel_is_valid(tmp_path: Path) -> None:
+    rules = [{"record": f"panel{number}", "expr": filled(query)} for number, query in enumerate(QUERIES.values())]
+    file = tmp_path / "rules.yml"
+    file.write_text(json.dumps({"groups": [{"name": "panels", "rules": rules}]}))
+    done = subprocess.run(["promtool", "check", "rules", file], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_panels_and_alerts_use_only_metrics_and_labels_that_exist() -> None:
+    """The tests of the interface compare this list with what workers and apps report."""
+    interface = (ROOT / "tests" / "interface" / "outputs.txt").read_text()
+    labels = {"redbroker_results_memory_bytes": {"queue"}}  # those tests store no result of a job
+    for metric, kind, names in re.findall(r"^(\w+): (counter|gauge|histogram) \{(.*)\}$", interface, re.M):
+        for suffix in ("_bucket", "_count", "_sum") if kind == "histogram" else ("",):
+            labels[metric + suffix] = {"instance", "job", *names.split(", ")}
+    for query in [*QUERIES.values(), *(alert.query for alert in ALERTS)]:
+        for metric, selector in re.findall(r"\b((?:redbroker|kafka)_\w+)(\{[^}]*\})?", query):
+            assert metric in labels, query
+            assert set(re.findall(r'(\w+)[=!~]+"', selector)) <= labels[metric], query
+
+
 @pytest.fixture
 def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]:
     """A Prometheus that has scraped two workers, a client and an app for long enough to compute rates."""
@@ -110,6 +132,7 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]
 
 @pytest.mark.system
 @pytest.mark.timeout(300)
+@pytest.mark.long
 def test_the_queries_in_a_healthy_cluster(prometheus: Prometheus) -> None:
     """One test, because the cluster needs much processor time as long as it runs."""
     every_panel_has_data(prometheus)

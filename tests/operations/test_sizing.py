@@ -24,6 +24,7 @@ from redbroker.operations.sizing import (
 )
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
+from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -89,7 +90,7 @@ def test_producers_are_slowed_down_where_the_arithmetic_expects_it() -> None:
     assert Settings().memory_throttle_share == FILLED_SHARE
 
 
-@pytest.mark.parametrize("batch_bytes", [300, 1_024, 16_384, 102_400])
+@pytest.mark.parametrize("batch_bytes", [1_024, 102_400, *in_long(300, 16_384)])
 async def test_redis_needs_the_memory_that_is_calculated(redis7: Server, batch_bytes: int) -> None:
     """Batches of one size could need up to 25% more, because jemalloc rounds up; so these have different ones."""
     rng = random.Random(1)

@@ -15,7 +15,7 @@ from bench.runs import Sample
 
 
 @pytest.mark.parametrize(
-    "name", [name if name in ("topics", "objects") else pytest.param(name, marks=pytest.mark.long) for name in THINGS]
+    "name", [name if name == "topics" else pytest.param(name, marks=pytest.mark.long) for name in THINGS]
 )
 async def test_each_row_runs(name: str, valkey: Any) -> None:
     async with a_stage(Running(storage_url=valkey.url), 3, THINGS[name].worker) as stage:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -386,8 +386,8 @@ async def assignment(stage: Stage, names: dict[str, str], subscriptions: str) ->
 # --- all -----------------------------------------------------------------------------------------------------------
 
 
-async def record(client: WireClient) -> dict[str, Answers]:
-    """Send everything. Return the answers by scene and cell."""
+async def record(client: WireClient, kinds: Sequence[str] = KINDS) -> dict[str, Answers]:
+    """Send everything, to groups of these kinds. Return the answers by scene and cell."""
     await wait_for_coordinators(client)
     stage = Stage(client)
     await stage.new_topic(stage.topic)
@@ -400,7 +400,7 @@ async def record(client: WireClient) -> dict[str, Answers]:
         return await ask(stage, *await existing(stage, kind))
 
     scenes: dict[str, dict[str, Awaitable[str]]] = {
-        f"to a group: {kind}": {name: other_protocols(kind, ask) for name, ask in ANSWERS.items()} for kind in KINDS
+        f"to a group: {kind}": {name: other_protocols(kind, ask) for name, ask in ANSWERS.items()} for kind in kinds
     }
     full = stage.name("topic")
     full_id = await create_topic(client, full, TOPICS["a"])

@@ -21,6 +21,7 @@ from redbroker.console.hosting.process import ConsoleProcess
 from redbroker.settings.config import Settings
 from tests.support.servers import Server, wait_until
 from tests.support.tools import need
+from tests.support.waiting import until
 from tests.support.worker_process import WorkerProcess
 
 START_S = 90
@@ -43,7 +44,7 @@ def opened(url: str) -> httpx.Response:
     """Return a page. While it is not available, try again as a browser does."""
     ends_s = time.monotonic() + START_S
     while True:
-        response = httpx.get(url, timeout=30)
+        response = httpx.get(url, timeout=30, verify=False)
         if response.status_code != 503 or time.monotonic() > ends_s:
             return response
         time.sleep(0.5)
@@ -128,7 +129,8 @@ async def test_a_console_that_cannot_start_keeps_no_user_waiting(
         assert response.startswith(b"HTTP/1.1 503 ")
         assert b"The console cannot start." in response
         writer.close()
-        await asyncio.sleep(0.5)
+        await until(lambda: "has ended with code 1" in caplog.text)
+        await asyncio.sleep(0.3)
         assert caplog.text.count("has ended with code 1") == 1, "it starts only for users"
         assert not running.done()
         running.cancel()

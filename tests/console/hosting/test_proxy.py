@@ -14,6 +14,7 @@ from redbroker.broker.http.server import HttpServer
 from redbroker.broker.server import serving
 from redbroker.console.hosting import proxy
 from redbroker.settings.config import Settings
+from tests.support.console import QUICK
 from tests.support.raw import RawEngine
 from tests.support.waiting import until
 
@@ -33,7 +34,7 @@ async def worker(console: Console) -> AsyncIterator[str]:
 
 async def request(url: str, method: str = "GET", **options: Any) -> httpx.Response:
     """Return the response to one request."""
-    async with httpx.AsyncClient(timeout=20) as client:
+    async with httpx.AsyncClient(**QUICK) as client:
         return await client.request(method, url, **options)
 
 

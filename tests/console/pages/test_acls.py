@@ -10,6 +10,7 @@ import pytest
 
 from redbroker.console.pages import acls
 from redbroker.security.acls import AclBinding
+from tests.console.text_browser import TextBrowser
 from tests.console.users import PASSWORDS, Person, acl, audit_lines, store, text_of, with_acls
 from tests.support.console import Site
 from tests.support.servers import Server
@@ -30,6 +31,35 @@ def removal(fields: dict[str, str]) -> str:
     return f"/access/acls/remove?like={quote(acls.without_operation(AclBinding.unpack(min(fields))).pack())}"
 
 
+def test_the_forms_add_and_remove_acls(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    browser = TextBrowser(site, "/access/user?name=shop", Person(site).headers)
+    browser.follow("Add ACLs")
+    browser.submit("Preview", topic="shop.*", consumer="1")
+    assert "“Consumer” needs “Group”" in browser.text
+    browser.submit("Preview", group="a&b=c")
+    assert "There is no password for shop yet" in browser.text
+    assert stored(site) == []
+    browser.submit("Add 3 ACLs")
+    assert "The ACLs are added." in browser.text
+    added = [
+        "ALLOW User:shop DESCRIBE on TOPIC shop.* from *",
+        "ALLOW User:shop READ on GROUP a&b=c from *",
+        "ALLOW User:shop READ on TOPIC shop.* from *",
+    ]
+    assert stored(site) == added
+
+    browser.open("/access/acls?kind=topic")
+    browser.follow("Remove")
+    browser.submit("Remove", describe=None)
+    assert "1 ACL removed." in browser.text
+    assert stored(site) == added[:2]
+    assert sorted((line["principal"], line["change"], line["acl"]) for line in audit_lines(caplog)) == [
+        *(("User:root", "add ACL", binding) for binding in added),
+        ("User:root", "remove ACL", added[2]),
+    ]
+
+
+@pytest.mark.long
 def test_acls_are_added_and_removed_in_a_browser(site: Site, tab: Any, caplog: pytest.LogCaptureFixture) -> None:
     tab.set_extra_http_headers(Person(site).headers)
     tab.goto("/access/user?name=shop")

@@ -214,6 +214,19 @@ def test_it_says_what_it_cannot_show(site: Site, valkey: Server, monkeypatch: py
         valkey.command("ACL", "DELUSER", "apps")
 
 
+def test_names_stay_text_and_damaged_lines_do_not_break_the_page(site: Site, valkey: Server) -> None:
+    name = '<img src=x> "\u202e'
+    fields = ("topic", "host", "listener", "api", "error", name)
+    store(site, Part.CLIENTS, change(NOON_MS, "delete group", name, group=name, **dict.fromkeys(fields, name)))
+    valkey.command("RPUSH", MetaKeys("rb").unlogged, b"\xff", b"1 {}", b'1 {"change": "delete topic", "topic": "/"}')
+    valkey.command("HSET", MetaKeys("rb").taken, "a", "[", "b", '{"changes": 1}')
+    response = site.get("/audit")
+    assert response.status_code == 200
+    assert "&lt;img src=x" in response.text
+    assert "<img src=x" not in response.text
+
+
+@pytest.mark.long
 def test_in_a_browser_times_are_local_and_names_stay_text(site: Site, valkey: Server, chromium: Any) -> None:
     name = '<img src=x> "\u202e'
     site.run(lambda connection: connection.engine.topics.create("orders", 1))

@@ -9,6 +9,8 @@ from itertools import count
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from redbroker import Admin, Connection, Producer, RedBroker, Retry
 from redbroker.admin.over_redis import OverRedis
 from redbroker.console.pages.dead_letters import format_offsets, parse_offsets
@@ -20,6 +22,7 @@ from redbroker.operations.dead_letters.senders import RedisSender
 from redbroker.operations.records.reader import Reader
 from redbroker.security.acls import Operation, ResourceType
 from redbroker.wire.records import Record, build_batch
+from tests.console.text_browser import TextBrowser
 from tests.support.console import Site, allow, as_alice
 from tests.support.servers import wait_until
 
@@ -56,6 +59,29 @@ async def orders(connection: Connection) -> list[tuple[bytes, dict[str, Any]]]:
     return found
 
 
+def test_links_lead_to_the_cause_and_the_form_resends_a_corrected_letter(site: Site) -> None:
+    site.run(fill)
+    browser = TextBrowser(site, "/dead-letters")
+    assert "KeyError: 'customer'" in browser.text
+    browser.follow("orders.dlq")
+    assert "6 ValueError: There is no address for order … resend 2 KeyError: 'customer' resend" in browser.text
+    browser.follow("KeyError: 'customer'")
+    assert re.findall(r'name="letter-([^"]+)"', browser.response.text) == ["1:3", "1:1"]
+    browser.open("/dead-letters/orders.dlq/1/3")
+    assert "address = <addresses>[order]" in browser.text
+    assert 'href="/topics/orders/messages/0/7"' in browser.response.text
+    button = "Resend with this value"
+    assert browser.find_form(button).values["value"] == '{\n  "order": 7,\n  "total": 1.10\n}'
+    browser.submit(button, value='{"customer": "ann}')
+    assert "The value is not JSON" in browser.text
+    assert browser.find_form(button).values["value"] == '{"customer": "ann}'
+    assert site.run(orders) == []
+    browser.submit(button, value='{\r\n"customer": "ann"}')
+    assert "1 dead letter resent" in browser.text
+    assert site.run(orders) == [(b'{\n"customer": "ann"}', {"trace": b"abc"})]
+
+
+@pytest.mark.long
 def test_a_person_finds_out_why_letters_failed_and_resends_a_corrected_one(site: Site, tab: Any) -> None:
     site.run(fill)
     tab.goto("/dead-letters")
@@ -91,6 +117,24 @@ def test_new_dead_letters_are_a_problem_until_they_are_resent(site: Site) -> Non
     assert "New dead letters" not in site.text("/")
 
 
+def test_the_form_continues_until_all_letters_with_one_cause_are_resent(site: Site, monkeypatch: Any) -> None:
+    monkeypatch.setattr("redbroker.console.pages.resending.REQUEST_S", 0.0)
+    monkeypatch.setattr("redbroker.operations.dead_letters.resending.CHUNK_SIZE", 1)
+    site.run(fill)
+    path = "/dead-letters/orders.dlq/resend?cause=ValueError: There is no address for order …"
+    browser = TextBrowser(site, path)
+    assert "6 dead letters to orders" in browser.text
+    browser.submit("Resend")
+    assert browser.find_form("Continue").attributes["hx-trigger"].startswith("load"), "a browser continues by itself"
+    while "<button>Continue" in browser.response.text:
+        browser.submit("Continue")
+    assert "6 dead letters resent" in browser.text
+    assert len(site.run(orders)) == 6
+    assert "not resent 2 resent 6" in site.text("/dead-letters/orders.dlq")
+    assert "No dead letter is left to resend." in site.text(path)
+
+
+@pytest.mark.long
 def test_all_letters_with_one_cause_are_resent_once_by_many_requests(site: Site, tab: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr("redbroker.console.pages.resending.REQUEST_S", 0.0)
     monkeypatch.setattr("redbroker.operations.dead_letters.resending.CHUNK_SIZE", 1)

@@ -5,11 +5,14 @@ from __future__ import annotations
 import re
 from typing import Any
 
+import pytest
+
 from redbroker import Admin, Connection, TopicPartition
 from redbroker.console.access import build_user_headers
 from redbroker.console.pages.find import select_containing
 from redbroker.engine.groups.offsets import Commit
 from redbroker.security.acls import Operation, ResourceType
+from tests.console.text_browser import TextBrowser
 from tests.support.console import Site, allow, as_alice
 from tests.support.servers import wait_until
 from tests.support.transactions import begun
@@ -32,6 +35,13 @@ def test_names_that_begin_with_the_text_come_first() -> None:
     assert select_containing("orders", ["a-orders", "orders", "orders.dlq"])[0] == "orders"
 
 
+def test_the_only_match_is_a_redirect(site: Site) -> None:
+    site.run(fill)
+    browser = TextBrowser(site, "/find?name=a%26b")
+    assert (browser.path, browser.response.url.params["name"]) == ("/group", "a&b <i>")
+
+
+@pytest.mark.long
 def test_the_only_match_opens_at_once(site: Site, tab: Any) -> None:
     site.run(fill)
     tab.goto("/")

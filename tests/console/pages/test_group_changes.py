@@ -18,6 +18,7 @@ from redbroker.console.pages.group_changes import parse_partitions, parse_positi
 from redbroker.engine.groups.offsets import Commit
 from redbroker.machines.classic_group import Leave, LeaveGroup
 from redbroker.security.acls import Operation, ResourceType
+from tests.console.text_browser import TextBrowser
 from tests.support.console import Site, allow, as_alice
 from tests.support.members import Member
 from tests.support.servers import wait_until
@@ -127,6 +128,22 @@ def test_retry_topics_and_stream_applications_are_left_alone(site: Site) -> None
     assert "fix: redbroker streams delete billing" in site.text("/group/delete?name=billing")
 
 
+def test_the_form_resets_a_group_when_its_members_have_stopped(site: Site) -> None:
+    site.run(lambda connection: Member(connection.engine.groups, "billing", "worker-7").enter())
+    group_page = site.get("/group?name=billing").text
+    first_move = html.unescape(re.findall(r'href="([^"]+)"[^>]*>move<', group_page)[0])
+    browser = TextBrowser(site, first_move)
+    assert "Members would overwrite the new offsets." in browser.text
+    site.run(stop_members)
+    browser.open(first_move)
+    browser.submit("Preview", value="2")
+    assert "will be read again" in browser.text
+    browser.submit("Move 1 partition")
+    assert "1 partition moved." in browser.text
+    assert site.run(first_read) == b"4"
+
+
+@pytest.mark.long
 def test_a_person_resets_a_group_and_sees_the_consumer_read_again(site: Site, tab: Any) -> None:
     assert site.run(first_read) == b"16"
     site.run(lambda connection: Member(connection.engine.groups, "billing", "worker-7").enter())

@@ -16,6 +16,7 @@ from redbroker.console.pages.messages import ROWS
 from redbroker.console.search import scanning
 from redbroker.security.acls import Operation, ResourceType
 from tests.support.console import Site, allow, as_alice
+from tests.support.repetitions import quick_and_long
 from tests.support.servers import wait_until
 
 EIGHT_MS = 1_768_464_000_000
@@ -119,6 +120,7 @@ def test_positions_partitions_and_searches(site: Site) -> None:
         assert sentence in response.text
 
 
+@pytest.mark.long
 def test_a_field_and_an_end_in_local_time_stay_in_the_url_and_on_later_pages(site: Site, chromium: Any) -> None:
     site.run(filled(120))
     with chromium.new_context(base_url=site.url, timezone_id="Europe/Berlin") as context:
@@ -170,18 +172,20 @@ def test_each_right_shows_its_part(guarded: Site) -> None:
         assert as_alice(guarded, "POST", path, {"value": "x"}).status_code == 403
 
 
+@pytest.mark.parametrize("count", quick_and_long(3_000, 30_000))
 def test_a_person_finds_a_message_among_many_opens_it_and_copies_it(
-    site: Site, tab: Any, monkeypatch: pytest.MonkeyPatch
+    site: Site, tab: Any, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
     """The search needs several requests, which the page sends by itself."""
-    monkeypatch.setattr(messages, "SEARCH_S", 0.01)
+    monkeypatch.setattr(scanning, "PAGE_BYTES", 2 * scanning.WINDOW_BYTES_MIN)
     monkeypatch.setattr(scanning, "WINDOW_BYTES_MAX", scanning.WINDOW_BYTES_MIN)
-    site.run(filled(30_000))
+    site.run(filled(count, batch=1_000))
     tab.goto("/topics/orders")
     tab.get_by_label("Search").fill('"order": 123}')
     tab.get_by_role("button", name="Show").click()
-    tab.get_by_text("Read 30,000 of 30,000 messages, 1 found").wait_for()
+    tab.get_by_text(f"Read {count:,} of {count:,} messages, 1 found").wait_for()
     tab.get_by_role("link", name="0:41", exact=True).click()
+    tab.wait_for_url("**/messages/0/41")  # and for its scripts: the button is there before them
     tab.context.grant_permissions(["clipboard-read", "clipboard-write"])
     tab.locator("article", has_text="Value").get_by_role("button", name="Copy").click()
     tab.get_by_text("Copied.").wait_for()
@@ -241,6 +245,7 @@ def test_times_are_those_of_the_browser(site: Site, chromium: Any) -> None:
     page.get_by_label("From").select_option("a time")
     page.get_by_role("textbox", name="Time").fill("2026-01-15T17:01:30")
     page.get_by_role("button", name="Show").click()
+    page.wait_for_url("**/orders?from=time&*")  # and for its scripts, which convert the time
     page.get_by_text('{"order": 90}').wait_for()
     assert orders(page.locator("#rows").inner_text()) == list(range(90, 100))
     assert page.get_by_role("textbox", name="Time").input_value() == "2026-01-15T17:01:30"
@@ -248,5 +253,6 @@ def test_times_are_those_of_the_browser(site: Site, chromium: Any) -> None:
     page.get_by_label("Before this offset or time").fill("@2026-01-15 17:01:30")
     page.get_by_role("button", name="Preview").click()
     page.get_by_text("90 messages of orders will be deleted").wait_for()
+    page.wait_for_load_state()
     assert page.get_by_label("Before this offset or time").input_value() == "@2026-01-15 17:01:30"
     context.close()

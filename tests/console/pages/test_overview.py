@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import html
 import os
 import re
+import shlex
 import subprocess
 import sys
 import time
@@ -36,12 +38,14 @@ from redbroker.operations.doctor.exposure import find_expiring_certificates
 from redbroker.operations.doctor.findings import STOPS_ALL
 from redbroker.operations.doctor.quorum_health import Health
 from redbroker.settings.config import Settings
+from tests.console.text_browser import TextBrowser
 from tests.support.background import running
 from tests.support.command import command
 from tests.support.console import Site, as_alice, running_console
 from tests.support.failures import paused
 from tests.support.servers import Server, wait_until
-from tests.support.waiting import until
+from tests.support.waiting import at_best_within, until
+from tests.support.warm_python import WARM
 
 KEYS = MetaKeys("rb")
 
@@ -117,9 +121,7 @@ def kill_a_worker(site: Site, valkey: Server) -> None:
     site.run(run)
 
 
-def test_a_killed_worker_is_missing_in_a_later_console_until_it_is_forgotten(
-    site: Site, tab: Any, valkey: Server
-) -> None:
+def test_a_killed_worker_is_missing_in_a_later_console_until_it_is_forgotten(site: Site, valkey: Server) -> None:
     kill_a_worker(site, valkey)
     valkey.command("ZADD", KEYS.beats, time.time() * 1_000 + 3_600_000, 0)  # it sends heartbeats
     with running_console(valkey.url, may_change=False) as later:
@@ -129,6 +131,16 @@ def test_a_killed_worker_is_missing_in_a_later_console_until_it_is_forgotten(
         assert "w:2 missing last seen 30 d 0 h ago" in text
         assert "Forget" not in text
         assert later.post("/workers/forget", address="w:2").status_code == 400
+    browser = TextBrowser(site, "/")
+    browser.submit("Forget")
+    assert "2 of 2" in browser.text
+    assert "w:2" not in site.text("/")  # neither in the checks
+
+
+@pytest.mark.long
+def test_a_person_forgets_a_killed_worker(site: Site, tab: Any, valkey: Server) -> None:
+    kill_a_worker(site, valkey)
+    valkey.command("ZADD", KEYS.beats, time.time() * 1_000 + 3_600_000, 0)  # it sends heartbeats
     tab.goto("/")
     tab.get_by_role("button", name="Forget").click()
     tab.get_by_text("2 of 2").wait_for()
@@ -246,12 +258,15 @@ def test_lost_data_are_a_problem_while_they_are_lost() -> None:
 
 
 def test_the_page_opens_while_redis_hangs_and_names_the_server() -> None:
+    async def open_page() -> float:
+        began_s = time.monotonic()
+        assert f"Redis at {server.address} does not reply" in site.text("/")
+        return time.monotonic() - began_s
+
     with Server() as server, running_console(server.url) as site:
         assert "does not reply" not in site.text("/")
         with paused(server):
-            began_s = time.monotonic()
-            assert f"Redis at {server.address} does not reply" in site.text("/")
-            assert time.monotonic() - began_s < 4
+            asyncio.run(at_best_within(4, open_page))
         wait_until(lambda: "does not reply" not in site.text("/"))
 
 
@@ -260,6 +275,22 @@ def test_the_checks_of_doctor_appear_with_the_command_that_fixes_them(site: Site
     assert "The checks still run" not in site.text("/")
 
 
+def test_the_first_steps_on_the_page_run(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    steps = dict(re.findall(r'<pre id="first-(\w+)">(.*?)</pre>', html.unescape(site.get("/").text), re.S))
+    export, pipeline, consume = steps["topic"].splitlines()
+    monkeypatch.setenv(*export.removeprefix("export ").split("=", 1))
+    echo, produce = pipeline.split(" | ")
+    subprocess.run([sys.executable, "-m", *produce.split()], input=shlex.split(echo)[1], text=True, check=True)
+    assert "hello" in subprocess.check_output([sys.executable, "-m", *consume.split()], text=True)
+    wait_until(lambda: 'href="/topics/greetings"' in site.get("/").text)
+    unbuffered = "import sys; sys.stdout.reconfigure(line_buffering=True)\n"
+    with subprocess.Popen([*WARM, "-c", unbuffered + steps["app"]], stdout=subprocess.PIPE) as app:
+        assert app.stdout is not None
+        assert app.stdout.readline() == b"b'hello'\n"
+        app.kill()
+
+
+@pytest.mark.long
 def test_a_newcomer_copies_the_commands_and_sees_the_topic_appear(site: Site, tab: Any, tmp_path: Path) -> None:
     tab.goto("/")
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}

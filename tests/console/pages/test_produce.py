@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
+import threading
 from typing import Any
 
 import pytest
@@ -13,7 +13,9 @@ from redbroker.console.pages import produce
 from redbroker.console.pages.message import read_message
 from redbroker.console.pages.produce import parse_bytes, parse_headers
 from redbroker.wire.record_set import Record
+from tests.console.text_browser import TextBrowser
 from tests.support.console import Site
+from tests.support.waiting import until
 
 ODD = Record(0, 0, b"two\nlines", b"\x00\r\n\xfe", [("trace", b"\xff"), ("none", None), ("text", b"a: b\nc")])
 
@@ -38,6 +40,23 @@ def stored(site: Site, partition: int, offset: int) -> tuple[Any, ...]:
     return tuple(part.content if part.status_code == 200 else None for part in parts)
 
 
+def test_the_forms_write_a_message_and_send_it_again(site: Site) -> None:
+    browser = TextBrowser(site, "/topics/orders")
+    browser.follow("Produce")
+    headers = "trace: 7f\r\nraw:: /wA=\r\nempty"
+    browser.submit("Send", key="table-4", value_as="json", value='{"tea": }', headers=headers, partition="2")
+    assert "The value is not JSON" in browser.text
+    browser.submit("Send", value='{"tea": 1,\r\n "cake": 2}')
+    assert "This message is stored." in browser.text
+    assert stored(site, 2, 0) == (b"table-4", b'{"tea": 1,\n "cake": 2}', b"7f", b"\xff\x00", None)
+    browser.submit("Send again")
+    assert browser.path == "/topics/orders/messages/2/1"
+    assert stored(site, 2, 1) == stored(site, 2, 0)
+    browser.follow("Edit and send")
+    assert browser.find_form("Send").values["value_as"] == "json", "JSON is checked when it is edited"
+
+
+@pytest.mark.long
 def test_a_person_writes_a_message_and_sends_it_again(site: Site, tab: Any) -> None:
     tab.goto("/topics/orders")
     tab.get_by_role("link", name="Produce").click()
@@ -61,22 +80,38 @@ def test_a_person_writes_a_message_and_sends_it_again(site: Site, tab: Any) -> N
 
 
 def test_an_impatient_person_sends_a_message_once(site: Site, tab: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    clicked_again = threading.Event()
+
     async def slow(*arguments: Any) -> Any:
-        await asyncio.sleep(0.6)
+        await until(clicked_again.is_set)
         return await read_message(*arguments)
 
     tab.goto("/topics/orders/messages/1/0")
     monkeypatch.setattr(produce, "read_message", slow)
+    tab.on("console", lambda _: clicked_again.set())
     tab.evaluate("""() => {
         const button = document.querySelector("form[action$=send-again] button");
         button.click();
-        setTimeout(() => button.click(), 200);
+        setTimeout(() => { button.click(); console.log("clicked again"); }, 200);
     }""")
     tab.wait_for_url("**/messages/1/*?sent=1")
     tab.wait_for_timeout(300)
     assert site.get("/topics/orders/messages/1/2").status_code == 404
 
 
+def test_the_forms_keep_unusual_bytes(site: Site) -> None:
+    exact = (ODD.key, ODD.value, b"\xff", None, b"a: b\nc")
+    browser = TextBrowser(site, "/topics/orders/messages/1/0")
+    browser.submit("Send again")
+    assert stored(site, 1, 1) == exact
+    browser.follow("Edit and send")
+    form = browser.find_form("Send").values
+    assert (form["key_as"], form["value_as"]) == ("base64", "base64"), "a browser would change their ends of lines"
+    browser.submit("Send", partition="0")
+    assert stored(site, 0, 0) == exact
+
+
+@pytest.mark.long
 def test_unusual_bytes_survive_sending_again_and_editing(site: Site, tab: Any) -> None:
     exact = (ODD.key, ODD.value, b"\xff", None, b"a: b\nc")
     assert stored(site, 1, 0) == exact

@@ -7,8 +7,11 @@ import html
 import re
 from typing import Any
 
+import pytest
+
 from redbroker import Connection, RedBroker, Retry
 from redbroker.security.acls import Operation, ResourceType
+from tests.console.text_browser import TextBrowser
 from tests.support.console import Site, allow, as_alice, running_console
 from tests.support.servers import Server, wait_until
 from tests.support.waiting import until
@@ -76,6 +79,28 @@ def test_the_page_of_a_queue_shows_functions_schedules_and_jobs(site: Site) -> N
     assert "there is no state dead" in site.text("/queues/shop?state=dead", 400).lower()
 
 
+def test_the_forms_run_and_cancel_jobs_and_pause_the_queue(site: Site) -> None:
+    site.run(fail)
+    browser = TextBrowser(site, "/queues/shop?state=delayed")
+    browser.submit("Pause")
+    assert "Paused: no process begins a job" in browser.text
+    assert "shop paused" in site.text("/queues")
+    browser.submit("Run now")
+    assert "starts as soon as" in browser.text
+    stale = browser.find_form("Yes, cancel it").values["job"]
+    assert stale
+    browser.submit("Yes, cancel it")
+    assert "It is cancelled." in browser.text
+    browser.submit("Resume")
+    assert "The queue continues." in browser.text
+    browser.open("/queues/shop?state=waiting")
+    assert "Waiting 1 Running 0 Retrying 1 Delayed 58" in browser.text
+    assert '{"order":100}' in browser.text
+    again = site.post("/queues/shop?state=delayed", change="cancel", job=stale)
+    assert (again.status_code, "it may have ended" in again.text) == (409, True)
+
+
+@pytest.mark.long
 def test_a_person_runs_and_cancels_jobs_and_pauses_the_queue(site: Site, tab: Any) -> None:
     site.run(fail)
     tab.goto("/queues")

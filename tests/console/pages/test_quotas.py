@@ -18,6 +18,7 @@ from redbroker.security.quotas import (
     pack_quotas,
     unpack_quotas,
 )
+from tests.console.text_browser import TextBrowser
 from tests.console.users import Person, audit_lines, store, text_of, with_acls
 from tests.support.console import Site
 from tests.support.servers import Server
@@ -31,6 +32,28 @@ def site(valkey: Server) -> Iterator[Site]:
         yield site
 
 
+def test_the_forms_set_change_and_remove_quotas(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    browser = TextBrowser(site, "/access/user?name=ann", Person(site).headers)
+    browser.follow("Set a quota")
+    browser.submit("Set", produce="10MB/s", fetch="1 MiB/s", **{"topic-changes": "1234567"})
+    first = unpack_quotas(store(site).quotas)
+    assert first == {ANN: {PRODUCER_BYTES: 1e7, CONSUMER_BYTES: 1 << 20, MUTATIONS: 1_234_567}}
+
+    browser.follow("Change")
+    store(site, quotas=pack_quotas({(ANN, PRODUCER_BYTES): 5.0}))  # another person, meanwhile
+    browser.submit("Save", fetch="", **{"request-time": "50%"})
+    second = unpack_quotas(store(site).quotas)
+    assert second == {ANN: {PRODUCER_BYTES: 5, REQUEST_TIME: 50, MUTATIONS: 1_234_567}}
+
+    browser.follow("Change")
+    browser.submit("Remove all")
+    assert not store(site).quotas
+    lines = [(line["change"], line["quota"], line["entity"]) for line in audit_lines(caplog)]
+    assert lines[3:5] == [("remove quota", CONSUMER_BYTES, "user=ann"), ("set quota to 50", REQUEST_TIME, "user=ann")]
+    assert len(lines) == 8
+
+
+@pytest.mark.long
 def test_quotas_are_set_changed_and_removed_in_a_browser(
     site: Site, tab: Any, caplog: pytest.LogCaptureFixture
 ) -> None:

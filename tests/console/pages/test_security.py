@@ -41,9 +41,11 @@ from redbroker.security.scram import Mechanism, derive
 from redbroker.security.users import make_user_field
 from redbroker.settings.config import Settings
 from tests.broker.http.calls import port_of
-from tests.console.test_templates import CHECK, HOSTILE, OPEN_ALL, OUT_OF_SIGHT, PHONE
+from tests.console.test_templates import CHECK, HOSTILE, OPEN_ALL, OUT_OF_SIGHT, PHONE, check_markup
+from tests.console.text_browser import Page
 from tests.console.users import PASSWORD, PASSWORDS, Person, acl, audit_lines, store, with_acls
 from tests.support.certificates import Authority
+from tests.support.console import Site
 from tests.support.logins import login_client, set_password
 from tests.support.raw import trusting
 from tests.support.servers import Server as Valkey
@@ -195,7 +197,17 @@ async def test_a_console_that_checks_no_right_changes_nothing(valkey: Valkey, ow
         assert await attempts(server, url) == set()
 
 
-def test_hostile_names_stay_text_and_their_forms_work_on_a_phone(valkey: Valkey, chromium: Any) -> None:
+LINKS_TO_FORMS = {
+    "/access/acls": ["/access/acls/remove"],
+    "/access/quotas": ["/access/quota?"],
+    "/access": ["/access/user?", "/access/user/delete"],
+    "/transactions": ["/transaction?", "/transaction/abort"],
+}
+"""Lists, and the beginnings of the links that lead from each to a form that removes something."""
+
+
+def store_hostile_name(site: Site) -> str:
+    """Give a name a password, an ACL, a quota and an open transaction. Return it."""
     name = "user:" + HOSTILE  # Kafka's requests accept names that the forms do not
     tables = {
         "users": {make_user_field(Mechanism.SCRAM_SHA_256, name): min(TABLES["users"].values())},
@@ -208,16 +220,36 @@ def test_hostile_names_stay_text_and_their_forms_work_on_a_phone(valkey: Valkey,
         await producer.begin(900_000)
         await producer.write(await connection.engine.topics.create("orders", 1))
 
-    with with_acls(valkey) as site, chromium.new_page(viewport=PHONE, extra_http_headers=Person(site).headers) as tab:
-        store(site, **tables)
-        site.run(begin)
+    store(site, **tables)
+    site.run(begin)
+    return name
+
+
+def test_hostile_names_are_escaped_and_their_forms_work(valkey: Valkey) -> None:
+    with with_acls(valkey) as site:
+        name = store_hostile_name(site)
         person = Person(site)
-        for path, links in {
-            "/access/acls": ["/access/acls/remove"],
-            "/access/quotas": ["/access/quota?"],
-            "/access": ["/access/user?", "/access/user/delete"],
-            "/transactions": ["/transaction?", "/transaction/abort"],
-        }.items():
+        for path, beginnings in LINKS_TO_FORMS.items():
+            markup = person.get(path).text
+            check_markup(markup, path)
+            for beginning in beginnings:
+                link = next(link for link in Page(markup).links.values() if link.startswith(beginning))
+                markup = person.get(link).text
+                check_markup(markup, link)
+            form = next(form for form in Page(markup).forms if form.attributes.get("method") == "post")
+            number = form.values.get("number") or ""
+            response = person.post(form.attributes["action"], read="on", remove="", confirm=name, number=number)
+            assert response.status_code == 303, path
+        left = store(site)
+        assert not (left.users or left.acls or left.quotas)
+
+
+@pytest.mark.long
+def test_hostile_names_stay_text_and_their_forms_work_on_a_phone(valkey: Valkey, chromium: Any) -> None:
+    with with_acls(valkey) as site, chromium.new_page(viewport=PHONE, extra_http_headers=Person(site).headers) as tab:
+        name = store_hostile_name(site)
+        person = Person(site)
+        for path, links in LINKS_TO_FORMS.items():
             shown = path
             for link in [*links, ""]:
                 assert tab.goto(site.url + shown).status == 200, shown

@@ -149,6 +149,7 @@ def test_with_1000_tasks_a_page_has_50_and_does_not_wait_for_the_stores(
     assert len(calls) == 1
 
 
+@pytest.mark.long
 def test_a_browser_renews_the_graph_and_a_phone_shows_all_of_it(site: Site, tab: Any) -> None:
     site.run(run_shop)
     tab.set_viewport_size({"width": 390, "height": 800})

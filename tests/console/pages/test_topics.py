@@ -12,6 +12,7 @@ import pytest
 from redbroker import Admin, Connection, Producer
 from redbroker.console.pages import topics
 from redbroker.engine.groups.offsets import Commit
+from tests.console.text_browser import TextBrowser
 from tests.support.console import Site
 from tests.support.servers import wait_until
 from tests.support.tiered import LOCAL_NOTHING, copy, put, tiered_engine
@@ -49,6 +50,39 @@ def test_the_list_is_filtered_sorted_and_paged_by_its_url(site: Site, monkeypatc
     assert names(site, "/topics?internal=1&page=99") == ["payments"]
 
 
+def test_the_forms_create_change_and_delete_a_topic(site: Site) -> None:
+    browser = TextBrowser(site, "/topics")
+    browser.submit("Create", name="visits", partitions="2", configs="retention.ms=a day")
+    assert "retention.ms = 'a day' is wrong: expected a whole number of" in browser.text
+    browser.submit("Create", configs="retention.ms=1d")
+    assert browser.path == "/topics/visits"
+
+    browser.follow("Configs")
+    assert "1 d 0 h" in browser.text
+    browser.follow("Change max.message.bytes")
+    browser.submit("Save", value="much")
+    assert "expected a whole number" in browser.text
+    browser.submit("Save", value="2MiB")
+    assert "2.0 MiB" in browser.text
+
+    browser.open("/topics/visits/change")
+    browser.submit("Add", count="3")
+    assert browser.path == "/topics/visits/partitions"
+    assert site.run(count_partitions) == {"visits": 3}
+
+    browser.open("/topics/visits/change")
+    browser.submit("Delete the topic", name="visit")
+    assert "Nothing was deleted" in browser.text
+    browser.submit("Delete the topic", name="visits")
+    assert "visits is deleted." in browser.text
+    assert site.run(count_partitions) == {}
+
+
+async def count_partitions(connection: Connection) -> dict[str, int]:
+    return {name: topic.partitions for name, topic in connection.engine.topics.all().items()}
+
+
+@pytest.mark.long
 def test_a_person_creates_changes_and_deletes_a_topic(site: Site, tab: Any) -> None:
     tab.goto("/topics")
     tab.get_by_text("Create a topic").click()
@@ -88,6 +122,24 @@ def test_a_person_creates_changes_and_deletes_a_topic(site: Site, tab: Any) -> N
     assert site.get("/topics/visits/partitions").status_code == 404
 
 
+def test_the_form_deletes_the_messages_of_its_preview(site: Site) -> None:
+    site.run(fill)
+    browser = TextBrowser(site, "/topics/orders/change")
+    browser.submit("Preview", before="yesterday")
+    assert "'yesterday' is not a position" in browser.text
+    browser.submit("Preview", before="4")
+    assert "8 messages of orders will be deleted" in browser.text
+    assert site.run(starts) == [0, 0]
+    browser.submit("Delete 8 messages")
+    assert "8 messages deleted." in browser.text
+    assert site.run(starts) == [4, 4]
+    site.post("/topics/orders/configs", config="cleanup.policy", value="compact")
+    assert "orders is compacted: it keeps the newest record" in site.text("/topics/orders/change?before=end", 400)
+    assert site.post("/topics/orders/delete-messages", targets="0:9").status_code == 400
+    assert site.run(starts) == [4, 4]
+
+
+@pytest.mark.long
 def test_old_messages_are_deleted_after_a_preview(site: Site, tab: Any) -> None:
     site.run(fill)
     tab.goto("/topics/orders/change")

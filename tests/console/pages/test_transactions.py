@@ -13,6 +13,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.console.pages import transactions
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Log
+from tests.console.text_browser import TextBrowser
 from tests.console.users import Person, acl, audit_lines, store, text_of, with_acls
 from tests.support.console import Site
 from tests.support.errors import raises_code
@@ -50,6 +51,30 @@ def state(site: Site) -> Any:
     return site.run(lambda connection: connection.engine.transactions.get("shop"))
 
 
+def test_links_lead_to_a_transaction_that_hangs_and_the_form_aborts_it(
+    site: Site, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    root = Person(site)
+    assert "hangs" not in root.get("/transactions").text
+    monkeypatch.setattr(transactions, "HANGS_S", 0)
+    before = state(site)
+    browser = TextBrowser(site, "/transactions", root.headers)
+    assert "1 transaction hangs." in browser.text
+    assert root.rows("/transactions")[0].replace(" ,", ",").endswith("billing, mover, payroll")
+    browser.follow("shop")
+    assert "Its producer may be stuck" in browser.text
+    assert "orders 0 2 3 salaries 1 0 1" in browser.text
+    browser.follow("Abort")
+    browser.submit("Abort the transaction")
+    assert "The transaction is aborted." in browser.text
+    wait_until(lambda: state(site).state == "CompleteAbort")
+    with raises_code(ErrorCode.PRODUCER_FENCED):
+        site.run(lambda connection: connection.engine.transactions.end("shop", before.producer, commit=True))
+    [line] = audit_lines(caplog)
+    assert (line["principal"], line["change"], line["transactional_id"]) == ("User:root", "abort transaction", "shop")
+
+
+@pytest.mark.long
 def test_a_transaction_that_hangs_is_found_and_aborted_in_a_browser(
     site: Site, tab: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -12,6 +12,7 @@ from redbroker.console.pages import users
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES, QuotaEntity, pack_quotas
 from redbroker.security.scram import Mechanism, derive, password_matches
 from redbroker.security.users import make_user_field, unpack_users
+from tests.console.text_browser import TextBrowser
 from tests.console.users import PASSWORD, PASSWORDS, Person, acl, audit_lines, store, text_of, with_acls
 from tests.support.console import Site
 from tests.support.servers import Server
@@ -29,6 +30,41 @@ def having_passwords(*names: str) -> dict[str, str]:
     return {make_user_field(Mechanism.SCRAM_SHA_256, name): OLD for name in names}
 
 
+def test_the_forms_create_change_and_delete_a_user(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    store(site, acls=acl("shop", "read", topic="orders") | acl("other", "read", topic="orders"))
+    browser = TextBrowser(site, "/access", Person(site).headers)
+    browser.submit("Create", name="shop", password=PASSWORD, again=PASSWORD + "x")
+    assert "The two passwords differ" in browser.text
+    shown = browser.response.text
+    browser.submit("Create", **PASSWORDS)
+    assert "The user is created." in browser.text
+    shown += str(browser.response.url) + browser.response.text
+    first = unpack_users(store(site).users)["shop"]
+    assert [password_matches(*credential, PASSWORD) for credential in first.items()] == [True, True]
+
+    browser.submit("Replace the password", mechanism="SCRAM-SHA-512", password=PASSWORD + "2", again=PASSWORD + "2")
+    assert "The password is changed." in browser.text
+    shown += str(browser.response.url) + browser.response.text
+    [(mechanism, second)] = unpack_users(store(site).users)["shop"].items()  # the old password is valid nowhere
+    assert mechanism == Mechanism.SCRAM_SHA_512
+    assert password_matches(mechanism, second, PASSWORD + "2")
+
+    browser.follow("Delete")
+    browser.submit("Delete the user", acls="on", confirm="shp")
+    assert "Nothing was deleted" in browser.text
+    browser.submit("Delete the user", acls="on", confirm="shop")
+    assert "shop is deleted." in browser.text
+    left = store(site)
+    assert (left.users, left.acls.keys()) == ({}, acl("other", "read", topic="orders").keys())
+
+    changes = sorted(line["change"] for line in audit_lines(caplog))
+    assert changes == ["remove ACL", *["remove password"] * 2, *["set password"] * 3]
+    keys = [key for each in (*first.values(), second) for key in (each.salt, each.stored_key, each.server_key)]
+    secrets = ["canary", *(key.hex() for key in keys), *(base64.b64encode(key).decode() for key in keys)]
+    assert not [secret for secret in secrets if secret in caplog.text + shown]
+
+
+@pytest.mark.long
 def test_a_user_is_created_changed_and_deleted_in_a_browser(
     site: Site, tab: Any, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -20,6 +20,7 @@ from redbroker.engine.metadata.topic import Topic
 from redbroker.wire.records import HEADER_BYTES, Record, build_batch
 from tests.support.engines import engine_on
 from tests.support.log_transactions import LogWriter
+from tests.support.repetitions import seeds
 from tests.support.servers import Server
 
 
@@ -65,7 +66,7 @@ def places(found: list[Match]) -> list[tuple[int, int]]:
 
 
 @pytest.mark.parametrize("backwards", [True, False])
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", seeds(quick=1, total=2))
 async def test_pages_have_each_message_once(
     engine: Engine, valkey: Server, monkeypatch: pytest.MonkeyPatch, backwards: bool, seed: int
 ) -> None:

@@ -11,7 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from typing import Any
 
 import pytest
@@ -34,12 +34,14 @@ from redbroker.operations.mirror.status import load_status
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.background import running
+from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server
 from tests.support.signs import until_called
 from tests.support.streams_members import join_streams, leave_streams
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until
 from tests.support.whole_log import read_all
+from tests.support.wire_client import WireClient
 from tests.support.worker_process import WorkerProcess
 
 
@@ -56,6 +58,18 @@ class Kafka:
         self.worker = WorkerProcess(self.storage.unix_url, **settings)
         self.port = self.worker.wait_ready()
         self.address = f"127.0.0.1:{self.port}"
+
+    async def knows_its_topics(self) -> None:
+        """Wait until the worker reports the topics that a test has stored."""
+        async with Engine.open(Settings(storage_url=self.storage.unix_url)) as engine:
+            stored = {(topic.id, topic.partitions) for topic in engine.topics.all().values()}
+
+        async def reports_them() -> bool:
+            metadata = await client.ask("Metadata", 12, topics=None)
+            return {(topic.topic_id, len(topic.partitions)) for topic in metadata.topics} == stored
+
+        with closing(WireClient("127.0.0.1", self.port)) as client:
+            await until(reports_them)
 
     def stop(self) -> None:
         """Stop the worker and its storage."""
@@ -111,7 +125,7 @@ async def following(engine: Engine, kafka: Kafka, *patterns: str) -> AsyncIterat
 
 async def finish(storage: Server, kafka: Kafka) -> Mirror:
     """Mirror all topics, and finish it."""
-    await asyncio.sleep(0.2)  # until the worker knows new topics
+    await kafka.knows_its_topics()
     source = Source(kafka.address, {})
     try:
         async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
@@ -120,6 +134,11 @@ async def finish(storage: Server, kafka: Kafka) -> Mirror:
             return mirror
     finally:
         await source.close()
+
+
+def has_claimed_all(mirror: Mirror) -> bool:
+    """Whether a mirror has topics, and has fenced other mirrors of them."""
+    return bool(mirror.topics) and not mirror._copies.suspended
 
 
 async def put(engine: Engine, topic: Topic, partition: int = 0, count: int = 1) -> None:
@@ -462,10 +481,9 @@ async def test_a_mirror_continues_when_a_newer_one_has_stopped(
     monkeypatch.setattr(module, "TAKE_OVER_S", 0.5)
     orders = await there.topics.create("orders", 2)
     async with following(here, running_kafka) as old, Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
-        await until(lambda: reaches(here, "orders", [0, 0]))
+        await until(lambda: has_claimed_all(old))
         async with following(engine, running_kafka) as new:
-            await until(lambda: new.topics)
-            await asyncio.sleep(0.5)
+            await until(lambda: has_claimed_all(new))
             await put(there, orders, 0, 10)
             await until(lambda: not old.topics)
             await until(lambda: reaches(here, "orders", [10, 0]))
@@ -606,11 +624,12 @@ async def test_offsets_of_a_topic_that_was_just_deleted_are_not_copied(here: Eng
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.parametrize("batches", quick_and_long(30, 200))
 async def test_finish_copies_everything_although_another_mirror_starts(
-    running_kafka: Kafka, there: Engine, here: Engine, valkey: Server
+    running_kafka: Kafka, there: Engine, here: Engine, valkey: Server, batches: int
 ) -> None:
     orders = await there.topics.create("orders", 3)
-    for _ in range(200):
+    for _ in range(batches):
         await put(there, orders, count=300)
     finishing = asyncio.create_task(finish(valkey, running_kafka))
     await until(lambda: here.topics.all())
@@ -618,7 +637,7 @@ async def test_finish_copies_everything_although_another_mirror_starts(
         async with following(here, running_kafka):
             await asyncio.sleep(0.3)
     await asyncio.gather(finishing, finish(valkey, running_kafka))
-    assert await ends(here, "orders") == [60_000, 0, 0]
+    assert await ends(here, "orders") == [300 * batches, 0, 0]
 
 
 async def test_offsets_of_a_finished_topic_lead_to_no_local_records(
@@ -647,7 +666,7 @@ async def test_topics_can_have_more_partitions_on_either_side(
     await here.topics.grow("orders", 3)
     await put(there, await there.topics.grow(paid.name, 2), 1, count=4)
     await put(there, orders, count=2)
-    await asyncio.sleep(0.3)
+    await running_kafka.knows_its_topics()
     source = Source(running_kafka.address, {})
     try:
         found = await load_status(here, source)
@@ -661,10 +680,9 @@ async def test_a_deleted_topic_of_another_mirror_disturbs_no_other_topic(
 ) -> None:
     orders = await there.topics.create("orders", 1)
     async with following(here, running_kafka) as old, Engine.open(Settings(storage_url=valkey.unix_url)) as engine:
-        await until(lambda: reaches(here, "orders", [0]))
+        await until(lambda: has_claimed_all(old))
         async with following(engine, running_kafka) as new:
-            await until(lambda: new.topics)
-            await asyncio.sleep(0.5)
+            await until(lambda: has_claimed_all(new))
             await put(there, orders)
             await until(lambda: not old.topics)
         await there.topics.delete("orders")
@@ -673,18 +691,19 @@ async def test_a_deleted_topic_of_another_mirror_disturbs_no_other_topic(
 
 
 @pytest.mark.system
+@pytest.mark.parametrize("kills", quick_and_long(2, 5))
 async def test_two_mirrors_that_are_killed_again_and_again_copy_each_record_once(
-    running_kafka: Kafka, there: Engine, valkey: Server
+    running_kafka: Kafka, there: Engine, here: Engine, valkey: Server, kills: int
 ) -> None:
     orders = await there.topics.create("orders", 2)
     words = [sys.executable, "-m", "redbroker", "mirror", "run", running_kafka.address, "--storage", valkey.unix_url]
     dice = random.Random(7)
     running = list[subprocess.Popen[bytes]]()
-    for _ in range(5):
+    for _ in range(kills):
         while len(running) < 2:
             running.append(start(words))
         until_s = time.monotonic() + dice.uniform(0.8, 1.6)
-        while time.monotonic() < until_s:
+        while time.monotonic() < until_s or sum(await ends(here, "orders")) <= 0:  # a mirror may start late
             await put(there, orders, dice.randrange(2), dice.randrange(1, 200))
             await asyncio.sleep(0.01)
         killed = running.pop(0)
