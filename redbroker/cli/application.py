@@ -57,10 +57,23 @@ def run(words: list[str]) -> None:
     Each command is first registered as a placeholder with only its name and summary. For a fast start, `_LazyGroup`
     then imports only the command that `words` name.
     """
-    root: Any = get_command(_build_empty_app(_LazyGroup))
+    root = build_root()
     for name, summary in COMMANDS.items():
         root.add_command(TyperCommand(name, short_help=summary))
     root(words, prog_name="redbroker")
+
+
+def build_root() -> Any:
+    """Build the command `redbroker` with its own options, but without subcommands."""
+    return get_command(_build_empty_app(_LazyGroup))
+
+
+def load_command(name: str) -> Any:
+    """Import the module of a subcommand of `redbroker`, and build that subcommand."""
+    root: Any = get_command(build_application([name]))
+    command = root.commands[name]
+    _fill_short_help(command)
+    return command
 
 
 class _LazyGroup(TyperGroup):
@@ -72,10 +85,7 @@ class _LazyGroup(TyperGroup):
         Until now, the group had only a placeholder for that command. Typer also calls this for shell completion.
         """
         if args[0] in COMMANDS:
-            loaded_root: Any = get_command(build_application(args))
-            command = loaded_root.commands[args[0]]
-            _fill_short_help(command)
-            self.add_command(command)
+            self.add_command(load_command(args[0]))
         return super().resolve_command(ctx, args)
 
 

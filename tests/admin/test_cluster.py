@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack
 from typing import Any, NamedTuple
 
@@ -20,6 +20,7 @@ from redbroker.engine.audit.stored_audit import Part
 from redbroker.engine.groups.offsets import Commit
 from tests.support.command import command
 from tests.support.console import Site, running_console
+from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.worker_process import WorkerProcess
 
@@ -200,6 +201,16 @@ async def audit_log(connection: Connection) -> list[str]:
     return sorted(f"{change} {name}" for change, name in named if name)  # the app has set the configs of its queue
 
 
+def read_storage(site: Site, reader: Callable[[Connection], Awaitable[Any]]) -> Any:
+    """Read from the storage. Unlike `site.run`, this does not make the console take a new sample."""
+
+    async def read_connected() -> Any:
+        async with Connection(site.storage) as connection:
+            return await reader(connection)
+
+    return asyncio.run(read_connected())
+
+
 @pytest.fixture
 def site(valkey: Server) -> Iterator[Site]:
     with running_console(valkey.url) as site:
@@ -207,7 +218,7 @@ def site(valkey: Server) -> Iterator[Site]:
         yield site
 
 
-@pytest.mark.parametrize("way", ["sdk", "command", "command through the port", "console"])
+@pytest.mark.parametrize("way", ["sdk", "command through the port", "console", *in_long("command")])
 def test_each_way_has_the_same_rules(site: Site, way: str) -> None:
     def refusal_of(call: Call) -> str:
         if way == "sdk":
@@ -230,7 +241,7 @@ def test_each_way_has_the_same_rules(site: Site, way: str) -> None:
     with ExitStack() as stack:
         port = f"127.0.0.1:{stack.enter_context(WorkerProcess(site.storage)).wait_ready()}"
         admin = stack.enter_context(Admin(site.storage))
-        expected = site.run(state)
+        expected = read_storage(site, state)
         created = [each.replace("topic", "create topic", 1) for each in expected if each.startswith("topic")]
         for call in CALLS:
             if way == "sdk" and call.sdk_warns:
@@ -238,12 +249,12 @@ def test_each_way_has_the_same_rules(site: Site, way: str) -> None:
             refusal = refusal_of(call)
             assert call.refusal in refusal and bool(refusal) == bool(call.refusal), call.words
             expected = {name: value for name, value in (expected | call.effect).items() if value is not None}
-            assert site.run(state) == expected, call.words
+            assert read_storage(site, state) == expected, call.words
         lines = sorted(created + [call.line for call in CALLS if call.line])
         deadline_s = time.monotonic() + 30
-        while len(site.run(audit_log)) < len(lines) and time.monotonic() < deadline_s:
-            time.sleep(0.1)
-        assert site.run(audit_log) == lines
+        while len(read_storage(site, audit_log)) < len(lines) and time.monotonic() < deadline_s:
+            time.sleep(0.3)
+        assert read_storage(site, audit_log) == lines
 
 
 @pytest.mark.parametrize("force", [False, True])
@@ -258,7 +269,7 @@ def test_the_sdk_makes_a_risky_change_and_warns_unless_it_is_forced(
         admin.alter_configs("orders", {"retention.mss": None, "retention.ms": 86_400_000})
         assert admin.configs("orders") == {"retention.ms": "86400000"}
         assert "ignores a name: retention.mss is not a topic config; did you mean retention.ms?" in caplog.text
-        before = site.run(state)
+        before = read_storage(site, state)
         changes = [
             ("users is compacted", admin.trim, {ORDERS: "end", USERS: "end"}),
             ("fix: redbroker streams reset words", admin.seek, "words", {LINES: "start"}),
@@ -268,7 +279,7 @@ def test_the_sdk_makes_a_risky_change_and_warns_unless_it_is_forced(
         for risk, change, *arguments in changes:
             caplog.clear()
             change(*arguments, force=force)
-            assert before != (before := site.run(state))
+            assert before != (before := read_storage(site, state))
             warnings = [line for line in caplog.messages if risk in line and "pass force=True" in line]
             assert len(warnings) == (0 if force else 1)
         assert ("the stream application words needs a reset" in caplog.text) == force
@@ -285,7 +296,7 @@ def test_a_time_in_the_future_means_the_end_except_for_trim(site: Site) -> None:
     note = "is in the future, so it means the end"
     assert command("group", "seek", "billing", "--to=start", "--yes", storage).code == 0
     moved = command("group", "seek", "billing", "--to=@2099-01-01", "--yes", storage)
-    assert note in moved.err and site.run(state)["group billing"] == {ORDERS: 3}
+    assert note in moved.err and read_storage(site, state)["group billing"] == {ORDERS: 3}
     read = command("consume", "orders", "-o", "@2099-01-01", storage)
     assert (read.code, read.out) == (0, "") and note in read.err
     reset = command("streams", "reset", "words", "--to=@2099-01-01", "--yes", "--format=json", storage)

@@ -25,6 +25,7 @@ from redbroker.security.acls import Operation, ResourceType
 from tests.support.command import command
 from tests.support.console import Site, allow, as_alice, running_console
 from tests.support.notes import noted
+from tests.support.repetitions import in_long
 from tests.support.servers import Server, wait_until
 from tests.support.worker_process import WorkerProcess
 
@@ -91,7 +92,7 @@ async def idle(connection: Connection, names: list[str], *states: str) -> None:
     async with asyncio.timeout(60):
         for name in names:
             while any(map((await cluster.load_report(catalog.QUEUE_SNAPSHOT, name)).get, states)):  # noqa: ASYNC110  counts have no event
-                await asyncio.sleep(0.01)
+                await asyncio.sleep(0.05)
 
 
 async def fill(connection: Connection, names: list[str]) -> None:
@@ -171,7 +172,7 @@ def site(valkey: Server) -> Iterator[Site]:
         yield site
 
 
-@pytest.mark.parametrize("way", ["sdk", "command", "console", pytest.param("port", marks=pytest.mark.long)])
+@pytest.mark.parametrize("way", ["command", "console", *in_long("sdk", "port")])
 def test_the_announced_numbers_come_true(site: Site, way: str, caplog: pytest.LogCaptureFixture) -> None:
     names = [name for name, case in CASES.items() if case.sdk or way in ("command", "port")]
     said = {}
@@ -308,6 +309,9 @@ def test_emptying_and_deleting_have_audit_lines(site: Site, valkey: Server) -> N
     site.run(lambda connection: fill(connection, ["mails"]))
     noted(valkey)
     storage = ["--yes", "--format", "json", "--storage", site.storage]
+    assert command("queue", "empty", "mails", "--dry-run", *storage).json == {"dry_run": "empty queue mails"}
+    plan = command("queue", "delete", "mails", "--dry-run", *storage).json
+    assert plan == {"dry_run": "delete queue mails with the topics mails.dlq, mails"}
     assert command("queue", "empty", "mails", *storage).json == {"queue": "mails", "removed": len(OPEN)}
     assert noted(valkey) == [f"remove delayed jobs mails {len(OUTSIDE)}", f"empty queue mails {len(OPEN)}"]
     assert command("queue", "delete", "mails", *storage).json == {"deleted": "mails", "topics": ["mails.dlq", "mails"]}

@@ -16,6 +16,7 @@ from redbroker.engine.audit.stored_audit import Part
 from redbroker.engine.shares.shares import ShareLimits
 from redbroker.remote import channel
 from tests.admin.remote.test_through_port import in_redis
+from tests.support.repetitions import in_long
 from tests.support.servers import wait_until
 from tests.support.teams import Teams, running_teams
 from tests.support.waiting import until
@@ -106,7 +107,7 @@ def audit_log(teams: Teams, name: str) -> list[dict[str, Any]]:
     return [each for each in in_redis(teams, read) if each.get("queue") == name or f"paused:{name}" in str(each)]
 
 
-@pytest.mark.parametrize("way", ["redis", "port"])
+@pytest.mark.parametrize("way", ["port", *in_long("redis")])
 def test_each_way_has_the_same_rules(teams: Teams, way: str) -> None:
     def row() -> dict[str, int]:
         seen = teams.redis.json("queue describe", queue)
@@ -137,18 +138,18 @@ def shop(teams: Teams) -> Teams:
     return teams
 
 
+@pytest.mark.parametrize("form", ["json", *in_long("text")])
 @pytest.mark.parametrize(
     "line", ["list", "describe b.mails", "describe b.mail", "jobs b.mails --limit 2", "jobs b.mail"]
 )
-def test_the_output_is_the_same_as_over_redis(shop: Teams, line: str) -> None:
+def test_the_output_is_the_same_as_over_redis(shop: Teams, line: str, form: str) -> None:
     def without_ages(text: str) -> str:
         text = re.sub(r'"(\w+_s|coordinator)":\s*("\S+?"|[\d.]+)|\b[\d.]+ (ms|s|m|min|h|d)\b|─', "", text)
         return " ".join(text.split())
 
-    for form in ("text", "json"):
-        first, second = (each("queue", *line.split(), "--format", form) for each in (shop.user("admin"), shop.redis))
-        assert "b.mails" in first.out + first.err
-        assert [first.code, *map(without_ages, first[1:])] == [second.code, *map(without_ages, second[1:])]
+    first, second = (each("queue", *line.split(), "--format", form) for each in (shop.user("admin"), shop.redis))
+    assert "b.mails" in first.out + first.err
+    assert [first.code, *map(without_ages, first[1:])] == [second.code, *map(without_ages, second[1:])]
 
 
 def test_the_pages_of_jobs_have_each_job_once(shop: Teams) -> None:

@@ -16,14 +16,18 @@ from redbroker.settings.config import Settings
 from tests.support.certificates import Authority
 from tests.support.quorum import Quorum
 from tests.support.raw import Stage
+from tests.support.repetitions import in_long
 from tests.support.worker import DirectWorker
 
 load_apis()
 
 
-@pytest.fixture(params=["asyncio", "uvloop"])
+@pytest.fixture(params=["uvloop", *in_long("asyncio")])
 def either_loop(request: pytest.FixtureRequest) -> tuple[str, dict[str, Any]]:
-    """Return this as `anyio_backend` to run a module on both event loops. They call protocols in different ways."""
+    """Return this as `anyio_backend` to run a module on both event loops. They call protocols in different ways.
+
+    Workers use uvloop, and the tests of other modules use asyncio's loop.
+    """
     return "asyncio", {"use_uvloop": request.param == "uvloop"}
 
 

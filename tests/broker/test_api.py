@@ -21,33 +21,33 @@ load_apis()
 KAFKA = [line.split() for line in Path(__file__).with_name("kafka-4.4-apis.txt").read_text().splitlines()[1:]]
 
 
-@pytest.mark.parametrize("api", APIS.values(), ids=lambda api: api.name)
-def test_every_api_has_a_handler_versions_and_a_description(api: Api) -> None:
-    assert api.handler is not None
-    assert api.advertised[0] <= api.low <= api.high == api.advertised[1]
-    assert api.doc.startswith(f"{api.name}:"), "the first line of the module must describe the API"
+def test_every_api_has_a_handler_versions_and_a_description() -> None:
+    for api in APIS.values():
+        assert api.handler is not None, api.name
+        assert api.advertised[0] <= api.low <= api.high == api.advertised[1], api.name
+        assert api.doc.startswith(f"{api.name}:"), f"the first line of its module must describe {api.name}"
 
 
-@pytest.mark.parametrize("api", APIS.values(), ids=lambda api: api.name)
-def test_every_api_can_encode_an_error_in_every_version(api: Api) -> None:
-    assert api.error_response is not None
-    for version in range(api.low, api.high + 1):
-        codec = api.get_codec(version)
-        body: list[bytes] = []
-        error = KafkaError(ErrorCode.UNKNOWN_SERVER_ERROR)
-        request = api.Request(acks=-1) if api.name == "Produce" else api.Request()
-        codec.encode(api.error_response(request, error, version), body.append)
-        assert body
+def test_every_api_can_encode_an_error_in_every_version() -> None:
+    for api in APIS.values():
+        assert api.error_response is not None, api.name
+        for version in range(api.low, api.high + 1):
+            codec = api.get_codec(version)
+            body: list[bytes] = []
+            error = KafkaError(ErrorCode.UNKNOWN_SERVER_ERROR)
+            request = api.Request(acks=-1) if api.name == "Produce" else api.Request()
+            codec.encode(api.error_response(request, error, version), body.append)
+            assert body, api.name
 
 
-@pytest.mark.parametrize("api", APIS.values(), ids=lambda api: api.name)
-async def test_the_metrics_count_a_request_under_its_first_error(api: Api, worker: DirectWorker) -> None:
-    values = VALUES | {"topic": "invalid name", "group": "unknown", "id": uuid.uuid4(), "api_keys": []}
-    for version in range(api.low, api.high + 1):
-        worker.broker.metrics.requests.clear()
-        response = await worker.send(api, version, **filled(api.request, version, values))
-        expected = next(error_codes(response), ErrorCode.NONE)
-        assert worker.broker.metrics.requests[api.name].by_error == {expected: 1}
+async def test_the_metrics_count_a_request_under_its_first_error(worker: DirectWorker) -> None:
+    for api in APIS.values():
+        values = VALUES | {"topic": "invalid name", "group": f"unknown-{api.key}", "id": uuid.uuid4(), "api_keys": []}
+        for version in range(api.low, api.high + 1):
+            worker.broker.metrics.requests.clear()
+            response = await worker.send(api, version, **filled(api.request, version, values))
+            expected = next(error_codes(response), ErrorCode.NONE)
+            assert worker.broker.metrics.requests[api.name].by_error == {expected: 1}, f"{api.name} v{version}"
 
 
 def test_two_apis_cannot_have_the_same_key() -> None:

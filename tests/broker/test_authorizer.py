@@ -110,12 +110,15 @@ def test_every_api_declares_a_right_or_is_open() -> None:
     assert {api.name for api in APIS.values() if not api.request_permission and not api.resource_permissions} == OPEN
 
 
-@pytest.mark.parametrize("api", [api for api in APIS.values() if api.name not in OPEN], ids=lambda api: api.name)
-async def test_a_user_without_acls_learns_nothing_in_any_version(
-    api: Api, secured: DirectWorker, values: dict[str, Any]
-) -> None:
-    """The response is the same whether a topic or group exists, and whether the other values are right or wrong."""
+async def test_a_user_without_acls_learns_nothing_in_any_version(secured: DirectWorker, values: dict[str, Any]) -> None:
     secured.session = Session("127.0.0.1", "User:mallory")
+    for api in APIS.values():
+        if api.name not in OPEN:
+            await assert_reveals_nothing(api, secured, values)
+
+
+async def assert_reveals_nothing(api: Api, secured: DirectWorker, values: dict[str, Any]) -> None:
+    """The response is the same whether a topic or group exists, and whether the other values are right or wrong."""
     filtered = api.name in FILTERED
     for version in range(api.low, api.high + 1):
         between_brokers = api.name == "AddPartitionsToTxn" and version >= add_partitions_to_txn.BATCHED_SINCE
@@ -131,20 +134,19 @@ async def test_a_user_without_acls_learns_nothing_in_any_version(
                 response = await secured.send(api, version, **request)
                 text = re.sub("0x[0-9a-f]+", "", repr(response))  # addresses of buffers
                 responses.append(text.replace("absent", "orders").replace("missing", "readers"))
-            assert responses[0] == responses[1], f"v{version} with {number}"
+            assert responses[0] == responses[1], f"{api.name} v{version} with {number}"
             if filtered or (api.name == "DescribeLogDirs" and version < 3):
                 assert not set(error_codes(response))
                 assert "readers" not in responses[0]
                 assert "orders" not in responses[0]
             elif number is None:
-                assert set(error_codes(response)) == {first.error_code}, f"v{version}"
+                assert set(error_codes(response)) == {first.error_code}, f"{api.name} v{version}"
             elif api.name not in VALIDATED_FIRST:
-                assert set(error_codes(response)) <= set(ERRORS.values()), f"v{version} with {number}"
+                assert set(error_codes(response)) <= set(ERRORS.values()), f"{api.name} v{version} with {number}"
 
 
-@pytest.mark.parametrize("api", [api for api in APIS.values() if api.request_permission], ids=lambda api: api.name)
 async def test_the_right_for_a_request_applies_to_what_it_names_or_to_the_cluster(
-    api: Api, worker: DirectWorker, values: dict[str, Any]
+    worker: DirectWorker, values: dict[str, Any]
 ) -> None:
     names = []
 
@@ -154,9 +156,12 @@ async def test_the_right_for_a_request_applies_to_what_it_names_or_to_the_cluste
             return False
 
     worker.broker.authorizer = Recording()
-    await worker.send(api, api.high, **filled(api.request, api.high, values))
-    assert api.request_permission
-    assert names == [CLUSTER_NAME if api.request_permission.resource_type is ResourceType.CLUSTER else "readers"]
+    for api in APIS.values():
+        if api.request_permission:
+            names.clear()
+            await worker.send(api, api.high, **filled(api.request, api.high, values))
+            is_for_cluster = api.request_permission.resource_type is ResourceType.CLUSTER
+            assert names == [CLUSTER_NAME if is_for_cluster else "readers"], api.name
 
 
 OTHER_PERMISSIONS = [

@@ -113,6 +113,7 @@ async def test_many_connections_do_not_evade_a_quota(worker: DirectWorker) -> No
     assert all(response.throttle_time_ms == 30_000 for response in responses[4:])
 
 
+@pytest.mark.virtual_time
 async def test_a_fetch_above_the_quota_returns_nothing_and_keeps_its_session(worker: DirectWorker) -> None:
     await worker.topic()
     for _ in range(3):

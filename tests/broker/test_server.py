@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import socket
+import time
 from typing import Any, cast
 
 import anyio
@@ -192,10 +193,7 @@ async def test_cancelling_a_server_closes_its_connections(stage: Stage) -> None:
 async def test_the_lag_of_the_event_loop_is_measured(stage: Stage) -> None:
     async with serving_raw(stage) as server:
         await asyncio.sleep(0.05)
-        loop = asyncio.get_running_loop()
-        until_s = loop.time() + 0.5
-        while loop.time() < until_s:  # block the loop, as a slow handler would
-            pass
+        time.sleep(0.5)  # noqa: ASYNC251  blocks the loop, as a slow handler would
         await until(lambda: server.metrics.loop_lag_s > 0.1)
 
 

@@ -31,29 +31,29 @@ def storage(storage: Server) -> Server:
     return storage
 
 
-@pytest.mark.parametrize(
-    ("line", "names"),
-    [
-        ("topic describe or", ["orders", "orders-eu"]),
-        ("topic delete visits ", ["orders", "orders-eu", "visits"]),
-        ("consume v", ["visits"]),
-        ("group describe b", ["billing", "billing/eu"]),
-        ("lag billing/", ["billing/eu"]),
-        ("group seek billing --topic v", ["visits"]),
-        ("user delete b", ["bob"]),
-        ("transaction abort s", ["shop"]),
-        ("streams describe f", ["fraud"]),
-        ("topic create or", []),
-        ("topic describe --storage redis://127.0.0.1:1 or", []),
-        ("topic describe --storage foo://x or", []),
-    ],
-)
-def test_names_are_completed(storage: Server, monkeypatch: pytest.MonkeyPatch, line: str, names: list[str]) -> None:
-    monkeypatch.setenv("_REDBROKER_COMPLETE", "complete_bash")
-    monkeypatch.setenv("COMP_WORDS", f"redbroker {line}")
-    monkeypatch.setenv("COMP_CWORD", str(line.count(" ") + 1))
-    result = command()
-    assert (result.out.split(), result.err) == (names, "")
+COMPLETIONS = [
+    ("topic describe or", ["orders", "orders-eu"]),
+    ("topic delete visits ", ["orders", "orders-eu", "visits"]),
+    ("consume v", ["visits"]),
+    ("group describe b", ["billing", "billing/eu"]),
+    ("lag billing/", ["billing/eu"]),
+    ("group seek billing --topic v", ["visits"]),
+    ("user delete b", ["bob"]),
+    ("transaction abort s", ["shop"]),
+    ("streams describe f", ["fraud"]),
+    ("topic create or", []),
+    ("topic describe --storage redis://127.0.0.1:1 or", []),
+    ("topic describe --storage foo://x or", []),
+]
+
+
+def test_names_are_completed(storage: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    for line, names in COMPLETIONS:
+        monkeypatch.setenv("_REDBROKER_COMPLETE", "complete_bash")
+        monkeypatch.setenv("COMP_WORDS", f"redbroker {line}")
+        monkeypatch.setenv("COMP_CWORD", str(line.count(" ") + 1))
+        result = command()
+        assert (result.out.split(), result.err) == (names, ""), line
 
 
 def test_a_storage_that_is_not_there_is_not_started(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -62,26 +62,26 @@ def test_all_rules_are_shown_with_their_source_whatever_the_settings_of_the_comm
     assert all(shown[name] == (value, "cluster") for name, value in stored().items())
 
 
-@pytest.mark.parametrize(
-    ("words", "reason"),
-    [
-        ("num.partitions=0", "num.partitions = '0' is wrong: the minimum is 1"),
-        ("offset.metadata.max.bytes=0", "apps with the SDK count deliveries"),
-        ("num.partitions=", "expected a whole number"),
-        ("group.share.isolation.level=all", "expected read_uncommitted or read_committed"),
-        ("group.consumer.heartbeat.interval.ms=45s", "must be less than group.consumer.session.timeout.ms (45000)"),
-        ("group.consumer.session.timeout.ms=10s", "does not fit the configs of the group slow"),
-        ("group.min.session.timeout.ms=1h", "must not exceed group.max.session.timeout.ms"),
-        ("memory.refuse.share=0.5", "memory.throttle.share (0.85) must not exceed memory.refuse.share (0.5)"),
-        ("group.share.dlq.topic=orders", "must begin with errors.deadletterqueue.topic.name.prefix (dlq.)"),
-        ("group.share.heartbeat.interval.ms=30d", "the maximum is 2147483647"),
-    ],
-)
-def test_a_rule_that_is_wrong_or_contradicts_another_one_changes_nothing(words: str, reason: str) -> None:
+WRONG_RULES = [
+    ("num.partitions=0", "num.partitions = '0' is wrong: the minimum is 1"),
+    ("offset.metadata.max.bytes=0", "apps with the SDK count deliveries"),
+    ("num.partitions=", "expected a whole number"),
+    ("group.share.isolation.level=all", "expected read_uncommitted or read_committed"),
+    ("group.consumer.heartbeat.interval.ms=45s", "must be less than group.consumer.session.timeout.ms (45000)"),
+    ("group.consumer.session.timeout.ms=10s", "does not fit the configs of the group slow"),
+    ("group.min.session.timeout.ms=1h", "must not exceed group.max.session.timeout.ms"),
+    ("memory.refuse.share=0.5", "memory.throttle.share (0.85) must not exceed memory.refuse.share (0.5)"),
+    ("group.share.dlq.topic=orders", "must begin with errors.deadletterqueue.topic.name.prefix (dlq.)"),
+    ("group.share.heartbeat.interval.ms=30d", "the maximum is 2147483647"),
+]
+
+
+def test_a_rule_that_is_wrong_or_contradicts_another_one_changes_nothing() -> None:
     assert command("config", "--group", "slow", "--set", "consumer.heartbeat.interval.ms=15s").code == 0
-    result = command("cluster", "config", "--set", "tier.upload.ms=1m", "--set", words)
-    assert (result.code, stored()) == (1, {})
-    assert reason in result.err
+    for words, reason in WRONG_RULES:
+        result = command("cluster", "config", "--set", "tier.upload.ms=1m", "--set", words)
+        assert (result.code, stored()) == (1, {}), words
+        assert reason in result.err, words
 
 
 def test_a_file_is_loaded_and_the_output_can_be_loaded_again(tmp_path) -> None:

@@ -9,6 +9,7 @@ import httpx
 import pytest
 
 from tests.support.command import REDBROKER, failure
+from tests.support.console import QUICK
 from tests.support.servers import Server
 
 
@@ -19,7 +20,7 @@ def test_the_pages_open_until_ctrl_c(valkey: Server, flags: tuple[str, ...], may
         try:
             assert process.stdout is not None
             url = process.stdout.readline().strip()
-            assert ("Create a topic" in httpx.get(f"{url}topics", timeout=20).text) == may_create
+            assert ("Create a topic" in httpx.get(f"{url}topics", **QUICK).text) == may_create
             error = failure(2, "console", "--port", url.rstrip("/").rpartition(":")[2])
             assert "is in use; fix: choose another with --port" in error
             process.send_signal(signal.SIGINT)

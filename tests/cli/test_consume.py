@@ -77,32 +77,32 @@ def test_reading_stops_after_a_count_or_before_a_position() -> None:
     assert "choose one of them" in failure(2, "consume", "numbers", "--until", "5", "--follow")
 
 
+KEY_WITHOUT_VALUE = [
+    "numbers --key",
+    "--key numbers",
+    "numbers --key -p 0",
+    "--key -p 0 numbers",
+    "numbers -p 0 --key",
+    "numbers --key --grep=7",
+    "numbers --key -p0",
+    "numbers --key -kn100",
+    "numbers --key -ostart",
+]
+
+
 @pytest.mark.usefixtures("numbers")
-@pytest.mark.parametrize(
-    "words",
-    [
-        "numbers --key",
-        "--key numbers",
-        "numbers --key -p 0",
-        "--key -p 0 numbers",
-        "numbers -p 0 --key",
-        "numbers --key --grep=7",
-        "numbers --key -p0",
-        "numbers --key -kn100",
-        "numbers --key -ostart",
-    ],
-)
-def test_a_key_option_without_a_value_prints_the_keys(words: str) -> None:
-    assert "NULL\t7" in command("consume", *words.split()).lines
+def test_a_key_option_without_a_value_prints_the_keys() -> None:
+    for words in KEY_WITHOUT_VALUE:
+        assert "NULL\t7" in command("consume", *words.split()).lines, words
     assert "Usage: " in command("consume", "numbers", "--key", "--help").out
 
 
 @pytest.mark.usefixtures("numbers")
-@pytest.mark.parametrize("words", ["--key -1", "--key -", "--key --", "--key -parent", "--key=-H"])
-def test_a_key_can_begin_with_a_minus(words: str, tmp_path: Path) -> None:
+def test_a_key_can_begin_with_a_minus(tmp_path: Path) -> None:
     (file := tmp_path / "lines").write_text("".join(f"{key}:{key}\n" for key in ("-1", "-", "--", "-parent", "-H")))
     command("produce", "signs", "--key-separator", ":", "--file", str(file))
-    assert set(command("consume", "signs", *words.split()).lines) == {words[len("--key ") :]}
+    for words in ["--key -1", "--key -", "--key --", "--key -parent", "--key=-H"]:
+        assert set(command("consume", "signs", *words.split()).lines) == {words[len("--key ") :]}, words
 
 
 @pytest.mark.usefixtures("numbers")
@@ -142,6 +142,7 @@ def test_follow_waits_for_new_records(tmp_path: Path) -> None:
         producing.join()
 
 
+@pytest.mark.virtual_time
 async def test_consume_survives_a_redis_master_that_is_away_for_a_moment(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:

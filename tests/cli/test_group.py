@@ -262,29 +262,30 @@ def test_members_whose_session_ended_long_ago_are_removed(storage: Server, words
 def test_a_group_is_deleted_with_its_offsets(storage: Server) -> None:
     at(storage, commit_four)
     assert "dry run: delete app with 1 committed offset" in command("group", "delete", "app", "--dry-run").out
+    assert as_json("group", "delete", "app", "--dry-run") == {"dry_run": "delete app with 1 committed offset"}
     assert command("group", "delete", "app", "--yes").out == "deleted app\n"
     assert as_json("group", "list") == []
 
 
-@pytest.mark.parametrize(
-    ("words", "code", "sentence"),
-    [
-        (("describe", "apps"), 1, "there is no group apps; did you mean app?"),
-        (("delete", "missing", "--yes"), 1, "there is no group missing; `redbroker group list` shows all groups."),
-        (("seek", "app", "--to", "nowhere"), 2, "'nowhere' is not a position"),
-        (("seek", "app", "--to", "end", "-t", "order"), 1, "there is no topic order; did you mean orders?"),
-        (("seek", "app", "--to", "end", "-t", "orders:x"), 2, "--topic takes TOPIC or TOPIC:PARTITION, not 'orders:x'"),
-        (("seek", "app", "--to", "end", "-t", "orders:7"), 2, "orders has partitions 0 to 1, not 7"),
-        (("seek", "missing", "--to", "end"), 1, "there is no group missing"),
-        (("seek", "app", "--to", "end"), 2, "fix: add --yes"),
-    ],
-)
-def test_failures_are_one_sentence(storage: Server, words: tuple[str, ...], code: int, sentence: str) -> None:
+FAILURES = [
+    (("describe", "apps"), 1, "there is no group apps; did you mean app?"),
+    (("delete", "missing", "--yes"), 1, "there is no group missing; `redbroker group list` shows all groups."),
+    (("seek", "app", "--to", "nowhere"), 2, "'nowhere' is not a position"),
+    (("seek", "app", "--to", "end", "-t", "order"), 1, "there is no topic order; did you mean orders?"),
+    (("seek", "app", "--to", "end", "-t", "orders:x"), 2, "--topic takes TOPIC or TOPIC:PARTITION, not 'orders:x'"),
+    (("seek", "app", "--to", "end", "-t", "orders:7"), 2, "orders has partitions 0 to 1, not 7"),
+    (("seek", "missing", "--to", "end"), 1, "there is no group missing"),
+    (("seek", "app", "--to", "end"), 2, "fix: add --yes"),
+]
+
+
+def test_failures_are_one_sentence(storage: Server) -> None:
     at(storage, commit_four)
-    result = command("group", *words)
-    assert result.code == code
-    assert sentence in result.err
-    assert result.err.count("\n") == 1
+    for words, code, sentence in FAILURES:
+        result = command("group", *words)
+        assert result.code == code, words
+        assert sentence in result.err, words
+        assert result.err.count("\n") == 1, words
 
 
 @pytest.mark.usefixtures("storage")

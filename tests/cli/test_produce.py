@@ -13,23 +13,24 @@ import pytest
 
 from redbroker.cli.produce import CODECS
 from tests.support.command import REDBROKER, as_json, command, failure
+from tests.support.repetitions import in_long
 from tests.support.servers import wait_until
 
 pytestmark = pytest.mark.usefixtures("storage")
 
 
-def test_lines_of_a_file_come_back_in_their_order(tmp_path: Path) -> None:
+@pytest.mark.parametrize("codec", ["zstd", *in_long(*(codec for codec in CODECS if codec != "zstd"))])
+def test_lines_of_a_file_come_back_in_their_order(tmp_path: Path, codec: str) -> None:
     file = tmp_path / "lines"
     file.write_text("".join(f"key{number % 7}:{number}\n" for number in range(12_000)) + "last:without a newline")
-    for codec in CODECS:
-        topic = f"orders-{codec}"
-        result = command("produce", topic, "-k", ":", "-z", codec, "--file", str(file), "--format", "json")
-        assert result.json["records"] == 12_001
-        read = command("consume", topic, "-f", "%k:%s\\n").lines
-        assert sorted(read) == sorted(file.read_text().splitlines())
-        for key in range(7):
-            of_key = [int(line.partition(":")[2]) for line in read if line.startswith(f"key{key}:")]
-            assert of_key == sorted(of_key)
+    topic = f"orders-{codec}"
+    result = command("produce", topic, "-k", ":", "-z", codec, "--file", str(file), "--format", "json")
+    assert result.json["records"] == 12_001
+    read = command("consume", topic, "-f", "%k:%s\\n").lines
+    assert sorted(read) == sorted(file.read_text().splitlines())
+    for key in range(7):
+        of_key = [int(line.partition(":")[2]) for line in read if line.startswith(f"key{key}:")]
+        assert of_key == sorted(of_key)
 
 
 @pytest.mark.parametrize("end", [b"\n", b"\r\n", b""])

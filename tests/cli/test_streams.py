@@ -67,6 +67,8 @@ def test_an_application_is_shown_and_reset(storage: Server) -> None:
 
     sizes = storage.command("DBSIZE")
     assert "dry run: delete the state of shop" in command("streams", "reset", "shop", "--dry-run").out
+    for action in ("reset", "delete"):
+        assert as_json("streams", action, "shop", "--dry-run")["dry_run"].startswith("delete the state of shop")
     assert storage.command("DBSIZE") == sizes
     noted(storage)
     assert command("streams", "reset", "shop", "--yes").out == "deleted the state of shop\n"

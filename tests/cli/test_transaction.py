@@ -60,6 +60,7 @@ def test_a_transaction_is_described_with_its_partitions(producer: TransactionalP
 
 def test_an_aborted_transaction_holds_up_no_consumer(producer: TransactionalProducer, valkey: Server) -> None:
     assert command("transaction", "abort", "shop", "--dry-run").out.startswith("dry run: abort the transaction of shop")
+    assert as_json("transaction", "abort", "shop", "--dry-run")["dry_run"].startswith("abort the transaction of shop")
     assert command("transaction", "abort", "shop").code == 2, "it asks, but there is no terminal"
     assert "PRODUCER_FENCED" in command("transaction", "abort", "shop", "--yes").out
 

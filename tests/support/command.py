@@ -11,16 +11,12 @@ import sys
 from typing import Any, NamedTuple
 
 import orjson
-import typer.main
 
-from redbroker.cli import main
+from redbroker.cli import application, main
 
-# For each command line, typer evaluates all annotations of its group again. That is half of the time of most commands.
-typer.main.get_params_from_function = functools.cache(typer.main.get_params_from_function)
-with contextlib.suppress(ImportError, AttributeError):  # later versions also build the same validators again and again
-    from typer import _adapters
-
-    _adapters.TypeAdapter = functools.lru_cache(256)(_adapters.TypeAdapter)
+# A real process runs one command line. Here, typer would build the same commands again and again.
+application.build_root = functools.cache(application.build_root)
+application.load_command = functools.cache(application.load_command)
 
 REDBROKER = (sys.executable, "-m", "redbroker")
 """The first words of a command in a process of its own."""

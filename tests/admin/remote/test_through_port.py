@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -21,7 +22,8 @@ from redbroker.engine.groups.offsets import Commit
 from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.settings.config import Settings
 from tests.support.command import command
-from tests.support.teams import Teams
+from tests.support.repetitions import in_long
+from tests.support.teams import Teams, running_teams
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until
 
@@ -154,16 +156,16 @@ quota list
 """
 
 
+@pytest.mark.parametrize("form", ["json", *in_long("text")])
 @pytest.mark.parametrize("line", SAME.splitlines())
-def test_the_output_is_the_same_as_over_redis(shop: Teams, line: str) -> None:
+def test_the_output_is_the_same_as_over_redis(shop: Teams, line: str, form: str) -> None:
     def without_ages(text: str) -> str:
         text = re.sub(r'"(lag_s|open_s|memory)":\s*[\d.]+|\b[\d.]+ (ms|s|min)\b', "", text)
         return " ".join(re.sub(r'"coordinator":\s*"\S+?"|coordinator \S+', "", text).split())  # of another listener
 
-    for form in ("text", "json"):
-        first, second = (each(line, "--format", form) for each in (shop.user("admin"), shop.redis))
-        assert first.out or first.err
-        assert [first.code, *map(without_ages, first[1:])] == [second.code, *map(without_ages, second[1:])]
+    first, second = (each(line, "--format", form) for each in (shop.user("admin"), shop.redis))
+    assert first.out or first.err
+    assert [first.code, *map(without_ages, first[1:])] == [second.code, *map(without_ages, second[1:])]
 
 
 REFUSED = {
@@ -313,20 +315,50 @@ def test_an_administrator_changes_users_and_quotas(teams: Teams) -> None:
     assert "a,b=c" not in teams.redis.out("user list")
 
 
-def test_the_commands_of_the_manual_work(teams: Teams, tmp_path: Path) -> None:
+def prepare_manual(teams: Teams, folder: Path) -> tuple[str, str, str]:
+    """Write the files of the manual's page. Returns its commands: of the operator, with flags, and of the team."""
     page = (Path(__file__).parents[3] / "docs/guides/teams.md").read_text()
     page = page.replace("localhost:9094", teams.servers.addresses["sasl_ssl"])
     operator, _of_service, flags, settings, team = re.findall(r"```\w+\n(.*?)```", page, re.DOTALL)
-    shutil.copy(teams.servers.authority.ca, tmp_path / "tls.crt")
-    (tmp_path / "shop.password").write_text("shop-secret\n")
-    (tmp_path / "team.toml").write_text(settings)
-    script = (
-        f"(export REDBROKER_STORAGE_URL={teams.storage.url}\n{operator})\n{flags}export REDBROKER_CONFIG=team.toml\n"
-    )
-    env = os.environ | {"HOME": str(tmp_path), "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    done = subprocess.run(
-        ["bash", "-ec", script + team], cwd=tmp_path, env=env, capture_output=True, text=True, check=False
-    )
+    shutil.copy(teams.servers.authority.ca, folder / "tls.crt")
+    (folder / "shop.password").write_text("shop-secret\n")
+    (folder / "team.toml").write_text(settings)
+    return operator, flags, team
+
+
+def test_the_commands_of_the_manual_work(teams: Teams, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def run(line: str) -> str:
+        before, _, arguments = line.partition("redbroker ")
+        words = shlex.split(arguments, comments=True)
+        if before:
+            _echo, text, _pipe = shlex.split(before)
+            words += ["--file", teams.file("piped", text)]
+        result = command(*words)
+        assert result.code == 0, (line, result)
+        return result.out
+
+    operator, flags, team = prepare_manual(teams, tmp_path)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    for line in operator.splitlines():
+        run(f"{line} --storage {teams.storage.url}")
+    run(flags)
+    monkeypatch.setenv("REDBROKER_CONFIG", "team.toml")
+    printed = "".join(run(line) for line in team.splitlines())
+    assert "\nhello\n" in printed and "moved 3 partitions of shop.billing" in printed
+
+
+@pytest.mark.long
+def test_the_commands_of_the_manual_work_in_a_shell(tmp_path: Path) -> None:
+    """It has a worker of its own, because the commands create a user and a topic."""
+    with running_teams(tmp_path) as teams:
+        operator, flags, team = prepare_manual(teams, tmp_path)
+        script = f"(export REDBROKER_STORAGE_URL={teams.storage.url}\n{operator})\n{flags}"
+        script += f"export REDBROKER_CONFIG=team.toml\n{team}"
+        env = os.environ | {"HOME": str(tmp_path), "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        done = subprocess.run(
+            ["bash", "-ec", script], cwd=tmp_path, env=env, capture_output=True, text=True, check=False
+        )
     assert done.returncode == 0, done.stderr
     assert "\nhello\n" in done.stdout and "moved 3 partitions of shop.billing" in done.stdout
 

@@ -7,10 +7,17 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import produce
+from tests.support.repetitions import in_long
 from tests.support.worker import DirectWorker, only
 
 Data = produce.API.request.struct("topic_data")
 Part = produce.API.request.struct("topic_data.partition_data")
+
+
+def quick_at_both_ends(versions: range) -> list[Any]:
+    """Return the versions as parameters. Those between the oldest and the newest are `long`."""
+    oldest, *between, newest = versions
+    return [oldest, *in_long(*between), newest]
 
 
 async def put(worker: DirectWorker, batch: bytes, partition: int = 0, topic: str = "orders") -> int:

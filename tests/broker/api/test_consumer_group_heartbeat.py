@@ -149,39 +149,37 @@ async def test_a_static_member_that_returns_gets_its_old_partitions(worker: Dire
     assert (await beat(worker, "a1", 1, instance_id="pod-0")).error_code == ErrorCode.FENCED_INSTANCE_ID
 
 
-@pytest.mark.parametrize(
-    ("fields", "version", "code"),
-    [
-        ({"member_id": ""}, 1, ErrorCode.INVALID_REQUEST),
-        ({"member_id": "", "member_epoch": 1}, 0, ErrorCode.INVALID_REQUEST),
-        ({"member_id": "", "member_epoch": -1}, 0, ErrorCode.INVALID_REQUEST),
-        ({"member_id": "a\0b"}, 1, ErrorCode.INVALID_REQUEST),
-        ({"member_id": "a" * 5_000}, 1, ErrorCode.INVALID_REQUEST),
-        ({"group_id": ""}, 1, ErrorCode.INVALID_REQUEST),
-        ({"instance_id": ""}, 1, ErrorCode.INVALID_REQUEST),
-        ({"rack_id": ""}, 1, ErrorCode.INVALID_REQUEST),
-        ({"rebalance_timeout_ms": -1}, 1, ErrorCode.INVALID_REQUEST),
-        ({"topic_partitions": None}, 1, ErrorCode.INVALID_REQUEST),
-        ({"topic_partitions": [Owned(partitions=[0])]}, 1, ErrorCode.INVALID_REQUEST),
-        ({"subscribed_topic_names": None}, 1, ErrorCode.INVALID_REQUEST),
-        ({"subscribed_topic_names": ["t" * 300_000]}, 1, ErrorCode.INVALID_REQUEST),
-        ({"member_epoch": -2}, 1, ErrorCode.INVALID_REQUEST),
-        ({"member_epoch": -3}, 1, ErrorCode.INVALID_REQUEST),
-        ({"server_assignor": "sticky"}, 1, ErrorCode.UNSUPPORTED_ASSIGNOR),
-        ({"subscribed_topic_regex": "(unclosed"}, 1, ErrorCode.INVALID_REGULAR_EXPRESSION),
-        ({"subscribed_topic_regex": "(?=ahead)"}, 1, ErrorCode.INVALID_REGULAR_EXPRESSION),
-        ({"subscribed_topic_regex": "x" * 20_000}, 1, ErrorCode.INVALID_REGULAR_EXPRESSION),
-    ],
-)
-async def test_invalid_fields_are_rejected_with_a_message(
-    worker: DirectWorker, fields: dict[str, Any], version: int, code: ErrorCode
-) -> None:
-    request = {"group_id": "g", "member_id": "a", **JOIN, "subscribed_topic_names": ["orders"], **fields}
-    response = await worker.send(API, version, **request)
-    assert response.error_code == code
-    assert response.error_message
-    assert response.assignment is None
-    assert await worker.engine.groups.get("g") is None
+INVALID_FIELDS = [
+    ({"member_id": ""}, 1, ErrorCode.INVALID_REQUEST),
+    ({"member_id": "", "member_epoch": 1}, 0, ErrorCode.INVALID_REQUEST),
+    ({"member_id": "", "member_epoch": -1}, 0, ErrorCode.INVALID_REQUEST),
+    ({"member_id": "a\0b"}, 1, ErrorCode.INVALID_REQUEST),
+    ({"member_id": "a" * 5_000}, 1, ErrorCode.INVALID_REQUEST),
+    ({"group_id": ""}, 1, ErrorCode.INVALID_REQUEST),
+    ({"instance_id": ""}, 1, ErrorCode.INVALID_REQUEST),
+    ({"rack_id": ""}, 1, ErrorCode.INVALID_REQUEST),
+    ({"rebalance_timeout_ms": -1}, 1, ErrorCode.INVALID_REQUEST),
+    ({"topic_partitions": None}, 1, ErrorCode.INVALID_REQUEST),
+    ({"topic_partitions": [Owned(partitions=[0])]}, 1, ErrorCode.INVALID_REQUEST),
+    ({"subscribed_topic_names": None}, 1, ErrorCode.INVALID_REQUEST),
+    ({"subscribed_topic_names": ["t" * 300_000]}, 1, ErrorCode.INVALID_REQUEST),
+    ({"member_epoch": -2}, 1, ErrorCode.INVALID_REQUEST),
+    ({"member_epoch": -3}, 1, ErrorCode.INVALID_REQUEST),
+    ({"server_assignor": "sticky"}, 1, ErrorCode.UNSUPPORTED_ASSIGNOR),
+    ({"subscribed_topic_regex": "(unclosed"}, 1, ErrorCode.INVALID_REGULAR_EXPRESSION),
+    ({"subscribed_topic_regex": "(?=ahead)"}, 1, ErrorCode.INVALID_REGULAR_EXPRESSION),
+    ({"subscribed_topic_regex": "x" * 20_000}, 1, ErrorCode.INVALID_REGULAR_EXPRESSION),
+]
+
+
+async def test_invalid_fields_are_rejected_with_a_message(worker: DirectWorker) -> None:
+    for fields, version, code in INVALID_FIELDS:
+        request = {"group_id": "g", "member_id": "a", **JOIN, "subscribed_topic_names": ["orders"], **fields}
+        response = await worker.send(API, version, **request)
+        assert response.error_code == code, fields
+        assert response.error_message, fields
+        assert response.assignment is None, fields
+        assert await worker.engine.groups.get("g") is None, fields
 
 
 async def test_a_malicious_pattern_does_not_take_long(worker: DirectWorker) -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.create_partitions import API
+from tests.broker.api.calls import quick_at_both_ends
 from tests.support.worker import DirectWorker
 
 WANTED = API.request.struct("topics")
@@ -24,7 +25,7 @@ def partitions(worker: DirectWorker, name: str = "orders") -> int:
     return topic.partitions
 
 
-@pytest.mark.parametrize("version", range(API.low, API.high + 1))
+@pytest.mark.parametrize("version", quick_at_both_ends(range(API.low, API.high + 1)))
 async def test_partitions_are_added(worker: DirectWorker, version: int) -> None:
     await worker.topic("orders", 2)
     assert await grow(worker, WANTED("orders", 5, None), version=version) == ["NONE"]

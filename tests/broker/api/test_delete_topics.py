@@ -8,7 +8,7 @@ from uuid import uuid4
 import pytest
 
 from redbroker.broker.api.delete_topics import API
-from tests.broker.api.calls import codes
+from tests.broker.api.calls import codes, quick_at_both_ends
 from tests.support.worker import DirectWorker
 
 WANTED = API.request.struct("topics")
@@ -18,7 +18,7 @@ async def delete(worker: DirectWorker, *wanted: Any) -> list[Any]:
     return list((await worker.send(API, 6, topics=list(wanted))).responses)
 
 
-@pytest.mark.parametrize("version", range(API.low, 6))
+@pytest.mark.parametrize("version", quick_at_both_ends(range(API.low, 6)))
 async def test_topics_are_deleted_by_name(worker: DirectWorker, version: int) -> None:
     await worker.topic("orders", 2)
     response = await worker.send(API, version, topic_names=["orders", "unknown"])

@@ -9,6 +9,7 @@ import pytest
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.describe_configs import API
 from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, TOPIC_CONFIGS
+from tests.broker.api.calls import quick_at_both_ends
 from tests.support.errors import error_of
 from tests.support.worker import DirectWorker, only
 
@@ -31,7 +32,7 @@ def by_name(result: Any) -> dict[str, Any]:
     return {each.name: each for each in result.configs}
 
 
-@pytest.mark.parametrize("version", range(API.low, API.high + 1))
+@pytest.mark.parametrize("version", quick_at_both_ends(range(API.low, API.high + 1)))
 async def test_all_configs_of_a_topic_are_returned(worker: DirectWorker, version: int) -> None:
     await worker.topic("orders", retention_ms="5000")
     configs = by_name(await describe(worker, TOPIC, "orders", version=version))
@@ -158,25 +159,23 @@ async def test_an_unknown_broker_config_is_stored_but_its_value_is_not_returned(
         assert {each.value for each in config.synonyms} == {None}
 
 
-@pytest.mark.parametrize(
-    ("kind", "name", "expected"),
-    [
-        (TOPIC, "unknown", "UNKNOWN_TOPIC_OR_PARTITION"),
-        (TOPIC, "not a name", "INVALID_TOPIC_EXCEPTION"),
-        (TOPIC, "", "INVALID_TOPIC_EXCEPTION"),
-        (BROKER, "9999", "INVALID_REQUEST"),
-        (BROKER, "one", "INVALID_REQUEST"),
-        (BROKER, "9" * 5_000, "INVALID_REQUEST"),
-        (LOGGER, "1", "INVALID_REQUEST"),
-        (METRICS, "subscription", "INVALID_REQUEST"),
-        (GROUP, "", "INVALID_REQUEST"),
-        (77, "x", "INVALID_REQUEST"),
-        (-1, "x", "INVALID_REQUEST"),
-    ],
-)
-async def test_unknown_resources_are_rejected_with_a_message(
-    worker: DirectWorker, kind: int, name: str, expected: str
-) -> None:
-    result = await describe(worker, kind, name)
-    assert ErrorCode(result.error_code).name == expected and result.error_message
-    assert (result.resource_type, result.resource_name, result.configs) == (kind, name, [])
+UNKNOWN_RESOURCES = [
+    (TOPIC, "unknown", "UNKNOWN_TOPIC_OR_PARTITION"),
+    (TOPIC, "not a name", "INVALID_TOPIC_EXCEPTION"),
+    (TOPIC, "", "INVALID_TOPIC_EXCEPTION"),
+    (BROKER, "9999", "INVALID_REQUEST"),
+    (BROKER, "one", "INVALID_REQUEST"),
+    (BROKER, "9" * 5_000, "INVALID_REQUEST"),
+    (LOGGER, "1", "INVALID_REQUEST"),
+    (METRICS, "subscription", "INVALID_REQUEST"),
+    (GROUP, "", "INVALID_REQUEST"),
+    (77, "x", "INVALID_REQUEST"),
+    (-1, "x", "INVALID_REQUEST"),
+]
+
+
+async def test_unknown_resources_are_rejected_with_a_message(worker: DirectWorker) -> None:
+    for kind, name, expected in UNKNOWN_RESOURCES:
+        result = await describe(worker, kind, name)
+        assert ErrorCode(result.error_code).name == expected and result.error_message, (kind, name)
+        assert (result.resource_type, result.resource_name, result.configs) == (kind, name, []), (kind, name)

@@ -33,12 +33,12 @@ async def test_metadata_and_assignments_are_omitted_during_a_rebalance(worker: D
     assert [(each.member_metadata, each.member_assignment) for each in result.members] == [(b"", b"")]
 
 
-@pytest.mark.parametrize("version", range(7))
-async def test_an_unknown_group_is_dead(worker: DirectWorker, version: int) -> None:
-    [result] = (await worker.send(API, version, groups=["unknown"])).groups
-    assert result.group_state == "Dead"
-    assert result.error_code == (ErrorCode.GROUP_ID_NOT_FOUND if version >= 6 else ErrorCode.NONE)
-    assert (result.error_message or "").startswith("Group unknown" if version >= 6 else "")
+async def test_an_unknown_group_is_dead(worker: DirectWorker) -> None:
+    for version in range(7):
+        [result] = (await worker.send(API, version, groups=["unknown"])).groups
+        assert result.group_state == "Dead", version
+        assert result.error_code == (ErrorCode.GROUP_ID_NOT_FOUND if version >= 6 else ErrorCode.NONE), version
+        assert (result.error_message or "").startswith("Group unknown" if version >= 6 else ""), version
 
 
 async def test_each_group_has_its_own_error_and_duplicates_are_returned_once(worker: DirectWorker) -> None:

@@ -6,13 +6,14 @@ import pytest
 
 from redbroker.broker.api.describe_log_dirs import API
 from redbroker.engine.log.log import Append
+from tests.broker.api.calls import quick_at_both_ends
 from tests.support.storages import on_masters
 from tests.support.worker import DirectWorker, a_batch, only
 
 WANTED = API.request.struct("topics")
 
 
-@pytest.mark.parametrize("version", range(API.low, API.high + 1))
+@pytest.mark.parametrize("version", quick_at_both_ends(range(API.low, API.high + 1)))
 async def test_the_size_of_a_partition_is_that_of_its_batches(worker: DirectWorker, version: int) -> None:
     topic = await worker.topic("orders", 2)
     batch = a_batch(b"x" * 1_000)

@@ -6,12 +6,13 @@ import pytest
 
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.find_coordinator import API
+from tests.broker.api.calls import quick_at_both_ends
 from tests.support.worker import DirectWorker
 
 SHARE_KEY = "my:group:AAAAAAAAAAAAAAAAAAAAAA:0"
 
 
-@pytest.mark.parametrize("version", range(4))
+@pytest.mark.parametrize("version", quick_at_both_ends(range(4)))
 async def test_before_v4_the_response_contains_one_key(worker: DirectWorker, version: int) -> None:
     response = await worker.send(API, version, key="group")
     assert response.error_code == ErrorCode.NONE

@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from redbroker.base.errors import ErrorCode
+from tests.broker.api.calls import quick_at_both_ends
 from tests.support.memberships import joined
 from tests.support.worker import DirectWorker
 
 
-@pytest.mark.parametrize("version", range(5))
+@pytest.mark.parametrize("version", quick_at_both_ends(range(5)))
 async def test_every_worker_accepts_the_heartbeats_of_a_member(workers: list[DirectWorker], version: int) -> None:
     member = await joined(workers[0])
     for member.worker in workers:
@@ -23,7 +24,7 @@ async def test_a_worker_that_stops_still_accepts_heartbeats(workers: list[Direct
     assert await member.beat() == ErrorCode.NONE
 
 
-@pytest.mark.parametrize("version", range(5))
+@pytest.mark.parametrize("version", quick_at_both_ends(range(5)))
 @pytest.mark.parametrize(
     ("fields", "error"),
     [

@@ -55,29 +55,27 @@ async def test_items_of_lists_are_added_and_removed(worker: DirectWorker) -> Non
     assert await on_topic(worker, ("cleanup.policy", APPEND, "shred")) == "INVALID_CONFIG"
 
 
-@pytest.mark.parametrize(
-    ("edit", "expected"),
-    [
-        (("retention.ms", APPEND, "5"), "INVALID_CONFIG"),
-        (("retention.ms", SUBTRACT, "5"), "INVALID_CONFIG"),
-        (("nonsense", APPEND, "5"), "INVALID_CONFIG"),
-        (("nonsense", SET, "5"), "INVALID_CONFIG"),
-        (("retention.ms", SET, "soon"), "INVALID_CONFIG"),
-        (("retention.ms", SET, "9" * 5_000), "INVALID_CONFIG"),
-        (("n" * 30_000, SET, "v" * 30_000), "INVALID_CONFIG"),
-        (("retention.ms", SET, None), "INVALID_REQUEST"),
-        (("cleanup.policy", APPEND, None), "INVALID_REQUEST"),
-        (("retention.ms", 4, "5"), "INVALID_REQUEST"),
-        (("retention.ms", -1, "5"), "INVALID_REQUEST"),
-    ],
-)
-async def test_an_invalid_operation_changes_nothing(
-    worker: DirectWorker, edit: tuple[str, int, str | None], expected: str
-) -> None:
+INVALID_EDITS = [
+    (("retention.ms", APPEND, "5"), "INVALID_CONFIG"),
+    (("retention.ms", SUBTRACT, "5"), "INVALID_CONFIG"),
+    (("nonsense", APPEND, "5"), "INVALID_CONFIG"),
+    (("nonsense", SET, "5"), "INVALID_CONFIG"),
+    (("retention.ms", SET, "soon"), "INVALID_CONFIG"),
+    (("retention.ms", SET, "9" * 5_000), "INVALID_CONFIG"),
+    (("n" * 30_000, SET, "v" * 30_000), "INVALID_CONFIG"),
+    (("retention.ms", SET, None), "INVALID_REQUEST"),
+    (("cleanup.policy", APPEND, None), "INVALID_REQUEST"),
+    (("retention.ms", 4, "5"), "INVALID_REQUEST"),
+    (("retention.ms", -1, "5"), "INVALID_REQUEST"),
+]
+
+
+async def test_an_invalid_operation_changes_nothing(worker: DirectWorker) -> None:
     await worker.topic("orders", flush_ms="1")
-    assert await on_topic(worker, ("flush.ms", SET, "2"), edit) == expected
-    assert await on_topic(worker, ("flush.ms", SET, "2"), edit, version=0) == expected
-    assert configs(worker) == {"flush.ms": "1"}
+    for edit, expected in INVALID_EDITS:
+        assert await on_topic(worker, ("flush.ms", SET, "2"), edit) == expected, edit
+        assert await on_topic(worker, ("flush.ms", SET, "2"), edit, version=0) == expected, edit
+        assert configs(worker) == {"flush.ms": "1"}, edit
 
 
 async def test_duplicates_are_rejected(worker: DirectWorker) -> None:

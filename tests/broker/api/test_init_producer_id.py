@@ -6,10 +6,11 @@ import pytest
 
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.init_producer_id import API
+from tests.broker.api.calls import quick_at_both_ends
 from tests.support.worker import DirectWorker
 
 
-@pytest.mark.parametrize("version", range(API.low, API.high + 1))
+@pytest.mark.parametrize("version", quick_at_both_ends(range(API.low, API.high + 1)))
 async def test_without_transactional_id_the_response_contains_a_new_id_with_epoch_0(
     worker: DirectWorker, version: int
 ) -> None:

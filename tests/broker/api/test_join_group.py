@@ -12,12 +12,13 @@ from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.join_group import API
 from redbroker.broker.server import serving
 from redbroker.settings.config import Settings
+from tests.broker.api.calls import quick_at_both_ends
 from tests.support.memberships import Membership, all_joined, joined
 from tests.support.raw import API_VERSIONS, connected
 from tests.support.worker import DirectWorker
 
 
-@pytest.mark.parametrize("version", range(4))
+@pytest.mark.parametrize("version", quick_at_both_ends(range(4)))
 async def test_before_v4_a_member_joins_without_an_id(worker: DirectWorker, version: int) -> None:
     response = await Membership(worker, "group", version=version).send_join()
     assert response.error_code == ErrorCode.NONE
@@ -41,7 +42,7 @@ async def test_from_v4_on_a_new_member_receives_an_id_and_must_join_again(worker
     assert not second.skip_assignment
 
 
-@pytest.mark.parametrize("version", range(5, 10))
+@pytest.mark.parametrize("version", quick_at_both_ends(range(5, 10)))
 async def test_a_static_member_needs_no_id(worker: DirectWorker, version: int) -> None:
     response = await Membership(worker, "group", version=version, instance="pod-1").send_join()
     assert response.error_code == ErrorCode.NONE
@@ -123,12 +124,12 @@ async def test_a_member_whose_client_disconnects_before_it_knows_its_id_is_remov
     assert set(group.members) == {settled.id}
 
 
-@pytest.mark.parametrize("version", range(10))
-async def test_an_error_response_has_no_protocol_name(worker: DirectWorker, version: int) -> None:
-    response = await Membership(worker, "group", version=version, fields={"session_timeout_ms": 1}).send_join()
-    assert response.error_code == ErrorCode.INVALID_SESSION_TIMEOUT
-    assert response.protocol_name == (None if version >= 7 else "")
-    assert (response.leader, response.generation_id, response.members) == ("", -1, [])
+async def test_an_error_response_has_no_protocol_name(worker: DirectWorker) -> None:
+    for version in range(10):
+        response = await Membership(worker, "group", version=version, fields={"session_timeout_ms": 1}).send_join()
+        assert response.error_code == ErrorCode.INVALID_SESSION_TIMEOUT, version
+        assert response.protocol_name == (None if version >= 7 else ""), version
+        assert (response.leader, response.generation_id, response.members) == ("", -1, []), version
 
 
 @pytest.mark.parametrize("group", ["", "a\0b", "x" * 40_000])

@@ -7,6 +7,7 @@ import pytest
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.consumer_group_heartbeat import API as HEARTBEAT
 from redbroker.broker.api.leave_group import API
+from tests.broker.api.calls import quick_at_both_ends
 from tests.support.memberships import all_joined, joined
 from tests.support.worker import DirectWorker
 
@@ -43,7 +44,7 @@ async def test_an_operator_removes_a_static_member_by_its_instance_id(worker: Di
     assert await member.beat() == ErrorCode.UNKNOWN_MEMBER_ID
 
 
-@pytest.mark.parametrize("version", range(6))
+@pytest.mark.parametrize("version", quick_at_both_ends(range(6)))
 async def test_an_empty_group_id_is_rejected(worker: DirectWorker, version: int) -> None:
     response = await worker.send(API, version, group_id="", member_id="unknown", members=[Leaver("unknown")])
     assert response.error_code == ErrorCode.INVALID_GROUP_ID

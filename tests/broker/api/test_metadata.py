@@ -17,6 +17,7 @@ from redbroker.broker.dispatch import read_request, respond
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from redbroker.wire.schema import NULL_UUID
+from tests.broker.api.calls import quick_at_both_ends
 from tests.support.servers import Server
 from tests.support.worker import DirectWorker, only, request_frame, response_of
 
@@ -72,18 +73,18 @@ async def test_every_worker_finds_a_new_topic_and_returns_the_same_leaders(worke
     assert {part.leader_id for part in only(first, "topics").partitions} == nodes
 
 
-@pytest.mark.parametrize("version", VERSIONS)
-async def test_all_topics_are_an_empty_list_in_v0_and_null_later(worker: DirectWorker, version: int) -> None:
+async def test_all_topics_are_an_empty_list_in_v0_and_null_later(worker: DirectWorker) -> None:
     await worker.topic("a")
     await worker.topic("b")
-    empty = await worker.send(API, version, topics=[])
-    assert {each.name for each in empty.topics} == ({"a", "b"} if version == 0 else set())
-    if version > 0:
-        everything = await worker.send(API, version, topics=None)
-        assert {each.name for each in everything.topics} == {"a", "b"}
+    for version in VERSIONS:
+        empty = await worker.send(API, version, topics=[])
+        assert {each.name for each in empty.topics} == ({"a", "b"} if version == 0 else set()), version
+        if version > 0:
+            everything = await worker.send(API, version, topics=None)
+            assert {each.name for each in everything.topics} == {"a", "b"}, version
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", quick_at_both_ends(VERSIONS))
 async def test_an_unknown_topic_is_created_at_once_and_has_leaders(worker: DirectWorker, version: int) -> None:
     result = only(await ask(worker, "fresh", version=version), "topics")
     assert (result.error_code, len(result.partitions)) == (ErrorCode.NONE, 2)
@@ -103,11 +104,11 @@ async def test_a_request_may_forbid_creation(worker: DirectWorker) -> None:
     assert await worker.engine.topics.find("fresh") is None
 
 
-@pytest.mark.parametrize("name", ["", ".", "..", "a b", "a/b", "ä", "x" * 250])
 @pytest.mark.parametrize("create", [True, False])
-async def test_an_invalid_topic_name_is_rejected(worker: DirectWorker, name: str, create: bool) -> None:
-    result = only(await ask(worker, name, create=create), "topics")
-    assert (result.error_code, result.name) == (ErrorCode.INVALID_TOPIC_EXCEPTION, name)
+async def test_an_invalid_topic_name_is_rejected(worker: DirectWorker, create: bool) -> None:
+    for name in ("", ".", "..", "a b", "a/b", "ä", "x" * 250):
+        result = only(await ask(worker, name, create=create), "topics")
+        assert (result.error_code, result.name) == (ErrorCode.INVALID_TOPIC_EXCEPTION, name)
 
 
 async def test_from_v12_on_a_topic_is_found_by_its_id(worker: DirectWorker) -> None:

@@ -11,6 +11,7 @@ from redbroker.base.errors import ErrorCode
 from redbroker.base.types import TopicPartition
 from redbroker.broker.api import offset_fetch
 from redbroker.broker.api.offset_commit import API
+from tests.broker.api.calls import quick_at_both_ends
 from tests.support.memberships import Membership, all_joined, joined
 from tests.support.worker import DirectWorker
 
@@ -47,7 +48,7 @@ async def test_a_member_commits_in_every_version(worker: DirectWorker, version: 
     assert (kept[1].offset, kept[1].leader_epoch, kept[1].metadata) == (7, 3 if version >= 6 else -1, "meta")
 
 
-@pytest.mark.parametrize("version", range(2, 11))
+@pytest.mark.parametrize("version", quick_at_both_ends(range(2, 11)))
 async def test_a_consumer_that_is_not_a_member_can_commit_if_the_group_is_empty(
     worker: DirectWorker, version: int
 ) -> None:

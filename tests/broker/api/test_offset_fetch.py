@@ -86,21 +86,21 @@ async def test_an_unknown_group_has_no_offsets_and_no_error(worker: DirectWorker
     assert (partition.committed_offset, partition.error_code) == (-1, 0)
 
 
-@pytest.mark.parametrize("version", range(1, 11))
-async def test_an_empty_group_id_is_rejected(worker: DirectWorker, version: int) -> None:
-    response = await worker.send(
-        API,
-        version,
-        group_id="",
-        topics=[OldTopic("orders", [0])],
-        groups=[Group("", topics=[]), Group("fine", topics=[])],
-    )
-    if version == 1:
-        assert response.topics[0].partitions[0].error_code == ErrorCode.INVALID_GROUP_ID
-    elif version < 8:
-        assert response.error_code == ErrorCode.INVALID_GROUP_ID
-    else:
-        assert [each.error_code for each in response.groups] == [ErrorCode.INVALID_GROUP_ID, 0]
+async def test_an_empty_group_id_is_rejected(worker: DirectWorker) -> None:
+    for version in range(1, 11):
+        response = await worker.send(
+            API,
+            version,
+            group_id="",
+            topics=[OldTopic("orders", [0])],
+            groups=[Group("", topics=[]), Group("fine", topics=[])],
+        )
+        if version == 1:
+            assert response.topics[0].partitions[0].error_code == ErrorCode.INVALID_GROUP_ID, version
+        elif version < 8:
+            assert response.error_code == ErrorCode.INVALID_GROUP_ID, version
+        else:
+            assert [each.error_code for each in response.groups] == [ErrorCode.INVALID_GROUP_ID, 0], version
 
 
 async def test_offsets_of_a_deleted_topic_are_omitted_if_the_version_has_topic_ids(worker: DirectWorker) -> None:

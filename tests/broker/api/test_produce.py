@@ -24,6 +24,7 @@ from redbroker.settings.config import Settings
 from redbroker.wire.records import iter_records, read_header, with_append_time, with_max_timestamp
 from redbroker.wire.schema import NULL_UUID
 from tests.support.failures import paused
+from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.storages import impatient
 from tests.support.waiting import until
@@ -321,7 +322,7 @@ async def test_the_topic_decides_the_timestamp_type(worker: DirectWorker, topic:
     assert await stored(worker, topic) == [a_batch(b"a", timestamp=5)]
 
 
-@pytest.mark.parametrize("sent", ["none", "gzip", "snappy"])
+@pytest.mark.parametrize("sent", ["gzip", *in_long("none", "snappy")])
 @pytest.mark.parametrize("wanted", ["uncompressed", "gzip", "snappy", "lz4", "zstd"])
 async def test_batches_are_stored_with_the_codec_of_the_topic(worker: DirectWorker, sent: str, wanted: str) -> None:
     topic = await worker.topic(compression_type=wanted)

@@ -107,23 +107,23 @@ async def test_many_internal_topics_take_several_heartbeats(
     assert active(await beat(workers[0], await beat(workers[0], joined))) == [0, 1]
 
 
-@pytest.mark.parametrize(
-    ("fields", "code"),
-    [
-        (joining(COUNT, member_id="a\0b"), ErrorCode.INVALID_REQUEST),
-        (joining(COUNT, process_id="p" * 300_000), ErrorCode.INVALID_REQUEST),
-        (joining(COUNT, client_tags=[Tag("", "")] * 20_000), ErrorCode.INVALID_REQUEST),
-        (joining(COUNT, task_offsets=[Offset("0", n, 0) for n in range(20_000)]), ErrorCode.INVALID_REQUEST),
-        (joining(COUNT, member_id="a" * 201), ErrorCode.INVALID_REQUEST),
-        (joining(COUNT, member_id="a 1"), ErrorCode.INVALID_REQUEST),
-        (joining(Subtopology("0" * 51, ["clicks"])), ErrorCode.STREAMS_INVALID_TOPOLOGY),
-        (joining(Subtopology("0", [f"{n:0200}" for n in range(6_000)])), ErrorCode.STREAMS_INVALID_TOPOLOGY),
-    ],
-)
-async def test_what_is_too_large_is_rejected(workers: list[DirectWorker], fields: Any, code: ErrorCode) -> None:
-    response = await workers[0].send(API, 1, **fields)
-    assert (response.error_code, bool(response.error_message)) == (code, True)
-    assert await workers[0].engine.groups.get("counts") is None
+TOO_LARGE = [
+    (joining(COUNT, member_id="a\0b"), ErrorCode.INVALID_REQUEST),
+    (joining(COUNT, process_id="p" * 300_000), ErrorCode.INVALID_REQUEST),
+    (joining(COUNT, client_tags=[Tag("", "")] * 20_000), ErrorCode.INVALID_REQUEST),
+    (joining(COUNT, task_offsets=[Offset("0", n, 0) for n in range(20_000)]), ErrorCode.INVALID_REQUEST),
+    (joining(COUNT, member_id="a" * 201), ErrorCode.INVALID_REQUEST),
+    (joining(COUNT, member_id="a 1"), ErrorCode.INVALID_REQUEST),
+    (joining(Subtopology("0" * 51, ["clicks"])), ErrorCode.STREAMS_INVALID_TOPOLOGY),
+    (joining(Subtopology("0", [f"{n:0200}" for n in range(6_000)])), ErrorCode.STREAMS_INVALID_TOPOLOGY),
+]
+
+
+async def test_what_is_too_large_is_rejected(workers: list[DirectWorker]) -> None:
+    for fields, code in TOO_LARGE:
+        response = await workers[0].send(API, 1, **fields)
+        assert (response.error_code, bool(response.error_message)) == (code, True), response
+        assert await workers[0].engine.groups.get("counts") is None, response
 
 
 async def test_no_member_can_join_while_a_worker_of_an_older_version_runs(

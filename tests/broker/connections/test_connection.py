@@ -449,9 +449,9 @@ async def test_the_worker_does_not_read_from_a_throttled_client(stage: Stage, mo
 
         monkeypatch.setattr(APIS[ECHO_KEY], "handler", throttled)
         loop = asyncio.get_running_loop()
+        began_s = loop.time()
         client.send(request(ECHO_KEY, 1) + request(ECHO_KEY, 2))
         await until(lambda: stage.ended == [1, 2])
-        began_s = loop.time()
         client.send(request(ECHO_KEY, 3) + request(ECHO_KEY, 4))
         await until(lambda: stage.ended == [1, 2, 3, 4])
-        assert loop.time() - began_s > 0.2
+        assert loop.time() - began_s > 0.29

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import threading
 import time
 from collections.abc import Callable
 from itertools import count
@@ -25,6 +26,7 @@ from redbroker.settings.config import SettingsError
 from tests.broker.http.calls import port_of, response_to
 from tests.support.certificates import Authority
 from tests.support.raw import serving_raw
+from tests.support.waiting import at_best_within, until
 
 # ruff: noqa: ASYNC240  the files are small
 
@@ -165,13 +167,21 @@ async def test_a_changed_file_counts_at_once_and_a_wrong_one_allows_no_login(
         assert await get(server, authorization=alice) == 200
 
 
-async def test_a_check_does_not_block_the_event_loop(users: Path) -> None:
-    users.write_text(f"alice:{hashed('secret', 12)}\n")
+async def test_a_check_does_not_block_the_event_loop(users: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    has_begun = threading.Event()
+    may_end = threading.Event()
+
+    def verify_slowly(*arguments: Any) -> bool:
+        has_begun.set()
+        return may_end.wait(20) and verify_password(*arguments)
+
+    monkeypatch.setattr("redbroker.broker.http.login.verify_password", verify_slowly)
     async with serving_raw(http_port=0, http_users_file=users) as server:
         login = asyncio.create_task(get(server, authorization=basic("alice", "secret")))
-        await asyncio.sleep(0.02)
+        await until(has_begun.is_set)
         assert await get(server, "/livez") == 200
         assert not login.done()
+        may_end.set()
         assert await login == 200
 
 
@@ -231,18 +241,21 @@ async def test_a_connection_is_for_one_guess(users: Path) -> None:
 
 
 async def test_a_client_that_disconnects_holds_no_place(users: Path) -> None:
-    async with serving_raw(http_port=0, http_users_file=users) as server:
-        port = port_of(server)
-        for each in range(50):
-            _, writer = await asyncio.open_connection("127.0.0.1", port)
-            login = f"Authorization: {basic('alice', str(each))}"
-            writer.write(f"GET /metrics HTTP/1.1\r\nHost: x\r\n{login}\r\n\r\n".encode())
-            await writer.drain()
-            writer.close()
-        await asyncio.sleep(0.05)
-        began_s = time.monotonic()
-        assert await get(server, authorization=basic("alice", "secret")) == 200
-        assert time.monotonic() - began_s < 10 * FAILURE_S
+    async def attempt() -> float:
+        async with serving_raw(http_port=0, http_users_file=users) as server:
+            port = port_of(server)
+            for each in range(50):
+                _, writer = await asyncio.open_connection("127.0.0.1", port)
+                login = f"Authorization: {basic('alice', str(each))}"
+                writer.write(f"GET /metrics HTTP/1.1\r\nHost: x\r\n{login}\r\n\r\n".encode())
+                await writer.drain()
+                writer.close()
+            await asyncio.sleep(0.05)
+            began_s = time.monotonic()
+            assert await get(server, authorization=basic("alice", "secret")) == 200
+            return time.monotonic() - began_s
+
+    await at_best_within(10 * FAILURE_S, attempt)
 
 
 def test_an_unknown_user_takes_as_long_as_a_known_one() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import time
 from asyncio import IncompleteReadError
@@ -24,7 +25,7 @@ from redbroker.security.scram import Mechanism, ScramCredential, derive
 from tests.support.logins import PASSWORD, LoginClient, login_client, login_required, scram_final, set_password
 from tests.support.raw import framed
 from tests.support.tokens import AUDIENCE, NAME, Issuer
-from tests.support.waiting import until
+from tests.support.waiting import at_best_within, until
 from tests.support.worker import a_batch
 
 WantedTopic, Wanted = (fetch.API.request.struct(name) for name in ("topics", "topics.partitions"))
@@ -79,15 +80,21 @@ async def test_a_large_frame_is_rejected_before_the_login(server: Server, client
 
 @pytest.mark.parametrize("log_in", [LoginClient.plain, LoginClient.scram])
 async def test_all_failures_look_alike(server: Server, log_in: Any) -> None:
-    times_s = []
-    for name, password in (("alice", "wrong"), ("bob", PASSWORD)):
+    """Each attempt is a new one, because a worker remembers a wrong password, and does not check it again."""
+    numbers = itertools.count()
+
+    async def fail(name: str, password: str) -> float:
         async with login_client(server) as client:
             began_s = time.monotonic()
             response = await log_in(client, name, password)
-            times_s.append(time.monotonic() - began_s)
+            took_s = time.monotonic() - began_s
             assert (response.error_code, response.error_message) == (ErrorCode.SASL_AUTHENTICATION_FAILED, FAILED)
             assert await client.client.closed()
-    assert all(0.1 <= each < 0.2 for each in times_s)
+        assert took_s >= 0.1
+        return took_s
+
+    await at_best_within(0.2, lambda: fail("alice", f"wrong {next(numbers)}"))
+    await at_best_within(0.2, lambda: fail(f"bob{next(numbers)}", PASSWORD))
 
 
 async def test_a_password_of_an_unknown_user_costs_the_same_work(

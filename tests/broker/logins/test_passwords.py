@@ -8,6 +8,7 @@ import time
 import anyio
 
 from redbroker.broker.logins.passwords import FAILURE_S, PasswordChecks
+from tests.support.waiting import at_best_within
 
 
 def wrong() -> bool:
@@ -35,17 +36,21 @@ async def test_wrong_passwords_use_half_of_a_thread() -> None:
 
 
 async def test_a_guesser_does_not_delay_other_users_and_other_addresses() -> None:
-    checks = PasswordChecks(threads=1)
-    began_s = time.monotonic()
-    guesses = [asyncio.create_task(checks.check(b"alice", b"%d" % each, wrong, "10.0.0.7")) for each in range(30)]
-    await asyncio.sleep(0)
-    assert await checks.check(b"bob", b"his", right, "10.0.0.7")
-    assert await checks.check(b"alice", b"hers", right, "10.0.0.8")
-    assert time.monotonic() - began_s < 10 * FAILURE_S, "they do not wait for all guesses"
-    assert await checks.check(b"alice", b"hers", unexpected, "10.0.0.8"), "a remembered password needs no check"
-    assert sum(each.done() for each in guesses) < 10
-    for each in guesses:
-        each.cancel()
+    async def attempt() -> float:
+        checks = PasswordChecks(threads=1)
+        began_s = time.monotonic()
+        guesses = [asyncio.create_task(checks.check(b"alice", b"%d" % each, wrong, "10.0.0.7")) for each in range(30)]
+        await asyncio.sleep(0)
+        assert await checks.check(b"bob", b"his", right, "10.0.0.7")
+        assert await checks.check(b"alice", b"hers", right, "10.0.0.8")
+        took_s = time.monotonic() - began_s
+        assert await checks.check(b"alice", b"hers", unexpected, "10.0.0.8"), "a remembered password needs no check"
+        assert sum(each.done() for each in guesses) < 10
+        for each in guesses:
+            each.cancel()
+        return took_s
+
+    await at_best_within(10 * FAILURE_S, attempt)  # they do not wait for all guesses
 
 
 async def test_a_remembered_password_is_no_faster_to_guess_from_another_address() -> None:

@@ -34,7 +34,7 @@ from tests.support.replication_client import replication_client
 from tests.support.servers import Server
 from tests.support.streams_members import join_streams
 from tests.support.transactions import TransactionalProducer
-from tests.support.waiting import until
+from tests.support.waiting import at_best_within, until
 
 Samples = dict[str, dict[frozenset[tuple[str, str]], float]]
 ODD = 'odd "group"\n\\'
@@ -67,7 +67,6 @@ async def commit(engine: Engine, group: str, topic: str, partitions: int, offset
     """Commit an offset for all partitions, without being a member."""
     wanted = [Commit(topic, number, offset) for number in range(partitions)]
     await engine.offsets.commit(group, wanted)
-    await engine.groups.refresh_list()
 
 
 async def scraped(served: list[Worker]) -> Samples:
@@ -227,15 +226,36 @@ async def test_a_scrape_returns_the_last_known_metrics_while_redis_hangs(
             assert re.search(rb"redbroker_redis_node_up\{.*\} (.)", text)[1] == node_up  # type: ignore[index]
 
 
+async def fill_large_cluster(engine: Engine) -> None:
+    """Create 1,000 partitions, and 100 groups that read 10 of them."""
+    await fill(engine, "orders", 10, 1, ago_s=5)
+    await fill(engine, "others", 990, 1, ago_s=5)
+    for number in range(100):
+        await commit(engine, f"group-{number}", "orders", 10, 0)
+    await engine.groups.refresh_list()
+
+
+async def test_a_scrape_of_a_thousand_partitions_and_a_hundred_groups_costs_little(valkey: Server) -> None:
+    """It measures processor time, which a busy machine hardly changes."""
+
+    async def scrape() -> float:
+        began_s = time.process_time()
+        text = await worker.exporter.render()
+        took_s = time.process_time() - began_s
+        assert text.count(b"redbroker_group_lag_records{") == 1_000
+        return took_s
+
+    async with workers(valkey.url, 1, metrics_timeout_ms=30_000) as [worker]:
+        await fill_large_cluster(worker.engine)
+        await at_best_within(0.5, scrape)
+
+
+@pytest.mark.long
 @pytest.mark.system
 @pytest.mark.real_time("a scrape takes several times as long on a busy machine")
 async def test_a_thousand_partitions_and_a_hundred_groups_are_scraped_in_time(valkey: Server) -> None:
     async with workers(valkey.url, 1) as served:
-        engine = served[0].engine
-        await fill(engine, "orders", 10, 1, ago_s=5)
-        await fill(engine, "others", 990, 1, ago_s=5)
-        for number in range(100):
-            await commit(engine, f"group-{number}", "orders", 10, 0)
+        await fill_large_cluster(served[0].engine)
         took_ms = []
         longest_ms = 0.0
         ended = asyncio.Event()

@@ -28,6 +28,7 @@ from redbroker.security.acls import AclBinding, Operation, PatternType, Permissi
 from redbroker.security.quotas import CONSUMER_BYTES, DEFAULT, QuotaEntity, pack_quotas
 from redbroker.settings.config import Settings
 from redbroker.wire.schema import NULL_UUID
+from tests.support.repetitions import in_long
 from tests.support.signs import still_waits
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until
@@ -231,13 +232,9 @@ def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     ("version", "isolation", "session"),
     [
         (4, 0, False),
-        (7, 1, True),
         (12, 1, False),
-        (13, 0, False),
-        (13, 0, True),
-        (16, 1, False),
         (18, 1, True),
-        (API.high, 0, False),
+        *in_long((7, 1, True), (13, 0, False), (13, 0, True), (16, 1, False), (API.high, 0, False)),
     ],
 )
 async def test_both_ways_return_the_same_bytes(

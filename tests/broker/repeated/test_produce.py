@@ -23,6 +23,7 @@ from redbroker.settings.config import Settings
 from redbroker.wire.primitives import to_uvarint
 from redbroker.wire.repeated import compiled
 from redbroker.wire.schema import NULL_UUID
+from tests.support.repetitions import in_long
 from tests.support.tools import need_compiled
 from tests.support.worker import a_batch, only, request_frame, response_of
 
@@ -126,7 +127,7 @@ def requests(dice: random.Random) -> Iterator[tuple[bytes | None, int, int]]:
         yield batch, dice.choice((0, 0, 1)) if kind != "other" else 9, dice.choice((1, 1, 1, -1))
 
 
-@pytest.mark.parametrize("version", [3, 5, 8, 9, 12, 13])
+@pytest.mark.parametrize("version", [3, 8, 13, *in_long(5, 9, 12)])
 async def test_both_ways_return_the_same_bytes(server: Server, version: int) -> None:
     repeating = Client(server, NAMES[0])
     plain = Client(server, NAMES[1], fresh=True)

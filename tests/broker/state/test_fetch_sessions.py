@@ -10,11 +10,12 @@ from uuid import UUID
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import fetch
 from redbroker.broker.state.fetch_sessions import EPOCH_MAX, FetchSessions
+from tests.support.repetitions import quick_and_long
 
 Request = fetch.API.Request
 Topic = fetch.API.request.struct("topics")
@@ -325,5 +326,6 @@ class AgainstAModel(RuleBasedStateMachine):
         assert self.sessions.partitions == sum(len(s.partitions) for s in self.sessions._sessions.values())
 
 
-TestAgainstAModel = AgainstAModel.TestCase
-TestAgainstAModel.settings = settings(max_examples=60, stateful_step_count=25)
+@pytest.mark.parametrize("examples", quick_and_long(20, 60))
+def test_sessions_behave_like_the_model(examples: int) -> None:
+    run_state_machine_as_test(AgainstAModel, settings=settings(max_examples=examples, stateful_step_count=25))

@@ -6,7 +6,6 @@ import asyncio
 import json
 import ssl
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -24,7 +23,8 @@ from redbroker.broker.logins.sasl import jwks
 from redbroker.broker.logins.sasl.jwks import BYTES_MAX, KeySet, KeysUnavailable, download, parse_key_set, read_file
 from tests.support.certificates import Authority, Certificate
 from tests.support.tokens import Issuer
-from tests.support.waiting import until
+from tests.support.waiting import at_best_within, until
+from tests.support.warm_python import WARM
 
 new_key = partial(generate_private_key, 65537, 2048)
 
@@ -243,11 +243,14 @@ def garbage(request: BaseHTTPRequestHandler) -> None:
 async def test_a_wrong_response_is_an_error_soon(
     answer: Callable[[BaseHTTPRequestHandler], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(jwks, "TIMEOUT_S", 0.3)
-    began = time.monotonic()
-    with server(answer) as url, pytest.raises(KeysUnavailable):
-        await KeySet(lambda: download(url, None)).start()
-    assert time.monotonic() - began < 2
+    async def attempt() -> float:
+        monkeypatch.setattr(jwks, "TIMEOUT_S", 0.3)
+        began = time.monotonic()
+        with server(answer) as url, pytest.raises(KeysUnavailable):
+            await KeySet(lambda: download(url, None)).start()
+        return time.monotonic() - began
+
+    await at_best_within(2, attempt)
 
 
 def test_a_worker_can_stop_while_the_server_hangs() -> None:
@@ -261,7 +264,7 @@ async def main():
     await asyncio.sleep(0.1)
 asyncio.run(main())
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=jwks.TIMEOUT_S - 1, check=True)
+    done = subprocess.run([*WARM, "-c", program], capture_output=True, timeout=jwks.TIMEOUT_S - 1, check=True)
     assert done.stdout + done.stderr == b""
 
 

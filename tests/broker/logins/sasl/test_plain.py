@@ -16,16 +16,21 @@ from redbroker.security.users import make_user_field
 from tests.support.raw import RawSecurity
 
 
-@pytest.fixture
-def security() -> Any:
+@pytest.fixture(scope="module")
+def users() -> dict[str, bytes]:
     """Fifty users with the password `pencil`."""
-    security = RawSecurity()
-    security.users = {
+    return {
         make_user_field(Mechanism.SCRAM_SHA_512, f"user{number}"): derive(Mechanism.SCRAM_SHA_512, "pencil")
         .pack()
         .encode()
         for number in range(50)
     }
+
+
+@pytest.fixture
+def security(users: dict[str, bytes]) -> Any:
+    security = RawSecurity()
+    security.users = dict(users)
     return security
 
 
