@@ -12,7 +12,7 @@ from uuid import UUID
 
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, Json, SecretStr, computed_field
 from pydantic.alias_generators import to_camel
@@ -23,6 +23,7 @@ from redbroker.client.differences import describe_difference
 from redbroker.client.errors import DeserializationError
 from redbroker.client.serializers import BYTES, JSON, STR, decode_record, make_serializer
 from redbroker.client.types import ConsumerRecord
+from tests.support.repetitions import quick_and_long
 
 
 @dataclasses.dataclass
@@ -244,16 +245,21 @@ RECORDS = {
 }
 
 
-@given(st.data())
-def test_any_value_is_decoded_to_an_equal_one_or_rejected(data: st.DataObject) -> None:
-    kind = data.draw(st.sampled_from(list(RECORDS)))
-    value = data.draw(RECORDS[kind])
-    encode, decode = cached_serializer(kind)
-    try:
-        stored = encode(value)
-    except ValueError:
-        return
-    assert describe_difference(value, decode(stored)) is None
+@pytest.mark.parametrize("examples", quick_and_long(30, settings.default.max_examples))
+def test_any_value_is_decoded_to_an_equal_one_or_rejected(examples: int) -> None:
+    @settings(max_examples=examples)
+    @given(st.data())
+    def check_example(data: st.DataObject) -> None:
+        kind = data.draw(st.sampled_from(list(RECORDS)))
+        value = data.draw(RECORDS[kind])
+        encode, decode = cached_serializer(kind)
+        try:
+            stored = encode(value)
+        except ValueError:
+            return
+        assert describe_difference(value, decode(stored)) is None
+
+    check_example()
 
 
 def test_an_object_that_is_not_a_type_is_rejected() -> None:

@@ -17,6 +17,7 @@ from redbroker.engine.log.reading import AbortedTransaction
 from redbroker.wire.markers import build_marker_batch
 from redbroker.wire.records import Record, build_batch, read_header
 from tests.support.reading import FIRST, append, orders, reader, values
+from tests.support.repetitions import quick_and_long
 from tests.support.transactions import begun
 from tests.support.waiting import until
 
@@ -109,15 +110,16 @@ async def test_a_new_consumer_at_the_end_gets_the_transactions_that_are_open(con
         assert await values(consumer, 1) == [b"a"]
 
 
-async def test_many_aborted_transactions_between_committed_ones(connection: Connection) -> None:
+@pytest.mark.parametrize("commits", quick_and_long(7, 20))
+async def test_many_aborted_transactions_between_committed_ones(connection: Connection, commits: int) -> None:
     topic = await orders(connection)
     writer = await begun(connection)
     expected = []
-    for number in range(60):
+    for number in range(3 * commits):
         await writer.write(topic, 0, b"%d" % number)
         await writer.end(commit=number % 3 == 0)
         expected += [b"%d" % number] if number % 3 == 0 else []
     async with reader(connection, "orders", max_partition_fetch_bytes=500) as consumer:
-        assert await values(consumer, 20) == expected
+        assert await values(consumer, commits) == expected
         assert await consumer.getmany(timeout_ms=20) == []
-        assert await consumer.position(FIRST) == 120
+        assert await consumer.position(FIRST) == 6 * commits

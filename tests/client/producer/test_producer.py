@@ -27,6 +27,7 @@ from redbroker.wire.partitioner import choose_partition
 from redbroker.wire.records import Record, iter_records, read_header
 from tests.support.engines import read_partition
 from tests.support.failures import paused
+from tests.support.repetitions import in_long
 from tests.support.servers import Server, wait_until
 from tests.support.waiting import until
 
@@ -56,7 +57,7 @@ async def test_a_record_is_stored_unchanged_and_send_returns_its_offset(valkey: 
     assert second.timestamp == again.timestamp_ms
 
 
-@pytest.mark.parametrize("codec", ["none", "gzip", "snappy", "lz4", "zstd"])
+@pytest.mark.parametrize("codec", ["none", "zstd", *in_long("gzip", "snappy", "lz4")])
 async def test_many_records_keep_the_order_of_their_partition(valkey: Server, codec: str) -> None:
     async with Producer(valkey.unix_url, compression=codec, batch_bytes=4_000, num_partitions=3) as producer:
         futures = [producer.send_nowait("t", b"%d" % n, key=b"%d" % (n % 10)) for n in range(3_000)]

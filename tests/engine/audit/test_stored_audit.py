@@ -15,6 +15,7 @@ from redbroker.engine.keys import SecurityKeys
 from redbroker.engine.redis.permissions import format_acl_rules
 from redbroker.settings.config import Settings
 from tests.support.failures import configured, paused
+from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.storages import impatient
 from tests.support.unreliable import Unreliable
@@ -38,7 +39,7 @@ async def numbers(engine: Engine, part: Part) -> list[int]:
     return [each.time_ms for each in (await engine.stored_audit.read(part))[0]]
 
 
-@pytest.fixture(params=["valkey", "redis7"])
+@pytest.fixture(params=["valkey", *in_long("redis7")])
 def server(request: pytest.FixtureRequest) -> Server:
     """They have different allocators."""
     found: Server = request.getfixturevalue(request.param)

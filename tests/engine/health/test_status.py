@@ -16,10 +16,11 @@ from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.engines import either_engine
 from tests.support.log_transactions import LogWriter, read_committed
+from tests.support.repetitions import in_long
 from tests.support.servers import Server
 
 
-@pytest.fixture(params=["memory", "valkey"])
+@pytest.fixture(params=["valkey", *in_long("memory")])
 async def engine(request: pytest.FixtureRequest) -> AsyncIterator[Engine]:
     async with either_engine(request, lambda: 0) as engine:
         yield engine

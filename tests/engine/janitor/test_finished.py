@@ -22,6 +22,7 @@ from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
 from tests.engine.shares.members import SETTINGS, Member, put
 from tests.support.engines import either_engine
+from tests.support.repetitions import in_long
 
 QUEUE = "workers"
 SENT_MS = 1_000
@@ -110,13 +111,17 @@ async def test_few_finished_jobs_are_no_reason_to_copy_many_younger_ones(engine:
 
 
 @pytest.mark.parametrize("engine", ["valkey"], indirect=True)
-async def test_no_group_loses_a_record_among_thousands_of_ranges(engine: Engine) -> None:
+@pytest.mark.parametrize(("jobs", "our_count", "their_count"), [(5_000, 1_800, 300), *in_long((12_000, 2_500, 1_200))])
+async def test_no_group_loses_a_record_among_thousands_of_ranges(
+    engine: Engine, jobs: int, our_count: int, their_count: int
+) -> None:
+    """The first group has more unfinished ranges than one script returns, which is 1,000."""
     topic = await engine.topics.create("jobs", 1)
     chance = random.Random(1)
-    batches = [Append.of(topic, 0, build_batch([Record(0, SENT_MS, None, b"%d" % at, [])])) for at in range(12_000)]
+    batches = [Append.of(topic, 0, build_batch([Record(0, SENT_MS, None, b"%d" % at, [])])) for at in range(jobs)]
     await engine.log.append(batches, acks=-1, timeout_ms=20_000)
-    ours = set(chance.sample(range(12_000), 2_500))
-    theirs = set(chance.sample(range(12_000), 1_200))
+    ours = set(chance.sample(range(jobs), our_count))
+    theirs = set(chance.sample(range(jobs), their_count))
     await finish(engine, topic, but=ours)
     await finish(engine, topic, but=theirs, group="audit")
     await delete(engine, topic)

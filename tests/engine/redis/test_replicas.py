@@ -68,6 +68,7 @@ async def test_a_migration_tool_is_not_counted_as_a_replica(binary: str, ahead: 
                 await check_rejected_while_hanging(engine, replica)
 
 
+@pytest.mark.long
 async def test_a_migration_tool_is_not_counted_in_a_cluster() -> None:
     with a_cluster(1, 1) as cluster:
         master = cluster.master_of(0)

@@ -18,7 +18,6 @@ from redbroker.engine.shares.schedules import Schedule
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.engine.shares.members import GROUP, SETTINGS, Member, a_record, collect, put
-from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.waiting import at_best_within
 
@@ -207,7 +206,6 @@ async def test_a_deleted_topic_takes_its_waiting_records_with_it(engine: Engine,
     assert await engine.delayed.count(await engine.topics.create("jobs", 1), 0) == 0
 
 
-@pytest.mark.parametrize("engine", ["valkey", *in_long("memory", "cluster")], indirect=True)
 async def test_a_thousand_records_that_are_due_together_arrive_once(engine: Engine, topic: Topic) -> None:
     ann = Member(engine, topic)
     await asyncio.gather(*(add(engine, topic, number) for number in range(1000)))

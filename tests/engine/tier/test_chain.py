@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from hypothesis import given
+import pytest
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from redbroker.engine.tier.chain import build_chain
 from redbroker.engine.tier.objects import LogObject
+from tests.support.repetitions import quick_and_long
 
 
 def made(first: int, last: int, epoch: int = 1, token: str = "") -> LogObject:
@@ -47,45 +49,50 @@ Steps = st.lists(
 )
 
 
-@given(Steps, st.randoms(use_true_random=False))
-def test_every_recorded_object_is_found(steps: list[tuple[str, int]], random: object) -> None:
-    """Model of the bucket: Redis records a chain. Other objects are left by workers that died, and by retention."""
-    recorded: list[LogObject] = []
-    left: list[LogObject] = []
-    # the first offset that is not copied, and the leader epoch
-    end = 0
-    epoch = 1
-    for number, (step, size) in enumerate(steps):
-        new = made(end, end + size - 1, epoch, f"{number:08x}")
-        if step == "copy":
-            recorded.append(new)
-            end += size
-        elif step == "orphan":  # it was written, but not recorded; other workers copy the same records again
-            left.append(new)
-        elif step == "epoch":
-            epoch += 1
-        elif step == "restart" and recorded:  # Redis forgets the last object, and writes other records there
-            lost = recorded.pop()
-            left.append(lost)
-            end = lost.first_offset
-            epoch = epoch + 1
-        elif step == "expire" and recorded:  # not deleted yet
-            left.append(recorded.pop(0))
-        elif step == "trim" and recorded:  # deleted at once
-            recorded.pop(0)
-    mixed = [*recorded, *left]
-    random.shuffle(mixed)  # type: ignore[attr-defined]
-    chain = build_chain(mixed)
-    for one, other in zip(chain.objects, chain.objects[1:], strict=False):
-        assert one.last_offset + 1 == other.first_offset
-        assert one.leader_epoch <= other.leader_epoch
-    if recorded and recorded[-1].leader_epoch == max(each.leader_epoch for each in mixed):
-        assert chain.start <= recorded[0].first_offset
-        assert chain.end >= recorded[-1].last_offset + 1
-        for each in recorded:  # its records are there, perhaps in another object of the same epoch
-            covering = [
-                other
-                for other in chain.objects
-                if other.first_offset <= each.last_offset and other.last_offset >= each.first_offset
-            ]
-            assert {other.leader_epoch for other in covering} == {each.leader_epoch}
+@pytest.mark.parametrize("examples", quick_and_long(30, settings.default.max_examples))
+def test_every_recorded_object_is_found(examples: int) -> None:
+    @settings(max_examples=examples)
+    @given(Steps, st.randoms(use_true_random=False))
+    def check_example(steps: list[tuple[str, int]], random: object) -> None:
+        """Model of the bucket: Redis records a chain. Other objects are left by workers that died, and by retention."""
+        recorded: list[LogObject] = []
+        left: list[LogObject] = []
+        # the first offset that is not copied, and the leader epoch
+        end = 0
+        epoch = 1
+        for number, (step, size) in enumerate(steps):
+            new = made(end, end + size - 1, epoch, f"{number:08x}")
+            if step == "copy":
+                recorded.append(new)
+                end += size
+            elif step == "orphan":  # it was written, but not recorded; other workers copy the same records again
+                left.append(new)
+            elif step == "epoch":
+                epoch += 1
+            elif step == "restart" and recorded:  # Redis forgets the last object, and writes other records there
+                lost = recorded.pop()
+                left.append(lost)
+                end = lost.first_offset
+                epoch = epoch + 1
+            elif step == "expire" and recorded:  # not deleted yet
+                left.append(recorded.pop(0))
+            elif step == "trim" and recorded:  # deleted at once
+                recorded.pop(0)
+        mixed = [*recorded, *left]
+        random.shuffle(mixed)  # type: ignore[attr-defined]
+        chain = build_chain(mixed)
+        for one, other in zip(chain.objects, chain.objects[1:], strict=False):
+            assert one.last_offset + 1 == other.first_offset
+            assert one.leader_epoch <= other.leader_epoch
+        if recorded and recorded[-1].leader_epoch == max(each.leader_epoch for each in mixed):
+            assert chain.start <= recorded[0].first_offset
+            assert chain.end >= recorded[-1].last_offset + 1
+            for each in recorded:  # its records are there, perhaps in another object of the same epoch
+                covering = [
+                    other
+                    for other in chain.objects
+                    if other.first_offset <= each.last_offset and other.last_offset >= each.first_offset
+                ]
+                assert {other.leader_epoch for other in covering} == {each.leader_epoch}
+
+    check_example()

@@ -505,6 +505,7 @@ async def test_a_deleted_topic_is_restored(valkey: Any, bucket: str) -> None:
         assert await read_all(engine, topic) == list(range(copied))
 
 
+@pytest.mark.long
 async def test_one_master_of_a_redis_cluster_is_lost(cluster: Cluster, bucket: str) -> None:
     """Its partitions come back when they are needed, and its groups by the same command."""
     async with tiered_engine(cluster.url, bucket) as engine:
