@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.security.quota_rates import Allowance, compute_fair_part
-from tests.support.repetitions import quick_examples
+from tests.support.repetitions import in_long, quick_examples
 
 RATE = 1_000_000.0
 EXCHANGE_S = 0.25
@@ -80,7 +80,7 @@ def test_busy_clients_use_their_quota(connections: list[int], batch: float) -> N
     assert simulation.share(WARM_UP_S, WARM_UP_S + 20) == pytest.approx(1, abs=0.05)
 
 
-@pytest.mark.parametrize(("workers", "busy"), [(10, 1), (100, 1), (100, 5), (300, 1)])
+@pytest.mark.parametrize(("workers", "busy"), [(10, 1), (100, 5), *in_long((100, 1), (300, 1))])
 @pytest.mark.parametrize("batch", [16_000.0, 1_000_000.0])
 def test_few_clients_get_their_quota_among_many_workers(workers: int, busy: int, batch: float) -> None:
     """One batch is more than an even part. The worker must keep its demand while the client pauses."""

@@ -79,6 +79,7 @@ async def test_a_key_in_a_partition_of_the_clients_choice_is_found() -> None:
 
 
 @pytest.mark.parametrize("windows", [tumbling(S), hopping(2 * S, S), sliding(S), session(S)], ids=str)
+@pytest.mark.virtual_time
 async def test_a_query_returns_the_windows_that_the_operation_has_put_out(windows: Windows) -> None:
     app = RedBroker(application_id="shop")
     visits = app.stream("visits", partitions=2, timestamp=lambda visit: visit)

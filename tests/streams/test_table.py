@@ -98,6 +98,7 @@ async def test_a_crash_while_a_change_is_sent_repeats_nothing(valkey: Server, mo
         assert await rows(app, "cities") == {"Rome": 0, "Oslo": 50}
 
 
+@pytest.mark.virtual_time
 async def test_a_record_that_fails_does_not_hide_the_rest_of_a_change(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(foreign_key, "PART_BYTES", 2_000)
     monkeypatch.setattr(foreign_key, "PAGE", 7)

@@ -40,6 +40,7 @@ def shop(joined: list[object], storage: str | None = None, *, repartitions: bool
 @pytest.mark.parametrize(
     ("customers", "orders"), [(LIBRDKAFKA, LIBRDKAFKA), (JAVA, LIBRDKAFKA), *in_long((JAVA, JAVA), (JAVA, FEWER))]
 )
+@pytest.mark.virtual_time
 async def test_a_join_is_complete_or_warns(
     customers: Place, orders: Place, repartitions: bool, caplog: pytest.LogCaptureFixture
 ) -> None:

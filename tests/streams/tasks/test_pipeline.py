@@ -91,6 +91,7 @@ async def test_delayed_results_behind_a_store_keep_their_own_time_for_windows(
 
 
 @pytest.mark.parametrize(("how", "partitions"), [("left", 1), ("outer", 3)])
+@pytest.mark.virtual_time
 async def test_pairs_close_no_windows_that_records_without_a_partner_need(
     app: RedBroker, how: Any, partitions: int
 ) -> None:
