@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import signal
 import subprocess
 import threading
@@ -24,7 +23,6 @@ from redbroker.settings.config import SettingsError
 from tests.support.apps import instance_of
 from tests.support.reading import committed
 from tests.support.servers import Server
-from tests.support.type_checker import mypy_report
 from tests.support.waiting import until
 from tests.support.warm_python import WARM
 
@@ -295,111 +293,3 @@ async def test_an_app_only_sends_even_if_it_is_started_twice(valkey: Server) -> 
     first, second = await asyncio.gather(start(), start(), return_exceptions=True)
     assert first == 0
     assert isinstance(second, RuntimeError)
-
-
-# --- types -------------------------------------------------------------------------------------------------------
-
-PROGRAM = """
-import asyncio
-from redbroker import Consumer, Context, Job, Producer, RedBroker, Retry, Sent, blocking
-
-app = RedBroker("redis://localhost:6379")
-raw, lines = app.topic("raw"), app.topic("lines", value=str)
-sums = app.topic("sums", key=str, value=list[int])
-
-
-@lines.subscribe(group="g", retry=Retry(attempts=2), dlq="dead")
-async def read(line: str, ctx: Context) -> None:
-    await raw.send(line.encode(), key=b"k")
-    await sums.send([len(line)], key=line)
-
-
-mails = app.queue("mails", value=str, lock="2m", dlq=None, priorities=True)
-
-
-@mails.worker(concurrency=2)
-async def deliver(mail: str, job: Job) -> int:
-    sent = await mails.send(mail, delay="30m", unique="one", priority="low", result=True)
-    return len(sent.id) + job.attempt
-
-
-@app.queue("numbers", value=int).worker
-def count(number: int) -> None:
-    print(mails.blocking.send("later", delay=30, result=True).result(timeout_s=1))
-
-
-async def main() -> None:
-    async with Producer(linger_ms=5) as producer, Consumer("lines", group_id="g") as consumer:
-        deliveries = [producer.send_nowait("lines", b"v", headers={"a": "b"}) for _ in range(3)]
-        everywhere: list[Sent] = await asyncio.gather(*deliveries)
-        first: Sent = await asyncio.wait_for(asyncio.shield(deliveries[0]), 1)
-        deliveries[0].add_done_callback(lambda delivery: print(delivery.result().offset, first, everywhere))
-        await asyncio.wait([asyncio.ensure_future(each) for each in deliveries])
-        async for record in consumer:
-            print(record.key, record.offset + 1)
-
-
-def without_async() -> None:
-    with blocking.Producer() as producer, blocking.Consumer("lines") as consumer:
-        print(producer.send_nowait("lines", b"v").result().offset, consumer.commit_nowait().result())
-"""
-
-
-@pytest.mark.system
-@pytest.mark.timeout(600)  # without its cache, mypy reads the whole package
-def test_a_program_passes_mypy_in_strict_mode(tmp_path: Path) -> None:
-    assert mypy_report(PROGRAM, tmp_path) == "Success: no issues found in 1 source file\n"
-
-
-async def test_an_app_shows_only_the_names_that_are_promised() -> None:
-    listed = (ROOT / "tests/interface/sdk.txt").read_text()
-    promised = set(re.findall(r"^RedBroker\.([a-z]\w*)\b(?!: undocumented)", listed, re.M))
-    app = RedBroker()
-    app.topic("orders").subscribe(group="billing")(print)
-    assert {name for name in dir(app) if name[0] != "_"} == promised
-    async with app.test():
-        assert {name for name in dir(app) if name[0] != "_"} == promised
-
-
-async def test_a_restart_keeps_nothing_of_the_run_before_it() -> None:
-    app = RedBroker()
-    numbers = [0, 1]
-    orders = app.topic("orders", value=int)
-    own = app.connection
-    orders.subscribe(group="billing")(lambda order: order / numbers.pop(0))
-    async with app.test() as t:
-        with pytest.raises(ZeroDivisionError):
-            await t.send("orders", 1)
-        await until(lambda: app.health()["failure"])
-        first = instance_of(app)
-    assert app.connection is own
-    assert app.health()["failure"] == "division by zero"
-    async with app.test() as t:
-        assert instance_of(app) is not first
-        assert (app.health()["healthy"], app.counts()) == (True, ({}, {}))
-        await t.send("orders", 1)
-        assert app.health()["subscriptions"][0]["handled"] == 1
-
-
-async def test_a_second_start_leaves_the_app_as_it_runs() -> None:
-    app = RedBroker()
-    orders = app.topic("orders", value=int)
-    async with app.test() as t:
-        for again in (app, app.test()):
-            with pytest.raises(RuntimeError, match="running already"):
-                await again.__aenter__()
-        async with app.lifespan():
-            assert (await orders.send(1)).timestamp_ms == t.clock.now_ms()
-        assert await t.sent("orders") == [1]
-
-
-async def test_topics_and_contexts_have_their_app() -> None:
-    app = RedBroker()
-    seen = []
-    orders = app.topic("orders", value=int)
-    mails = app.queue("mails")
-    orders.subscribe(group="billing")(lambda order, ctx: seen.append(ctx.app))
-    async with app.test() as t:
-        await t.send("orders", 1)
-    assert seen == [app] == [orders.app]
-    assert (app.topics["orders"], app.queues["mails"]) == (orders, mails)

@@ -14,7 +14,6 @@ import math
 import re
 from collections.abc import Callable, Iterator
 from datetime import timedelta
-from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -34,11 +33,8 @@ from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
 from tests.interface.sdk import calls
 from tests.interface.settings import CLIENTS
 from tests.support.apps import host_of
-from tests.support.pyright import pyright
 from tests.support.repetitions import in_long
 from tests.support.servers import Server
-from tests.support.tools import fetched
-from tests.support.type_checker import mypy_report
 
 SECONDS = 42
 SPANS = ("42s", "0.7m", "42000 ms", timedelta(seconds=SECONDS))
@@ -459,44 +455,11 @@ async def test_a_topic_config_has_the_same_value_however_it_is_written(valkey: S
 
 
 def test_the_annotations_accept_texts_and_timedeltas() -> None:
-    kinds = {place: kind for place, kind in arguments().items() if not place.startswith("Retry(")}  # see PROGRAM
+    """For `Retry`, see tests/type_checks/durations.py."""
+    kinds = {place: kind for place, kind in arguments().items() if not place.startswith("Retry(")}
     for settings in (keywords.AppSettings, keywords.ConsumerSettings, keywords.ProducerSettings):
         kinds |= {name: str(kind) for name, kind in settings.__annotations__.items() if UNIT.search(name)}
     assert {place for place, kind in kinds.items() if not re.search("Duration|Span", kind)} <= NO_DURATIONS
-
-
-PROGRAM = """\
-from datetime import timedelta
-from typing import assert_type
-
-from redbroker import Admin, Consumer, Producer, RedBroker, Retry, blocking, tumbling
-
-async def use(d: str | timedelta) -> None:
-    app = RedBroker(session_timeout_ms=d, storage_timeout_ms=d)
-    assert_type(Retry(backoff_s=d, backoff_max_s=d).backoff_s, float)
-    app.topic("t", configs={"retention.ms": d}).subscribe(group="g", timeout_s=d, drain_s=d, stuck_after_s=d)
-    app.queue("q", drain_s=d).worker(timeout_s=d, drain_s=d)
-    app.queue("f").function(timeout_s=d)
-    app.table("users", history=d)
-    app.stream("s").group_by_key().windowed_by(tumbling(d, grace=d), idle=d).count()
-    app.stream("a").join(app.stream("b"), max, within=d, grace=d)
-    await Producer(linger_ms=d).flush(d)
-    await Consumer(auto_commit_interval_ms=d).getmany(timeout_ms=d)
-    await Admin().alter_configs("t", {"retention.ms": d})
-    blocking.Consumer().commit(timeout_ms=d)
-    tumbling(5)  # wrong
-    Retry(backoff_s=b"5s")  # wrong
-"""
-
-
-@pytest.mark.system
-@pytest.mark.timeout(600)  # without its cache, mypy reads the whole package
-@pytest.mark.parametrize("checker", ["mypy", "pyright"])
-def test_type_checkers_accept_texts_and_timedeltas(checker: str, tmp_path: Path) -> None:
-    (path := tmp_path / "program.py").write_text(PROGRAM)
-    report = mypy_report(PROGRAM, tmp_path) if checker == "mypy" else fetched(pyright(path), "npm").stdout
-    wrong = {str(number) for number, line in enumerate(PROGRAM.splitlines(), 1) if line.endswith("# wrong")}
-    assert set(re.findall(r"program\.py:(\d+):(?:\d+ -)? error", report)) == wrong, report
 
 
 # --- limits and errors ----------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Runs pyright in strict mode. As a program, for `make check`: over the examples that pyproject.toml lists for mypy."""
+"""Runs strict pyright for `make check`, over `PROGRAMS` and the examples that pyproject.toml lists for mypy."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from tests.support.npm import NO_NPM, installed
 
 PYRIGHT = "1.1.414"
 ROOT = Path(__file__).parents[2]
+PROGRAMS = ("tests.type_checks.durations", "tests.type_checks.handlers")
 
 
 def pyright(*files: Path) -> subprocess.CompletedProcess[str] | str:
@@ -28,6 +29,7 @@ def pyright(*files: Path) -> subprocess.CompletedProcess[str] | str:
             "pythonVersion": "3.11",
             "typeCheckingMode": "strict",
             "reportUnknownVariableType": False,  # it reports each topic with `value=dict`
+            "reportUnnecessaryTypeIgnoreComment": True,  # a line that is wrong on purpose must be reported
         }
         Path(folder, "pyrightconfig.json").write_text(json.dumps(config))
         words = ["node", str(modules / "pyright" / "index.js"), "--project", folder, "--pythonpath", sys.executable]
@@ -35,12 +37,13 @@ def pyright(*files: Path) -> subprocess.CompletedProcess[str] | str:
 
 
 def main() -> int:
-    names = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["mypy"]["modules"]
+    examples = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["mypy"]["modules"]
+    names = [*examples, *PROGRAMS]
     done = pyright(*(ROOT / f"{name.replace('.', '/')}.py" for name in names))
     if isinstance(done, str):
         print(f"pyright {'is skipped' if done == NO_NPM else 'has failed'}: {done}", file=sys.stderr)
         return 0 if done == NO_NPM else 1
-    print(f"pyright, {len(names)} examples: {done.stdout}{done.stderr}", end="")
+    print(f"pyright, {len(names)} programs: {done.stdout}{done.stderr}", end="")
     return done.returncode
 
 

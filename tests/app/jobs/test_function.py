@@ -6,7 +6,6 @@ import asyncio
 import logging
 import threading
 from datetime import date
-from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -15,7 +14,6 @@ import pytest
 from redbroker import Job, RedBroker, Retry
 from redbroker.app.jobs import fetcher, job_processor, options
 from tests.support.servers import Server
-from tests.support.type_checker import mypy_report
 from tests.support.waiting import until
 from tests.support.warm_python import WARM
 
@@ -238,41 +236,6 @@ def test_wrong_declarations_name_the_fix() -> None:
     ):
         with pytest.raises((TypeError, ValueError), match=text):
             declare()
-
-
-TYPED = """
-from redbroker import Job, RedBroker
-
-work = RedBroker().queue("work")
-
-@work.function
-def resize(image: int, width: int = 800) -> str: return ""
-
-@work.function(result=True)
-async def export(job: Job, pages: int) -> bytes: return b""
-
-@work.function
-def untyped(image): return image  # type: ignore[no-untyped-def]
-
-async def main() -> None:
-    reveal_type(await (await resize.send(7, width=1)).result())
-    reveal_type(export.options(delay=1).blocking.send(pages=1).result())
-    reveal_type(await export(1))
-    await untyped.send(1)
-    await resize.send("7")
-    export.blocking.send(1, 2)
-"""
-
-
-def test_type_checkers_know_the_parameters(tmp_path: Path) -> None:
-    lines = [line.partition("program.py:")[2] for line in mypy_report(TYPED, tmp_path).splitlines()[:-1]]
-    assert [line.rpartition(" ")[2].replace("builtins.", "") for line in lines] == [
-        '"str"',
-        '"bytes"',
-        '"bytes"',
-        "[arg-type]",
-        "[call-arg]",
-    ], lines
 
 
 @pytest.mark.virtual_time

@@ -1,0 +1,31 @@
+"""mypy knows the parameters and the result of a function that runs as a job."""
+
+from typing import assert_type
+
+from redbroker import Job, RedBroker
+
+work = RedBroker().queue("work")
+
+
+@work.function
+def resize(image: int, width: int = 800) -> str:
+    return ""
+
+
+@work.function(result=True)
+async def export(job: Job, pages: int) -> bytes:
+    return b""
+
+
+@work.function
+def untyped(image):  # type: ignore[no-untyped-def]
+    return image
+
+
+async def main() -> None:
+    assert_type(await (await resize.send(7, width=1)).result(), str)
+    assert_type(export.options(delay=1).blocking.send(pages=1).result(), bytes)
+    assert_type(await export(1), bytes)
+    await untyped.send(1)
+    await resize.send("7")  # type: ignore[arg-type]
+    export.blocking.send(1, 2)  # type: ignore[call-arg]
