@@ -4,30 +4,30 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
-from tests.support.programs import ROOT
+from tests.support.programs import build_warm_command
+from tests.support.repetitions import in_long
 from tests.support.servers import Server
 
 
 def start(line: str, url: str = "redis://127.0.0.1:1", settings: str = "project.settings") -> subprocess.Popen[bytes]:
-    variables = {"DJANGO_SETTINGS_MODULE": settings, "REDBROKER_STORAGE_URL": url, "PYTHONPATH": str(ROOT)}
-    return subprocess.Popen(
-        [sys.executable, "-m", *line.split()], cwd=Path(__file__).parent, env=os.environ | variables
-    )
+    variables = {"DJANGO_SETTINGS_MODULE": settings, "REDBROKER_STORAGE_URL": url}
+    command = build_warm_command(Path(__file__).parent, *line.split())
+    return subprocess.Popen(command, env=os.environ | variables)
 
 
 def test_without_a_server() -> None:
     assert start("django test project.cases.InMemory").wait(100) == 0
 
 
-def test_with_redbroker_run(valkey: Server) -> None:
-    with start("redbroker run redbroker.django_tasks:default --processes 1", valkey.url) as service:
+@pytest.mark.parametrize(("options", "case"), [("", "WithWorker"), *in_long(("--processes 1", "WithProcesses"))])
+def test_with_redbroker_run(valkey: Server, options: str, case: str) -> None:
+    with start(f"redbroker run redbroker.django_tasks:default {options}", valkey.url) as service:
         try:
-            assert start("django test project.cases.WithProcesses", valkey.url).wait(100) == 0
+            assert start(f"django test project.cases.{case}", valkey.url).wait(100) == 0
         finally:
             service.terminate()
     assert service.returncode == 0

@@ -5,11 +5,10 @@ from __future__ import annotations
 import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
-from tests.support.programs import ROOT
+from tests.support.programs import ROOT, build_warm_command
 from tests.support.servers import Server, wait_until
 
 PROJECT = ROOT / "examples" / "django_shop"
@@ -27,10 +26,14 @@ for address in sys.stdin:
 
 
 def manage(folder: Path, url: str, *words: str, **pipes: Any) -> subprocess.Popen[str]:
-    variables = {"REDBROKER_STORAGE_URL": url, "SHOP_DB": str(folder / "db"), "PYTHONUNBUFFERED": "1"}
-    variables["DJANGO_SETTINGS_MODULE"] = "config.settings"
-    command = [sys.executable, *(["-m", "redbroker"] if words[0] == "run" else ["manage.py"]), *words]
-    return subprocess.Popen(command, cwd=PROJECT, env=os.environ | variables, text=True, **pipes)
+    variables = {
+        "REDBROKER_STORAGE_URL": url,
+        "SHOP_DB": str(folder / "db"),
+        "DJANGO_SETTINGS_MODULE": "config.settings",
+    }
+    module = "redbroker" if words[0] == "run" else "manage"
+    command = build_warm_command(PROJECT, module, *words)
+    return subprocess.Popen(command, env=os.environ | variables, text=True, **pipes)
 
 
 def test_its_own_tests_pass_without_redis(tmp_path: Path) -> None:

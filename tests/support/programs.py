@@ -7,7 +7,25 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from tests.support.warm_python import WARM
+
 ROOT = Path(__file__).parents[2]
+RUN_MODULE = """
+import os, runpy, sys
+_, root, folder, *sys.argv = sys.argv
+os.environ["PYTHONPATH"] = root
+os.chdir(folder)
+sys.path[:0] = [folder, root]
+runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+"""
+
+
+def build_warm_command(folder: Path, module: str, *arguments: str) -> list[str]:
+    """Return a command that does what `python -m` does in `folder`, in a fork that has imported RedBroker.
+
+    Start it without `cwd`: in another folder, it would be no fork.
+    """
+    return [*WARM, "-c", RUN_MODULE, str(ROOT), str(folder), module, *arguments]
 
 
 def run_program(source: str, *arguments: str, python: Sequence[str] = (sys.executable,)) -> str:

@@ -9,6 +9,7 @@ import django
 import pytest
 
 from tests.support.programs import run_program
+from tests.support.warm_python import WARM
 
 PROGRAM = """
 import asyncio, sys
@@ -56,7 +57,7 @@ def test_django_keeps_its_pools_where_a_fork_removes_them() -> None:
 
 @pytest.mark.parametrize("kind", ["plain", "async"])
 def test_handlers_continue_after_a_restart_of_the_database(tmp_path: Path, kind: str) -> None:
-    assert run_program(PROGRAM, str(tmp_path / "db"), kind) == "[0, 1, 2, 3] True\n"
+    assert run_program(PROGRAM, str(tmp_path / "db"), kind, python=WARM) == "[0, 1, 2, 3] True\n"
 
 
 CHECKS = """
@@ -95,4 +96,4 @@ asyncio.run(main())
 
 
 def test_no_job_gets_a_connection_that_the_database_has_closed(tmp_path: Path) -> None:
-    assert run_program(CHECKS, str(tmp_path / "db")) == "[False, False, False] 0\n"
+    assert run_program(CHECKS, str(tmp_path / "db"), python=WARM) == "[False, False, False] 0\n"

@@ -17,10 +17,11 @@ from urllib.request import urlopen
 import pytest
 
 from redbroker import RedBroker
-from redbroker.app.commands.processes import _watch_files
-from tests.support.programs import ROOT
+from redbroker.app.commands.processes import PARENT_VARIABLE, _watch_files
+from tests.support.programs import ROOT, build_warm_command
 from tests.support.servers import Server, free_port, wait_until
 
+NAMELESS_SIGNAL = signal.SIGRTMIN + 1 if sys.platform == "linux" else signal.SIGKILL
 SHOP = """
 import asyncio, gc, logging, os, time
 from redbroker import RedBroker
@@ -42,6 +43,31 @@ SIGNAL_AT_START = """
 logging.basicConfig(level="INFO")
 logging.root.handlers[0].addFilter(lambda record: "Storage: " not in record.msg or os.kill(os.getpid(), 15))
 """
+OWN_LOG_FORMAT = "logging.basicConfig(level='INFO', format='mine: %(message)s')"
+SECOND_CHILD = f"""
+import os
+from redbroker.__main__ import main
+
+pipe, _ = os.pipe()
+os.environ["{PARENT_VARIABLE}"] = f"2 {{pipe}}"
+main()
+"""
+SUPERVISOR = """
+import sys
+from redbroker.__main__ import main
+from redbroker.app.commands import processes
+
+processes.build_module_command = lambda _: [sys.executable, "-S", "shop.py"]
+main()
+"""
+SMALL_CHILD = f"""
+import os, sys
+
+number, pipe = os.environ["{PARENT_VARIABLE}"].split()
+os.write(2, f"[{{number}}] Starts as process {{os.getpid()}}: {{' '.join(sys.argv[1:])}}\\n".encode())
+os.read(int(pipe), 1)
+os.write(2, f"[{{number}}] Has stopped.\\n".encode())
+"""
 
 
 class Service:
@@ -56,13 +82,26 @@ class Service:
         (new := self.folder / "new").write_text(code)
         new.replace(self.code)
 
-    def start(self, line: str, python: tuple[str, ...] = ("-m", "redbroker")) -> None:
-        variables = os.environ | {"REDBROKER_STORAGE_URL": self.url, "PYTHONPATH": str(ROOT)}
+    def start(self, line: str, module: str = "redbroker") -> None:
+        self._start(build_warm_command(self.folder, module, "run", *line.split()))
+
+    def start_with_small_children(self, line: str) -> None:
+        """The parent is real. Its children run shop.py as a program, which imports nothing and waits for its stop."""
+        self.write(SMALL_CHILD)
+        (self.folder / "supervisor.py").write_text(SUPERVISOR)
+        self.start(line, module="supervisor")
+
+    def start_in_new_python(self, line: str, program: str) -> None:
+        """As for an installed command, the current folder is not in `sys.path`."""
+        command = [sys.executable, "-P", "-c", program, "run", *line.split()]
+        self._start(command, folder=self.folder, PYTHONPATH=str(ROOT))
+
+    def _start(self, command: list[str], folder: Path | None = None, **variables: str) -> None:
         with (self.folder / "log").open("w") as file:
             self.process = subprocess.Popen(
-                [sys.executable, "-P", *python, "run", *line.split()],
-                cwd=self.folder,
-                env=variables,
+                command,
+                cwd=folder,
+                env=os.environ | variables | {"REDBROKER_STORAGE_URL": self.url},
                 stderr=file,
                 stdout=subprocess.PIPE,
                 start_new_session=True,
@@ -84,6 +123,10 @@ class Service:
         asyncio.run(send())
         self.logs(f"began {text}")
 
+    def kill_second_child(self, signal_number: int = signal.SIGKILL) -> None:
+        pids = re.findall(r"\[2\] Starts as process (\d+)", self.log)
+        os.kill(int(pids[-1]), signal_number)
+
     def end(self) -> int:
         """All processes share standard output, so this also waits for the children."""
         self.process.communicate(timeout=90)
@@ -102,14 +145,14 @@ def service(tmp_path: Path, valkey: Server) -> Iterator[Service]:
 
 def test_it_runs_some_queues_with_a_readable_log_and_only_the_libraries_of_the_sdk(service: Service) -> None:
     without = "import sys; sys.modules.update(typer=None, rich=None, structlog=None, watchfiles=None)"
-    python = "-c", f"{without}; from redbroker.__main__ import main; main()"
-    service.start("shop:app --queues mails", python)
+    program = f"{without}; from redbroker.__main__ import main; main()"
+    service.start_in_new_python("shop:app --queues mails", program)
     service.begin("hello")
     service.process.terminate()
     assert service.end() == 0
     assert "queues: mails\n" in service.log
     assert re.search(r"^\d\d:\d\d:\d\d INFO +shop:app mails/0/0 finished hello$", service.log, re.M)
-    service.start("shop:app --reload", python)
+    service.start_in_new_python("shop:app --reload", program)
     assert service.end() == 2 and "--reload needs watchfiles; fix: " in service.log
 
 
@@ -183,32 +226,68 @@ def test_a_blocked_process_ends(service: Service, second_signal: bool) -> None:
     assert service.end() == (143 if second_signal else 1)
 
 
+def test_a_child_starts_again_unless_it_fails(service: Service) -> None:
+    service.start_with_small_children("shop:app --processes 2 --http 127.0.0.1:8080")
+    service.logs(": run shop:app --http=127.0.0.1:8080\n", 2)
+    service.kill_second_child(NAMELESS_SIGNAL)
+    service.logs("[2] Starts as process", 2)
+    service.write("import missing_library")
+    service.kill_second_child()
+    assert service.end() == 1
+    assert "No module named 'missing_library'" in service.log
+    assert "[1] Has stopped." in service.log
+
+
+def test_the_second_child_takes_the_next_port_and_keeps_the_log_format_of_the_program(service: Service) -> None:
+    port = free_port()
+    (service.folder / "child.py").write_text(SECOND_CHILD)
+    service.write(SHOP + OWN_LOG_FORMAT)
+    service.start(f"shop:app --http 127.0.0.1:{port - 1}", module="child")
+    service.begin("hello")
+    with urlopen(f"http://127.0.0.1:{port}/livez", timeout=60) as response:
+        assert response.status == 200
+    service.process.terminate()
+    assert service.end() == 0
+    assert "mine: began hello" in service.log
+    assert service.log.count("began") == 1
+
+
+def test_reload_starts_a_child_that_has_failed_when_a_file_changes(service: Service) -> None:
+    service.start_with_small_children("shop:app --reload")
+    service.logs("Starts as process")
+    service.write("def broken(")
+    service.logs("It starts again when a file changes.")
+    assert "SyntaxError" in service.log
+    service.write(SMALL_CHILD)
+    service.logs("Starts as process", 2)
+    service.process.terminate()
+    assert service.end() == 0
+
+
+@pytest.mark.long
 def test_each_process_has_its_port_and_starts_again_unless_it_fails(service: Service) -> None:
     port = free_port()
     service.start(f"shop:app --processes 2 --http 127.0.0.1:{port}")
-
-    def kill_second(number: int = signal.SIGKILL) -> None:
-        os.kill(int(re.findall(r"\[2\] Starts as process (\d+)", service.log)[-1]), number)
-
     service.logs("Storage: ", 2)
-    kill_second(signal.SIGRTMIN + 1 if sys.platform == "linux" else signal.SIGKILL)  # a signal without a name
+    service.kill_second_child(NAMELESS_SIGNAL)
     service.logs("Storage: ", 3)
     for each in (port, port + 1):
         with urlopen(f"http://127.0.0.1:{each}/livez", timeout=60) as response:
             assert response.status == 200
     service.write("import missing_library")
-    kill_second()
+    service.kill_second_child()
     assert service.end() == 1
     assert "No module named 'missing_library'" in service.log and "[1] Has stopped." in service.log
 
 
+@pytest.mark.long
 def test_reload_survives_a_syntax_error_and_keeps_the_log_format_of_the_program(service: Service) -> None:
     service.start("shop:app --reload")
     service.logs("Storage: ")
     service.write("def broken(")
     service.logs("It starts again when a file changes.")
     assert "SyntaxError" in service.log
-    service.write(SHOP + "logging.basicConfig(level='INFO', format='mine: %(message)s')")
+    service.write(SHOP + OWN_LOG_FORMAT)
     service.begin("hello")
     service.process.terminate()
     assert service.end() == 0 and "mine: began hello" in service.log and service.log.count("began") == 1

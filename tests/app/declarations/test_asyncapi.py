@@ -15,6 +15,7 @@ from jsonschema import Draft7Validator
 from redbroker.app.commands.asyncapi import command
 from redbroker.app.declarations.asyncapi import Document
 from tests.support.npm import installed
+from tests.support.programs import build_warm_command
 from tests.support.tools import fetched
 
 ROOT = Path(__file__).parents[3]
@@ -98,9 +99,8 @@ def service(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def printed(service: Path) -> str:
-    words = [sys.executable, "-m", "redbroker", "asyncapi", "shop:app"]
-    env = os.environ | {"PYTHONPATH": str(ROOT)}
-    return subprocess.check_output(words, cwd=service.parent, env=env, text=True, timeout=60)
+    words = build_warm_command(service.parent, "redbroker", "asyncapi", "shop:app")
+    return subprocess.check_output(words, text=True, timeout=60)
 
 
 def test_it_has_what_the_service_declares_and_no_password(printed: str) -> None:
@@ -144,6 +144,25 @@ def test_encoded_values_match_their_message_and_no_other(service: Path, printed:
     assert matches("images", job.replace(b"resize", b"other")) == matches("images", job.replace(b'"1.5"', b"[]")) == []
 
 
+def test_each_reference_has_a_target_and_each_schema_is_valid(printed: str) -> None:
+    document = json.loads(printed)
+    references = re.findall(r'"\$ref": "([^"]*)"', printed)
+    assert references
+    for reference in references:
+        start, *names = reference.split("/")
+        assert start == "#"
+        target = document
+        for name in names:
+            target = target[name]
+    for schema in document["components"]["schemas"].values():
+        Draft7Validator.check_schema(schema)
+    for operation in document["operations"].values():
+        channel = operation["channel"]["$ref"]
+        for message in operation.get("messages", ()):
+            assert message["$ref"].startswith(f"{channel}/messages/")
+
+
+@pytest.mark.long
 @pytest.mark.system
 @pytest.mark.timeout(600)  # the first run installs the parser
 def test_the_parser_of_asyncapi_accepts_it(printed: str) -> None:

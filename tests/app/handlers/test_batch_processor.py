@@ -17,6 +17,7 @@ from redbroker import Avro, BatchContext, Context, RedBroker, Retry
 from redbroker.client.connection import Connection
 from tests.support.apps import instance_of
 from tests.support.reading import FIRST, append, reader, values
+from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.warm_python import WARM
@@ -287,6 +288,7 @@ import os, random, sys
 from redbroker import BatchContext, RedBroker, Retry
 
 app = RedBroker(sys.argv[1], session_timeout_ms=1_000, heartbeat_interval_ms=100)
+poison = int(sys.argv[2])
 
 @app.topic("orders", value=int).subscribe(
     group="g", batch=100, to="results", exactly_once=True, dlq="dead", delivery_limit=2,
@@ -297,9 +299,9 @@ async def handle(numbers: list[int], ctx: BatchContext) -> list[int]:
         await ctx.send("copies", number)
         with record:
             await ctx.send("own", number)
-            if number != 1_450 and random.random() < 0.01:
+            if number != poison and random.random() < 0.01:
                 raise ValueError(number)
-    if 1_450 in numbers:
+    if poison in numbers:
         print(len(numbers), flush=True)
         os.kill(os.getpid(), 9)
     return numbers
@@ -309,16 +311,19 @@ app.run()
 
 
 @pytest.mark.system
-async def test_a_record_that_kills_its_process_is_the_only_dead_letter(valkey: Server, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("count", "poison"), [(300, 150), *in_long((2_000, 1_450))])
+async def test_a_record_that_kills_its_process_is_the_only_dead_letter(
+    valkey: Server, tmp_path: Path, count: int, poison: int
+) -> None:
     """Other records fail at random meanwhile. Each has its results once, in whichever way they are sent."""
-    numbers = [b"%d" % number for number in range(2_000)]
+    numbers = [b"%d" % number for number in range(count)]
     processes = list[subprocess.Popen[bytes]]()
-    expected = Counter(numbers) - Counter([b"1450"])
+    expected = Counter(numbers) - Counter([b"%d" % poison])
 
     async def restart() -> None:
         while True:
             if not processes or processes[-1].poll() is not None:
-                command = [*WARM, "-c", SERVICE, valkey.unix_url]
+                command = [*WARM, "-c", SERVICE, valkey.unix_url, str(poison)]
                 with (tmp_path / "sizes").open("ab") as sizes:
                     processes.append(subprocess.Popen(command, stdout=sizes))  # noqa: ASYNC220
             await asyncio.sleep(0.05)
@@ -335,7 +340,7 @@ async def test_a_record_that_kills_its_process_is_the_only_dead_letter(valkey: S
                     assert found == expected
                     assert await consumer.getmany(timeout_ms=100) == []
             async with reader(connection, "dead") as dead:
-                assert await values(dead, 1) == [b"1450"]
+                assert await values(dead, 1) == [b"%d" % poison]
                 assert await dead.getmany(timeout_ms=100) == []
         finally:
             restarting.cancel()

@@ -8,13 +8,14 @@ from typing import Annotated, Any, Literal
 import msgspec
 import pytest
 from google.protobuf import wrappers_pb2
-from hypothesis import example, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from prometheus_client import CollectorRegistry
 from pydantic import Field, create_model
 from typing_extensions import TypeAliasType
 
 from redbroker import Avro, Context, JsonSchema, Protobuf, RedBroker, Retry
+from tests.support.repetitions import in_long
 
 NAMES = "A", "B", "C", "New"
 """All have the same fields. Only the producer knows the last one."""
@@ -61,10 +62,20 @@ def model(events: list[tuple[str, Any]], taken: set[str]) -> tuple[Any, ...]:
 
 
 @pytest.mark.parametrize("form", CLASSES)
+def test_each_type_of_event_with_each_failure(form: str) -> None:
+    events = [(name, fails) for fails in (0, 1, 2, "damaged") for name in NAMES]
+    compare_with_model(form, events, taken={"A", "B"}, once=True)
+
+
+@pytest.mark.parametrize("form", ["dataclass", *in_long(*sorted(CLASSES.keys() - {"dataclass"}))])
 @settings(max_examples=8, deadline=None)
 @given(st.lists(EVENTS, max_size=20), st.sets(st.sampled_from(NAMES[:3]), min_size=1), st.booleans())
-@example([(name, fails) for fails in (0, 1, 2, "damaged") for name in NAMES], {"A", "B"}, True)
 def test_handlers_do_what_the_model_says(form: str, events: list[tuple[str, Any]], taken: set[str], once: bool) -> None:
+    compare_with_model(form, events, taken, once)
+
+
+def compare_with_model(form: str, events: list[tuple[str, Any]], taken: set[str], once: bool) -> None:
+    """Send the events to a group that has handlers for the types in `taken`. `once` is its `exactly_once`."""
     kinds = {name: CLASSES[form](name) for name in NAMES}
     calls = []
     known = kinds["A"] | kinds["B"] | kinds["C"]

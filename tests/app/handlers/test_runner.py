@@ -20,6 +20,7 @@ from redbroker.client.types import ConsumerRecord
 from redbroker.wire.records import read_header
 from tests.support.apps import instance_of
 from tests.support.reading import FIRST, append, committed
+from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server
 from tests.support.transactions import begun
 from tests.support.waiting import until
@@ -386,7 +387,8 @@ async def test_a_handler_that_hangs_makes_the_app_unhealthy(valkey: Server) -> N
 
 
 @pytest.mark.system
-async def test_a_redis_restart_loses_and_reorders_no_records() -> None:
+@pytest.mark.parametrize("count", quick_and_long(150, 600))
+async def test_a_redis_restart_loses_and_reorders_no_records(count: int) -> None:
     with Server("--appendonly", "yes", "--appendfsync", "always") as server:
         app = RedBroker(server.url)
         seen = []
@@ -396,7 +398,7 @@ async def test_a_redis_restart_loses_and_reorders_no_records() -> None:
             seen.append(number)
 
         async def send() -> None:
-            for number in range(600):
+            for number in range(count):
                 await app.topics["work"].send(number, key=str(number % 5))
 
         async with app:
@@ -405,7 +407,7 @@ async def test_a_redis_restart_loses_and_reorders_no_records() -> None:
             server.kill()
             server.restart()
             await asyncio.wait_for(sending, 60)
-            await until(lambda: len(set(seen)) == 600, 60)
+            await until(lambda: len(set(seen)) == count, 60)
             assert instance_of(app).failure is None
         for key in range(5):
             first = list(dict.fromkeys(number for number in seen if number % 5 == key))

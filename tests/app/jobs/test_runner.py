@@ -29,6 +29,7 @@ from redbroker.wire.records import iter_records
 from tests.support.apps import host_of, instance_of
 from tests.support.engines import read_partition
 from tests.support.moving_address import MovingAddress
+from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server
 from tests.support.waiting import stalls, until
 from tests.support.warm_python import WARM
@@ -62,24 +63,25 @@ class Service:
         return dict(health)
 
 
-async def test_processes_share_a_partition_and_each_job_runs_once(valkey: Server) -> None:
+@pytest.mark.parametrize("count", quick_and_long(150, 500))
+async def test_processes_share_a_partition_and_each_job_runs_once(valkey: Server, count: int) -> None:
     first = Service(valkey.url)
     second = Service(valkey.url)
-    first.slow = second.slow = dict.fromkeys(range(500), 0.01)
+    first.slow = second.slow = dict.fromkeys(range(count), 0.01)
     async with first.app, second.app:
         await until(lambda: first.health["partitions"] == second.health["partitions"] == 1)
-        for number in range(500):
+        for number in range(count):
             await first.queue.send(number)
-        await until(lambda: len(first.ended) + len(second.ended) >= 500)
+        await until(lambda: len(first.ended) + len(second.ended) >= count)
         assert first.ended
         assert second.ended
         await until(lambda: first.health["waiting"] == second.health["waiting"] == 0)
-    assert sorted(first.ended + second.ended) == [*range(500)]
+    assert sorted(first.ended + second.ended) == [*range(count)]
     third = Service(valkey.url)
     async with third.app:
-        await third.queue.send(500)
-        await until(lambda: 500 in third.ended)
-        assert third.began == [(500, 1)], "all other jobs were acknowledged"
+        await third.queue.send(count)
+        await until(lambda: count in third.ended)
+        assert third.began == [(count, 1)], "all other jobs were acknowledged"
 
 
 @pytest.mark.virtual_time
@@ -423,6 +425,7 @@ def lock_ends(valkey: Server) -> dict[int, float]:
     return {offset: due_ms / 1000 for first, last, _, due_ms in ranges for offset in range(first, last + 1)}
 
 
+@pytest.mark.long
 @pytest.mark.system
 @pytest.mark.usefixtures("new_python")
 async def test_jobs_of_killed_processes_run_again_after_their_lock(valkey: Server) -> None:

@@ -34,7 +34,7 @@ DEFAULT_STEPS = {
     ("sqlalchemy", "psycopg2"): "",
     ("sqlalchemy", "pysqlite"): "",
     ("sqlalchemy", "aiosqlite"): "",
-    ("django", "psycopg"): "sending",
+    ("django", "psycopg"): "",
     ("django", "pysqlite"): "",
 }
 KILLS = [

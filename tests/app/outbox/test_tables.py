@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,7 @@ from redbroker import (
     RedBroker,
 )
 from tests.support.outbox_service import METADATA, column, django_database
+from tests.support.warm_python import WARM
 
 DJANGO = """
 import django, json, sys
@@ -46,7 +46,7 @@ outbox.add(connection, confirm, 8)
 def test_a_django_project_migrates_and_tests(url: sa.URL, tmp_path: Path) -> None:
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop" / "models.py").write_text("from redbroker import outbox_tables\noutbox_tables(__name__)")
-    command = [sys.executable, "-c", DJANGO, str(tmp_path), json.dumps(django_database(url))]
+    command = [*WARM, "-c", DJANGO, str(tmp_path), json.dumps(django_database(url))]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert done.stdout.endswith("confirmed 7 True False\n"), done.stderr
     assert "No transaction is open" in done.stderr.splitlines()[-1]

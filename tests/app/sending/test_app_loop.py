@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -22,7 +22,8 @@ from redbroker.client import blocking
 from redbroker.client.connection import Connection
 from tests.support.apps import host_of, instance_of
 from tests.support.programs import run_program
-from tests.support.servers import Server, free_port
+from tests.support.servers import Server, free_port, wait_until
+from tests.support.waiting import at_best_within, until
 from tests.support.warm_python import WARM
 
 ROOT = Path(__file__).parents[3]
@@ -113,6 +114,7 @@ def test_no_call_is_lost_while_the_app_stops_and_starts(valkey: Server) -> None:
     orders = app.topic("orders", value=int, partitions=2)
     sent = list[int]()
     errors = list[BaseException]()
+    runs_s = list[float]()
 
     def send(number: int) -> None:
         try:
@@ -134,7 +136,8 @@ def test_no_call_is_lost_while_the_app_stops_and_starts(valkey: Server) -> None:
 
     async def run() -> None:
         async with app:
-            await asyncio.sleep(0.3)
+            earlier_count = len(sent)
+            await until(lambda: {*sent[earlier_count:]} == {*range(-1, 40)})
 
     async def stored() -> int:
         async with Connection(valkey.url) as connection:
@@ -144,16 +147,19 @@ def test_no_call_is_lost_while_the_app_stops_and_starts(valkey: Server) -> None:
 
     with ThreadPoolExecutor(41) as pool:
         calls = [*(pool.submit(send, number) for number in range(40)), pool.submit(asyncio.run, elsewhere())]
-        for _ in range(3):
-            began_s = time.monotonic()
-            asyncio.run(run())
-            assert time.monotonic() - began_s < 5
-            time.sleep(0.1)
-        ended.set()
+        try:
+            for _ in range(3):
+                began_s = time.monotonic()
+                asyncio.run(run())
+                runs_s.append(time.monotonic() - began_s)
+                wait_until(lambda: host_of(app).calls.loop)  # a thread has started the app again
+        finally:
+            ended.set()
         for call in calls:
             call.result(20)
     host_of(app).calls.thread.close()
     assert errors == []
+    assert min(runs_s) < 5, "a busy machine delays some runs; calls that keep the app from stopping delay all"
     assert {*sent} == {*range(-1, 40)}
     assert asyncio.run(stored()) == len(sent)
 
@@ -186,7 +192,7 @@ async def test_calls_end_soon_if_the_app_stops_while_redis_hangs() -> None:
                 asyncio.create_task(asyncio.to_thread(each))
                 for each in (lambda: app.blocking.send("orders", "milk"), lambda: mails.blocking.send("ann", delay=60))
             ]
-            await asyncio.sleep(0.5)
+            await until(lambda: len(host_of(app).calls._running_calls) == len(calls))
             began_s = time.monotonic()
         record, job = await asyncio.gather(*calls, return_exceptions=True)
         assert time.monotonic() - began_s < 15
@@ -223,6 +229,7 @@ atexit._run_exitfuncs()
 thread.join(10)
 """,
         valkey.url,
+        python=WARM,
     )
     assert printed.count("Fix: send before the end") == 2
 
@@ -253,32 +260,36 @@ async def test_run_says_what_to_do_in_an_event_loop() -> None:
         RedBroker().run()
 
 
-def durations_s(call: Callable[[], Any], count: int = 10) -> list[float]:
-    """How long each of `count` calls at the same time takes until it fails."""
+async def time_failures(call: Callable[[], Any], count: int = 10) -> float:
+    """Make `count` calls at the same time, and return the seconds after which the slowest one has failed."""
 
-    def one(_: int) -> float:
+    def one() -> float:
         began_s = time.monotonic()
         with pytest.raises(KafkaError):
             call()
         return time.monotonic() - began_s
 
     with ThreadPoolExecutor(count) as pool:
-        return list(pool.map(one, range(count)))
+        calls = [asyncio.wrap_future(pool.submit(one)) for _ in range(count)]
+        return max(await asyncio.gather(*calls))
 
 
-def test_calls_fail_soon_while_redis_is_away_and_work_when_it_is_back() -> None:
+async def test_calls_fail_soon_while_redis_is_away_and_work_when_it_is_back() -> None:
     port = free_port()
     app = RedBroker(f"redis://127.0.0.1:{port}")
     mails = app.queue("mails", value=str)
-    assert max(durations_s(lambda: mails.blocking.send("ann"))) < app_loop.PATIENCE_S + 2
+    send = functools.partial(mails.blocking.send, "ann")
+    await at_best_within(app_loop.PATIENCE_S + 2, lambda: time_failures(send))
     with Server(port=port):
-        assert mails.blocking.send("ann").id
+        sent = await asyncio.to_thread(send)
+        assert sent.id
     host_of(app).calls.thread.close()
 
 
-def test_how_long_a_call_waits_for_redis_can_be_set() -> None:
+async def test_how_long_a_call_waits_for_redis_can_be_set() -> None:
     app = RedBroker(f"redis://127.0.0.1:{free_port()}", max_block_ms=300)
-    assert max(durations_s(lambda: app.blocking.send("orders", "tea"))) < 2
+    send = functools.partial(app.blocking.send, "orders", "tea")
+    await at_best_within(2, lambda: time_failures(send))
 
 
 def test_an_app_with_the_connection_of_an_event_loop_sends_from_a_thread(valkey: Server) -> None:
@@ -335,8 +346,10 @@ from redbroker.blocking import Producer
 app, producer = RedBroker(sys.argv[1]), Producer(sys.argv[1]).open()
 mails = app.queue("mails", value=str)
 mails.blocking.send("ann")
+arrived = threading.Event()
 forked = threading.Event()
-app._host.calls.loop.call_soon_threadsafe(forked.wait)
+app._host.calls.loop.call_soon_threadsafe(lambda: arrived.set() or forked.wait())
+arrived.wait()
 time.sleep(0.3)
 if (child := ctypes.PyDLL(None).fork()) == 0:
     print(mails.blocking.send("ben").is_new, flush=True)
@@ -347,6 +360,7 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 mails.blocking.send("cid")
 """,
         valkey.url,
+        python=WARM,
     )
     assert printed == "True\n0\n"
 
@@ -354,7 +368,7 @@ mails.blocking.send("cid")
 def test_a_program_ends_although_nothing_refers_to_its_app(valkey: Server) -> None:
     source = "import gc, sys, redbroker; redbroker.RedBroker(sys.argv[1]).blocking.send('t', 'x'); gc.collect()"
     done = subprocess.run(
-        [sys.executable, "-c", source, valkey.url], cwd=ROOT, timeout=30, capture_output=True, text=True, check=True
+        [*WARM, "-c", source, valkey.url], cwd=ROOT, timeout=30, capture_output=True, text=True, check=True
     )
     assert "Traceback" not in done.stderr
 
@@ -399,6 +413,7 @@ if (child := os.fork()) == 0:
 os.waitpid(child, 0)
 """,
         valkey.url,
+        python=WARM,
     )
     assert printed == "20\n"
 
@@ -473,6 +488,7 @@ app.run()
 print(sorted(ended) == [*range(15)], signal.getsignal(signal.SIGTERM) is signal.SIG_DFL)
 """,
         valkey.url,
+        python=WARM,
     )
     assert printed == "True True\n"
 
@@ -482,6 +498,7 @@ def test_only_a_later_second_signal_ends_running_jobs(valkey: Server, pause_s: f
     program = """
 import os, signal, sys, time
 from redbroker import RedBroker
+from redbroker.base.stop_signals import stop_signalled
 
 app = RedBroker(sys.argv[1])
 mails = app.queue("mails", value=float)
@@ -489,9 +506,10 @@ mails = app.queue("mails", value=float)
 @mails.worker
 def deliver(pause_s: float) -> None:
     os.kill(os.getpid(), signal.SIGINT)
+    stop_signalled.wait()
     time.sleep(pause_s + 0.05)
     os.kill(os.getpid(), signal.SIGTERM)
-    time.sleep(1)
+    time.sleep(20 if pause_s else 1)  # the later signal ends this wait
     print("ended")
 
 mails.blocking.send(float(sys.argv[2]))

@@ -21,6 +21,7 @@ from redbroker.client.errors import DeserializationError, SerializationError
 from redbroker.engine.memory.server import MemoryServer
 from redbroker.engine.shares.shares import SharePartition
 from redbroker.schemas.avro import Avro
+from tests.support.repetitions import quick_and_long
 
 
 @dataclass
@@ -235,7 +236,8 @@ async def test_a_topic_that_is_not_declared_takes_json_and_dates() -> None:
         assert isinstance(error.value, ValueError) and isinstance(error.value, TypeError), "as in earlier versions"
 
 
-async def test_send_waits_for_a_chain_of_handlers() -> None:
+@pytest.mark.parametrize("sends", quick_and_long(5, 19))
+async def test_send_waits_for_a_chain_of_handlers(sends: int) -> None:
     app = RedBroker("redis://nowhere.invalid:1")
     seen = []
     for stage in range(5, 0, -1):
@@ -247,7 +249,7 @@ async def test_send_waits_for_a_chain_of_handlers() -> None:
         seen.append(number)
 
     async with app.test() as t:
-        for count in range(1, 20):
+        for count in range(1, sends + 1):
             await t.send("stage-1", 0)
             assert seen == [5] * count
 
@@ -264,7 +266,8 @@ async def test_the_clock_starts_when_the_test_says() -> None:
         app.test(start=datetime(2026, 10, 25))
 
 
-async def test_send_waits_for_streams_behind_handlers() -> None:
+@pytest.mark.parametrize("sends", quick_and_long(12, 100))
+async def test_send_waits_for_streams_behind_handlers(sends: int) -> None:
     app = RedBroker(application_id="copy")
 
     @app.topic("numbers", key=str, value=str).subscribe(group="copy", to="copies", exactly_once=True)
@@ -274,7 +277,7 @@ async def test_send_waits_for_streams_behind_handlers() -> None:
     app.stream("copies", value=str).to("results")
     app.table("results", value=str)
     async with app.test() as t:
-        for number in range(100):
+        for number in range(sends):
             await t.send("numbers", "x", key=str(number))
             assert await app.query("results").get(str(number)) == "x"
 

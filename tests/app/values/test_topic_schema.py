@@ -6,7 +6,7 @@ import asyncio
 import logging
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -24,6 +24,7 @@ from redbroker import (
     SettingsError,
 )
 from redbroker.app.values import topic_schema
+from redbroker.schemas.registry import Registry
 from tests.support.apps import instance_of
 from tests.support.schemas import (
     ORDER,
@@ -212,10 +213,8 @@ async def test_the_event_loop_runs_and_the_app_stops_while_the_registry_hangs(
         await until(lambda: seen == [Order(1, 5)])
 
 
-@pytest.mark.real_time("without the wait for a real registry, the handler must end within 0.5 s")
-@pytest.mark.parametrize("way", ["to", "exactly_once", "send", "ctx", "blocking"])
-async def test_a_handler_that_sends_waits_beyond_its_limits(valkey: Server, registry: HttpRegistry, way: str) -> None:
-    app = app_of(valkey, registry, max_block_ms=200)
+def declare_sender(app: RedBroker, way: str) -> tuple[list[Any], list[Any]]:
+    """Declare a handler that has 0.5 s to send an order for an id. Return the orders and dead letters that arrive."""
     orders = app.topic("orders", value=Order, value_schema=Avro(ORDER), partitions=1)
 
     async def result(id: int) -> Order:
@@ -234,8 +233,61 @@ async def test_a_handler_that_sends_waits_beyond_its_limits(valkey: Server, regi
     options: Any = {"to": "orders", "dlq": "dead", "timeout_s": 0.5, "exactly_once": way == "exactly_once"}
     app.topic("ids", value=int, partitions=1).subscribe(group="a", **options)(handler)
     app.topic("dead")
+    return collect(app, "orders"), collect(app, "dead")
+
+
+@pytest.fixture
+def outage(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For virtual time: a registry in memory takes 10 s for each response, and its requests need no thread."""
+
+    async def run_late(self: Registry, work: Callable[[], Any]) -> Any:
+        await asyncio.sleep(10)
+        return work()
+
+    monkeypatch.setattr(Registry, "run_in_thread", run_late)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.usefixtures("outage")
+@pytest.mark.parametrize("way", ["to", "exactly_once", "send", "ctx"])
+async def test_a_handler_that_sends_waits_beyond_its_limits(valkey: Server, way: str) -> None:
+    app = RedBroker(valkey.url, schema_registry_url="mock://outage", max_block_ms=200)
+    seen, dead = declare_sender(app, way)
+    async with app:
+        await app.send("ids", 1)
+        await asyncio.sleep(5)
+        assert not seen
+        await until(lambda: seen or dead, 60)
+    assert (seen, dead) == ([Order(1, 5)], [])
+
+
+async def test_the_time_limit_of_a_synchronous_handler_stops_during_the_wait(
+    valkey: Server, registry: HttpRegistry
+) -> None:
+    app = app_of(valkey, registry)
+    orders = app.topic("orders", value=Order, value_schema=Avro(ORDER), partitions=1)
+
+    @app.topic("ids", value=int).subscribe(group="a", timeout_s=60)
+    def send(id: int) -> None:
+        orders.blocking.send(Order(id, 5))
+
     seen = collect(app, "orders")
-    dead = collect(app, "dead")
+    registry.fault = "hang"
+    async with app:
+        await app.send("ids", 1)
+        await until(lambda: topic_schema.PAUSED_LIMITS)
+        assert [limit.when() for limit in topic_schema.PAUSED_LIMITS] == [None]
+        registry.fault = None
+        await until(lambda: seen)
+    assert seen == [Order(1, 5)]
+
+
+@pytest.mark.long
+@pytest.mark.real_time("without the wait for a real registry, the handler must end within 0.5 s")
+@pytest.mark.parametrize("way", ["to", "exactly_once", "send", "ctx", "blocking"])
+async def test_a_handler_that_sends_waits_for_a_real_registry(valkey: Server, registry: HttpRegistry, way: str) -> None:
+    app = app_of(valkey, registry, max_block_ms=200)
+    seen, dead = declare_sender(app, way)
     registry.fault = "hang"
     async with app:
         await app.send("ids", 1)
@@ -259,8 +311,10 @@ async def test_the_time_limit_applies_again_after_the_wait(valkey: Server, regis
         await until(lambda: isinstance(instance_of(app).failure, TimeoutError))
 
 
-async def test_the_time_limit_waits_for_the_last_of_several_sends(valkey: Server, registry: HttpRegistry) -> None:
-    app = app_of(valkey, registry)
+@pytest.mark.virtual_time
+@pytest.mark.usefixtures("outage")
+async def test_the_time_limit_waits_for_the_last_of_several_sends(valkey: Server) -> None:
+    app = RedBroker(valkey.url, schema_registry_url="mock://outage")
     orders = app.topic("orders", value=Order, value_schema=Avro(ORDER))
 
     @app.topic("ids", value=int).subscribe(group="a", timeout_s=0.5)
@@ -271,12 +325,9 @@ async def test_the_time_limit_waits_for_the_last_of_several_sends(valkey: Server
         await second
 
     seen = collect(app, "orders")
-    registry.fault = "hang"
     async with app:
         await app.send("ids", 1)
-        await until(lambda: registry.failed >= 4 or instance_of(app).failure)
-        registry.fault = None
-        await until(lambda: seen or instance_of(app).failure)
+        await until(lambda: seen or instance_of(app).failure, 60)
     assert seen == [Order(1, 5)]
     assert not topic_schema.PAUSED_LIMITS
 

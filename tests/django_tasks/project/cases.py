@@ -90,6 +90,17 @@ class InMemory(SimpleTestCase):
                 assert [each.id for each in checks.run_checks()] == ["redbroker.E001"], wrong
 
 
+class WithWorker(SimpleTestCase):
+    def test_results_of_another_process(self):
+        later = echo.using(run_after=timezone.now() + timedelta(days=1)).enqueue("later")
+        failed = fail.enqueue("key")
+        doubled = async_to_sync(double.using(backend="default").aenqueue)(21)
+        wait_until(lambda: all(result.refresh() or result.is_finished for result in (failed, doubled)), 60)
+        assert doubled.return_value == 42
+        assert failed.errors[0].exception_class is KeyError
+        assert async_to_sync(echo.aget_result)(later.id) == later
+
+
 class WithProcesses(SimpleTestCase):
     def test_results_of_another_process_that_dies_once(self):
         later = echo.using(run_after=timezone.now() + timedelta(days=1)).enqueue("later")

@@ -17,6 +17,7 @@ import pytest
 from redbroker.app.calls.processes.template import Template, TemplateError
 from tests.support.children import children, exists, runs
 from tests.support.programs import run_program
+from tests.support.warm_python import WARM
 
 
 async def test_children_neither_use_nor_keep_the_connections_of_the_app() -> None:
@@ -126,7 +127,7 @@ connection.cursor().execute("select * from own")
 
 
 def test_children_print_log_and_trace_and_have_their_own_database_connection(tmp_path: Path) -> None:
-    assert run_program(OUTPUT, str(tmp_path / "db")).splitlines() == [
+    assert run_program(OUTPUT, str(tmp_path / "db"), python=WARM).splitlines() == [
         "before the fork",
         "last words",
         *["tables: []"] * 2,
