@@ -20,18 +20,23 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 
 from examples.clients import QUIET, create_topic
 from examples.processes import Process, stop_all
-from redbroker.broker.state.leader_epochs import MAX_AGE_S
+from redbroker.base.types import TopicPartition as OwnPartition
+from redbroker.broker.state.leader_epochs import UNKNOWN, LeaderEpochs
+from redbroker.engine import Engine
 from redbroker.engine.metadata.rendezvous import Rendezvous, Worker
 from redbroker.engine.slots import key_slot
+from redbroker.settings.config import Settings
 from tests.support.clusters import Cluster, a_cluster
 from tests.support.servers import Server, wait_until
+from tests.support.truncation import start_epoch
+from tests.support.waiting import until
 from tests.support.wire_client import WireClient
 
 pytestmark = pytest.mark.system
 
 PARTITIONS = 12
 SILENT_S = 8.0
-"""storage_timeout_ms: how long a worker waits for a master that hangs."""
+"""How long the client's requests are counted while a master hangs."""
 LEADERS_MOVE_S = 5.5
 """worker_timeout_ms, plus the client's pauses and reserve for a busy machine."""
 METADATA_PER_S = 12
@@ -95,8 +100,14 @@ class Pair:
 
 
 @pytest.fixture
-def pair(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
-    monkeypatch.setenv("REDBROKER_STORAGE_TIMEOUT_MS", str(int(SILENT_S * 1_000)))
+def timeout_s() -> int:
+    """storage_timeout_ms: how long a worker waits for a master that hangs."""
+    return 8
+
+
+@pytest.fixture
+def pair(timeout_s: int, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
+    monkeypatch.setenv("REDBROKER_STORAGE_TIMEOUT_MS", str(timeout_s * 1_000))
     with a_cluster(3, 1, "--cluster-require-full-coverage", "no") as cluster:
         pair = Pair(cluster)
         try:
@@ -105,17 +116,20 @@ def pair(monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
             stop_all(pair.workers)
 
 
-def read_epochs(worker: Process, topic: str) -> None:
-    """Let a worker read a topic's leader epochs. librdkafka would choose the worker itself."""
+def read_epochs(worker: Process, topic: str) -> dict[int, int]:
+    """Return a topic's leader epochs by partition, as a worker has them. librdkafka would choose the worker itself.
 
-    async def ask() -> None:
+    If Redis is slow, the worker returns older epochs, or `UNKNOWN`.
+    """
+
+    async def ask() -> dict[int, int]:
         host, _, port = worker.address.rpartition(":")
         client = WireClient(host, int(port))
         response = await client.ask("Metadata", 9, topics=[{"name": topic}])
         client.close()
-        assert all(each.leader_epoch >= 0 for each in response.topics[0].partitions)
+        return {partition.partition_index: partition.leader_epoch for partition in response.topics[0].partitions}
 
-    asyncio.run(ask())
+    return asyncio.run(ask())
 
 
 def produce(address: str, topic: str, partition: int, values: list[bytes]) -> None:
@@ -138,8 +152,44 @@ def polled(consumer: Consumer, wanted: int, within_s: float = 20.0) -> list[tupl
     return found
 
 
-@pytest.mark.real_time("measures a pause")
-def test_partitions_of_healthy_masters_move_while_another_master_hangs(pair: Pair) -> None:
+async def test_new_epochs_of_healthy_masters_are_read_while_another_master_hangs() -> None:
+    """A read that has begun before must not delay the next one until it times out."""
+    timeout_s = 20
+    with a_cluster(3, 0, "--cluster-node-timeout", "60000") as cluster:
+        settings = Settings(storage_url=cluster.url, storage_timeout_ms=timeout_s * 1_000)
+        async with Engine.open(settings) as engine:
+            topic = await engine.topics.create("orders", PARTITIONS, ONE_COPY)
+            bounds = await engine.log.bounds([(topic, index) for index in range(PARTITIONS)])
+            home = cluster.master_of(key_slot(b"rb:{meta}:workers"))
+            masters = [cluster.master_of(key_slot(b"rb:{orders:%d}:state" % index)) for index in range(PARTITIONS)]
+            served = masters.index(home)
+            next(master for master in masters if master is not home).stop()
+            epochs = LeaderEpochs(engine)
+
+            async def load_epoch() -> int:
+                [topic_epochs] = await epochs.load([topic])
+                return topic_epochs[served]
+
+            async def has_old_epoch() -> bool:
+                return await load_epoch() == bounds[served].leader_epoch
+
+            async def has_new_epoch() -> bool:
+                return await load_epoch() > bounds[served].leader_epoch
+
+            await until(has_old_epoch)
+            await start_epoch(engine.storage, OwnPartition("orders", served))
+            await until(has_new_epoch, timeout_s * 0.75)
+            cluster.heal()
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "move_s_max"),
+    [
+        pytest.param(30, 25, id="before the timeout"),
+        pytest.param(8, LEADERS_MOVE_S, id="soon", marks=[pytest.mark.long, pytest.mark.real_time("measures a pause")]),
+    ],
+)
+def test_partitions_of_healthy_masters_move_while_another_master_hangs(pair: Pair, move_s_max: float) -> None:
     """Old epochs of the master that hangs must not cause a flood of metadata requests.
 
     The client chooses which worker it asks, and the first one would then read the new epochs. So until the master
@@ -148,7 +198,8 @@ def test_partitions_of_healthy_masters_move_while_another_master_hangs(pair: Pai
     pair.start_second()
     for topic in ("moved", "other"):
         create_topic(pair.first.address, topic, PARTITIONS, ONE_COPY)
-    read_epochs(pair.first, "moved")  # the first worker now knows the current epochs
+    wait_until(lambda: UNKNOWN not in read_epochs(pair.first, "moved").values(), what="the first worker has the epochs")
+    old_epochs = read_epochs(pair.first, "moved")
     moving = pair.led_by(1, "moved")
     lost = next(index for index in moving if pair.master("moved", index) is not pair.home)
     silent = pair.master("moved", lost)
@@ -158,7 +209,13 @@ def test_partitions_of_healthy_masters_move_while_another_master_hangs(pair: Pai
     for index in (lost, served):
         pair.cluster.failover(key_slot(f"rb:{{moved:{index}}}:state".encode()))
     wait_until(pair.cluster.healthy, what="the old masters follow")
-    read_epochs(pair.second, "moved")  # the first read starts a new epoch, which is replicated a moment later
+
+    def second_has_new_epochs() -> bool:
+        """The first read starts a new epoch, which is replicated a moment later."""
+        epochs = read_epochs(pair.second, "moved")
+        return all(epochs[index] > old_epochs[index] for index in (lost, served))
+
+    wait_until(second_has_new_epochs, what="the second worker has the new epochs")
 
     log_lines = Lines()
     settings = {"bootstrap.servers": pair.second.address, "debug": "topic,metadata"}
@@ -179,8 +236,6 @@ def test_partitions_of_healthy_masters_move_while_another_master_hangs(pair: Pai
     for index in (near, far):  # connects the client to both workers, and the first one to the master that will hang
         send_one(index, "other")
     assert producer.flush(10) == 0
-    time.sleep(MAX_AGE_S + 0.5)
-    read_epochs(pair.second, "moved")
 
     master = pair.master("moved", lost)
     for server in (pair.cluster.replica_of(master), master):
@@ -193,7 +248,7 @@ def test_partitions_of_healthy_masters_move_while_another_master_hangs(pair: Pai
     began = time.monotonic()
     pair.second.kill()
     send_one(served)
-    assert producer.flush(SILENT_S * 2) == 0
+    assert producer.flush(move_s_max) == 0
     taken_s = time.monotonic() - began
     send_one(lost)
     producer.flush(SILENT_S)
@@ -201,7 +256,7 @@ def test_partitions_of_healthy_masters_move_while_another_master_hangs(pair: Pai
 
     assert acknowledged == [None] * 5
     assert log_lines.count(rf"moved \[{lost}\]: ignoring outdated metadata update"), "nothing here was older"
-    assert taken_s < LEADERS_MOVE_S
+    assert taken_s < move_s_max
     assert asked_per_s < METADATA_PER_S
     pair.cluster.heal()
     assert producer.flush(20) == 0

@@ -475,6 +475,8 @@ class Log:
         """Return the leader epochs of partitions, which must all be on one master (see `group_by_master`).
 
         Most are read in bulk. Only the others, for example after a failover, need a script call of their own.
+
+        It does not wait for a master that hangs, because a topic's next read begins only after all masters have ended.
         """
         epochs: list[int | KafkaError] = [UNKNOWN_EPOCH] * len(partitions)
         topic_names = {topic.name for topic, _ in partitions}
@@ -483,7 +485,7 @@ class Log:
         topic_ids = [topic.hex for topic, _ in partitions]
         try:
             if self._storage.mixes_slots and len(state_keys) >= STEP_LOGS:
-                epochs = await self._storage.run(script("read_leader_epochs"), state_keys, topic_ids)
+                epochs = await self._storage.run(script("read_leader_epochs"), state_keys, topic_ids, fail_fast=True)
             elif state_keys and not self._storage.service:  # `service`: a hosted Redis that restricts INFO
                 epochs = await self._read_stored_epochs(state_keys, topic_ids)
         except KafkaError as error:
@@ -491,7 +493,7 @@ class Log:
                 return [error] * len(partitions)
         # Those that are still `UNKNOWN_EPOCH` (0) are loaded one by one.
         unknown_indexes = [index for index, epoch in enumerate(epochs) if not epoch]
-        all_bounds = await self.bounds([partitions[index] for index in unknown_indexes])
+        all_bounds = await self.bounds([partitions[index] for index in unknown_indexes], fail_fast=True)
         for index, bounds in zip(unknown_indexes, all_bounds, strict=True):
             epochs[index] = bounds if isinstance(bounds, KafkaError) else bounds.leader_epoch
         return epochs
@@ -505,8 +507,9 @@ class Log:
         another replication id than the master, or has the field `bumped`, which marks a new epoch that replicas have
         not confirmed yet.
         """
-        calls = [self._storage.call(key, "HMGET", key, "id", "rid", "bumped", "epoch") for key in state_keys]
-        info = parse_info(await self._storage.call(state_keys[0], "INFO", "replication"))
+        fields = ("id", "rid", "bumped", "epoch")
+        calls = [self._storage.call(key, "HMGET", key, *fields, fail_fast=True) for key in state_keys]
+        info = parse_info(await self._storage.call(state_keys[0], "INFO", "replication", fail_fast=True))
         master_replication_id = info.get("master_replid", "").encode()
         epochs: list[int | KafkaError] = [UNKNOWN_EPOCH] * len(calls)
         for index, call in enumerate(calls):

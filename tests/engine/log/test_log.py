@@ -67,9 +67,9 @@ async def test_leader_epochs_of_many_partitions_need_a_script_only_if_they_have_
         asked: list[tuple[Topic, int]] = []
         bounds = log.bounds
 
-        async def slowly(partitions: Any) -> Any:
+        async def slowly(partitions: Any, **options: Any) -> Any:
             asked.extend(partitions)
-            return await bounds(partitions)
+            return await bounds(partitions, **options)
 
         monkeypatch.setattr(log, "bounds", slowly)
         groups = log.group_by_master(partitions)
