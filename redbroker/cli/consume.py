@@ -115,6 +115,7 @@ def command(
         from redbroker.operations.records.schema_values import SchemaValues
 
         schemas = SchemaValues(settings)
+        schemas.import_formats()
     if output is Format.JSON:
         formatter = build_json_formatter(name, schemas)
     elif format_string is not None:

@@ -152,6 +152,7 @@ def show_dead_letter(
     chosen_positions = [] if position is None else [_parse_position(position)]
     settings = load_cluster_settings(storage)
     schemas = SchemaValues(settings)
+    schemas.import_formats()
 
     from redbroker.operations.dead_letters.letters import read_dead_letters, resolve_newest_span, resolve_span
 

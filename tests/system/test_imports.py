@@ -14,12 +14,15 @@ from pathlib import Path
 import pytest
 
 from examples.processes import Process
+from redbroker.schemas.registry import import_client_library
 from tests.support.certificates import Authority
-from tests.support.command import own_process
+from tests.support.command import command, own_process
 from tests.support.quorum import a_quorum
+from tests.support.repetitions import in_long, quick_and_long
 from tests.support.schemas import http_registry
 from tests.support.servers import Server, free_port
 from tests.support.tools import need
+from tests.support.warm_python import WARM
 from tests.support.worker_process import WorkerProcess
 
 pytestmark = pytest.mark.system
@@ -91,9 +94,10 @@ asyncio.run(main())
 
 
 @pytest.mark.usefixtures("beside_polls")
-def test_commands(tmp_path: Path) -> None:
+@pytest.mark.parametrize("further_lines", quick_and_long((), ("consume a", "topic describe a", "lag", "doctor")))
+def test_commands(tmp_path: Path, further_lines: tuple[str, ...]) -> None:
     (records := tmp_path / "records").write_text("a\nb\n")
-    lines = ("topic create a", f"produce a --file {records}", "consume a", "topic describe a", "lag", "doctor")
+    lines = ("topic create a", f"produce a --file {records}", *further_lines)
     run(*lines, storage_url=f"embedded:{tmp_path}/data")
 
 
@@ -111,7 +115,7 @@ def test_a_host_name_and_tls(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("watched")
-@pytest.mark.parametrize("example", ["hello", "job_functions", "own_process"])
+@pytest.mark.parametrize("example", ["job_functions", *in_long("hello", "own_process")])
 def test_the_sdk(example: str, tmp_path: Path) -> None:
     python("-m", f"examples.{example}", f"embedded:{tmp_path}/data")
 
@@ -143,6 +147,18 @@ app.topic("orders", value=dict, value_schema=schema).blocking.send({"id": 7})
     assert '{"id":7}' in result.out
 
 
+@pytest.mark.parametrize("line", ["consume orders", "dlq show orders"])
+def test_commands_import_the_libraries_of_schemas_before_they_connect(
+    line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Later, a connection may be opened in the background at any moment. Here, no connection ever succeeds."""
+    import_client_library.cache_clear()
+    with http_registry() as registry:
+        monkeypatch.setenv("REDBROKER_SCHEMA_REGISTRY_URL", registry.url)
+        assert command(*line.split(), "--storage", f"unix://{tmp_path}/missing").code != 0
+    assert import_client_library.cache_info().currsize == 1
+
+
 @pytest.mark.usefixtures("beside_polls")
 def test_a_worker_and_its_console(tmp_path: Path) -> None:
     words = ("--port", "0", "--http-port", "0", "--data-dir", f"{tmp_path}/data", "--tier", f"{tmp_path}/tier")
@@ -154,6 +170,7 @@ def test_a_worker_and_its_console(tmp_path: Path) -> None:
         dev.stop()
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("beside_polls")
 def test_voters() -> None:
     with a_quorum() as quorum, WorkerProcess(quorum.url) as worker:
@@ -197,6 +214,6 @@ else:
 
 def test_importing_all_modules_changes_nothing_global() -> None:
     """The libraries are imported first: what they do is up to them."""
-    libraries = python("-c", GLOBAL_STATE).split()
+    libraries = python(*WARM[1:], "-c", GLOBAL_STATE).split()
     assert "uvicorn" in libraries
     assert python("-c", GLOBAL_STATE, *libraries) == ""

@@ -67,6 +67,14 @@ class SchemaValues:
         """Whether there is a registry."""
         return self._readers is not None
 
+    def import_formats(self) -> None:
+        """Import the libraries that `load` needs, if there is a registry.
+
+        A command calls this before it connects. Otherwise the first `load` imports them, while timeouts may run.
+        """
+        if self.is_on:
+            _import_formats()
+
     async def load(self, records: Iterable[Record], within_s: float | None = None) -> str:
         """Request the schemas that these records need and that are not known yet.
 
