@@ -23,6 +23,18 @@ def simulated(folder: Path, *words: str, **environment: str) -> tuple[int, str]:
     return ended.returncode, ended.stdout + ended.stderr
 
 
+@pytest.mark.timeout(300)
+def test_a_seed_has_no_anomaly_and_is_repeated_exactly(tmp_path: Path) -> None:
+    """This seed has the load of handlers, and kills, pauses and a failover."""
+    words = ("--seed=2", "--runs=1", "--faults-s=20")
+    code, output = simulated(tmp_path, *words)
+    assert code == 0, output
+    assert "runs: 1, failed: 0" in output
+    assert b'"fault"' in (tmp_path / "build" / "simulate" / "2.jsonl").read_bytes()
+    assert simulated(tmp_path, *words) == (0, output)
+
+
+@pytest.mark.long
 @pytest.mark.timeout(900)
 def test_a_seed_of_each_load_has_no_anomaly_and_is_repeated_exactly(tmp_path: Path) -> None:
     code, output = simulated(tmp_path, "--seed=0", "--faults-s=20", "--processes=1")

@@ -28,12 +28,22 @@ import yaml
 
 from deploy.kubernetes.single_files import KUSTOMIZE
 from tests.support.servers import free_port, valkey_binary, wait_until
+from tests.support.warm_python import surroundings
 
 ROOT = Path(__file__).parents[2]
 MANUAL = (ROOT / "docs" / "guides" / "kubernetes.md").read_text()
 WITH_VOTERS, PRODUCTION, WITH_OWN_REDIS, SERVICE = re.findall(r"^```yaml\n(.*?)^```", MANUAL, re.M | re.S)
 SERVICE_WITHOUT_LOGINS = SERVICE.replace("voters-secure", "voters")
 needs_kustomize = pytest.mark.needs(KUSTOMIZE or "kustomize")
+PYTHON_PROGRAMS = {"redbroker": (sys.executable, "-m", "redbroker"), "python": (sys.executable,)}
+
+
+def with_python_of_test(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return these variables with the test's settings of Python. Only then can a program be a fork."""
+    own_settings, _ = surroundings(variables)
+    test_settings, _ = surroundings(os.environ)
+    others = {name: value for name, value in variables.items() if name not in own_settings}
+    return others | test_settings
 
 
 def image() -> tuple[dict[str, str], list[str], list[str]]:
@@ -152,6 +162,9 @@ class Pod:
         env = {name: self.here(value) for name, value in {**(variables if ours else {}), **given}.items()}
         path = f"{self._folder / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}"
         env |= {"PATH": path, "REDBROKER_CONFIG": str(self._folder / "defaults.toml")}
+        if self._namespace.forks and words[0] in PYTHON_PROGRAMS:
+            words = (*PYTHON_PROGRAMS[words[0]], *words[1:])
+            env = with_python_of_test(env)
         return {"args": [self.here(word) for word in words], "env": env, "cwd": ROOT}
 
     def _variables(self) -> dict[str, str]:
@@ -203,8 +216,14 @@ class Namespace:
         stored: Mapping[str, Mapping[str, str]] | None = None,
         hosts: Mapping[str, str] | None = None,
         server: str | None = None,
+        *,
+        forks: bool = False,
     ) -> None:
-        """`stored` has the Secrets and ConfigMaps, `hosts` the addresses of servers outside, and `server` is Valkey."""
+        """`stored` has the Secrets and ConfigMaps, `hosts` the addresses of servers outside, and `server` is Valkey.
+
+        With `forks`, Python programs start faster, but with the settings of Python that the test has.
+        """
+        self.forks = forks
         self.name = "shop"
         self.folder = folder
         self.stored = stored or {}
@@ -248,7 +267,8 @@ class Namespace:
 
 def read(*files: str) -> list[Any]:
     """Return the objects in files of `deploy`."""
-    return [each for file in files for each in yaml.safe_load_all((ROOT / "deploy" / file).read_text())]
+    loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+    return [resource for file in files for resource in yaml.load_all((ROOT / "deploy" / file).read_text(), loader)]
 
 
 def one(resources: Sequence[Any], kind: str, name: str) -> Any:

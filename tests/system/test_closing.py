@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -94,5 +95,6 @@ def test_an_open_connection_does_not_hang_the_tests(pytestconfig: pytest.Config,
     (tmp_path / "test_leak.py").write_text(LEAKING_TEST)
     filters = "\n".join(pytestconfig.getini("filterwarnings"))
     words = [sys.executable, "-m", "pytest", "-o", f"filterwarnings={filters}"]
-    result = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, timeout=20, check=True)
+    variables = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}  # plugins take most of the time of a start
+    result = subprocess.run(words, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=60, check=True)
     assert "unclosed resource <TCPTransport" in result.stdout

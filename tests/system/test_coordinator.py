@@ -56,17 +56,26 @@ def longest_pause(times: list[float]) -> float:
     return max(later - earlier for earlier, later in pairwise(times))
 
 
+def test_a_killed_coordinator_costs_no_rebalance_and_no_record(monkeypatch: pytest.MonkeyPatch) -> None:
+    check_killed_coordinator(monkeypatch, "confluent-kafka", "classic")
+
+
+@pytest.mark.long
+@pytest.mark.real_time("measures a pause")
 @pytest.mark.parametrize(
     ("client", "protocol"),
-    [
-        ("confluent-kafka", "classic"),
-        ("confluent-kafka", "consumer"),
-        pytest.param("aiokafka", "classic", marks=pytest.mark.long),
-    ],
+    [("confluent-kafka", "classic"), ("confluent-kafka", "consumer"), ("aiokafka", "classic")],
 )
-def test_a_killed_coordinator_costs_no_rebalance_and_no_record(
+def test_a_killed_coordinator_causes_only_a_short_pause(
     monkeypatch: pytest.MonkeyPatch, client: str, protocol: str
 ) -> None:
+    pause_s = check_killed_coordinator(monkeypatch, client, protocol)
+    print(f"{client}, {protocol}: {pause_s:.3f} s without a record")
+    assert pause_s <= GAP_S
+
+
+def check_killed_coordinator(monkeypatch: pytest.MonkeyPatch, client: str, protocol: str) -> float:
+    """Kill the coordinator, and check that the group stays as it is. Return the longest time without a record."""
     with (
         impatient_workers(monkeypatch) as (cluster, workers),
         a_scene(cluster, client, "orders", protocol=protocol) as scene,
@@ -93,6 +102,5 @@ def test_a_killed_coordinator_costs_no_rebalance_and_no_record(
         assert [each.assignments for each in members] == assignments
         scene.finish(*members)
         times = sorted(at for each in members for at in each.times if at > killed_at - 1)
-        print(f"{client}, {protocol}: {longest_pause(times):.3f} s without a record")
-        assert longest_pause(times) <= GAP_S
         assert not [number for each in members for number in each.doubtful]
+        return longest_pause(times)

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.support.repetitions import quick_and_long
 from tests.system.faults.checker import Policy, Verdict, check
 from tests.system.faults.history import payload, value_of
 from tests.system.faults.place import HANDLER_ATTEMPTS
@@ -366,16 +367,28 @@ def good_histories(draw: st.DrawFn) -> Ops:
     return operations
 
 
-@settings(max_examples=300)
-@given(good_histories())
-def test_no_good_history_is_blamed(operations: Ops) -> None:
-    verdict = check(operations)
-    assert not verdict.findings, verdict.findings
+@pytest.mark.parametrize("examples", quick_and_long(60, 300))
+def test_no_good_history_is_blamed(examples: int) -> None:
+    @settings(max_examples=examples)
+    @given(good_histories())
+    def check_history(operations: Ops) -> None:
+        verdict = check(operations)
+        assert not verdict.findings, verdict.findings
+
+    check_history()
 
 
-@settings(max_examples=150)
-@given(good_histories(), st.data())
-def test_a_record_removed_from_a_correct_history_is_reported(operations: Ops, data: st.DataObject) -> None:
+@pytest.mark.parametrize("examples", quick_and_long(40, 150))
+def test_a_record_removed_from_a_correct_history_is_reported(examples: int) -> None:
+    @settings(max_examples=examples)
+    @given(good_histories(), st.data())
+    def check_history(operations: Ops, data: st.DataObject) -> None:
+        check_removal_of_a_record(operations, data)
+
+    check_history()
+
+
+def check_removal_of_a_record(operations: Ops, data: st.DataObject) -> None:
     acknowledged = [
         value for each in operations if each["f"] == "send" and each["type"] == "ok" for value in each["values"]
     ]

@@ -12,6 +12,7 @@ import pytest
 
 from redbroker import RedBroker, Retry
 from redbroker.app.handlers import finished_retries
+from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
 from redbroker.engine.groups.offsets import Commit
@@ -19,6 +20,7 @@ from tests.client.conftest import connection as connection
 from tests.support.apps import instance_of
 from tests.support.engines import records_in
 from tests.support.reading import FIRST, append, committed, orders, reader, values
+from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.signs import until_called
 from tests.support.transactions import begun
@@ -34,6 +36,8 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "exactly_once, dlq": {"exactly_once": True, "dlq": "dead"},
     "exactly_once, batch": {"exactly_once": True, "batch": 5},
 }
+QUICK_RUNS = [("default", 0), ("parallel", 0), ("exactly_once, dlq", 0), ("exactly_once, batch", 0)]
+FURTHER_RUNS = [run for run in itertools.product(OPTIONS, range(3)) if run not in QUICK_RUNS]
 
 
 def billing(storage: str | Connection, gate: asyncio.Event | None = None, **options: Any) -> RedBroker:
@@ -72,6 +76,21 @@ async def until_billed(connection: Connection, order: str) -> None:
     await until(is_done)
 
 
+async def restart(redis: Server, connection: Connection) -> None:
+    """Restart Redis, and wait until the connection works again. One call only waits for `storage_retry_ms`."""
+
+    async def is_connected() -> bool:
+        try:
+            await connection.engine.topics.reload()
+        except KafkaError as error:
+            assert error.retriable
+            return False
+        return True
+
+    redis.restart()
+    await until(is_connected)
+
+
 async def send(connection: Connection, name: str, count: int) -> str:
     """Append orders, and return the last one."""
     topic = connection.engine.topics.get("orders")
@@ -81,8 +100,7 @@ async def send(connection: Connection, name: str, count: int) -> str:
 
 
 @pytest.mark.virtual_time
-@pytest.mark.parametrize("seed", range(3))
-@pytest.mark.parametrize("options", OPTIONS)
+@pytest.mark.parametrize(("options", "seed"), [*QUICK_RUNS, *in_long(*FURTHER_RUNS)])
 async def test_random_truncations_and_deploys(connection: Connection, options: str, seed: int) -> None:
     chance = random.Random(f"{options} {seed}")
     names = (f"round {number}" for number in itertools.count())
@@ -134,8 +152,7 @@ async def test_redis_returns_with_its_snapshot(options: dict[str, Any], has_a_co
                 else:
                     await until(lambda: committed(connection, "billing"))
                 await until_billed(connection, await send(connection, "lost", 20))
-                redis.restart()
-                await connection.engine.topics.reload()  # waits until it has connected again
+                await restart(redis, connection)
                 await until_billed(connection, await send(connection, "after the restart", 3))
             last_order = await send(connection, "during the deploy", 30)
             async with billing(redis.url, **options):
@@ -231,7 +248,7 @@ async def test_a_new_record_does_not_inherit_the_delayed_job_of_a_lost_one(conne
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("options", ["default", "dlq", "exactly_once", "exactly_once, batch"])
+@pytest.mark.parametrize("options", ["default", "exactly_once", *in_long("dlq", "exactly_once, batch")])
 @pytest.mark.parametrize("noticed_by", ["a read", "a commit"])
 async def test_redis_loses_results_and_commits_but_no_order(
     options: str, noticed_by: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -251,8 +268,7 @@ async def test_redis_loses_results_and_commits_but_no_order(
                 await until(lambda: instance_of(app).handlers[0].consumer._partitions[FIRST].confirmed_offset == 7)
                 if noticed_by == "a commit":
                     monkeypatch.setattr(instance_of(app).handlers[0].consumer._fetcher, "check_commits", None)
-                redis.restart()
-                await connection.engine.topics.reload()  # waits until it has connected again
+                await restart(redis, connection)
                 if noticed_by == "a commit":
                     last_order = await send(connection, "after the restart", 1)
                 await until_billed(connection, last_order)

@@ -35,6 +35,7 @@ from tests.support.kubernetes import (
     needs_kustomize,
     one,
     read,
+    with_python_of_test,
 )
 from tests.support.servers import Server, free_port, redis_binary, started, wait_until
 
@@ -105,13 +106,13 @@ def test_workers_on_copies_and_voters_serve_clients_and_apps(tmp_path: Path) -> 
     expected = variables_of(read("kubernetes.yaml")) | {name: url}
     del expected[removed]
     assert variables_of(resources) == expected
-    namespace = Namespace(tmp_path, resources + read("kubernetes-outside.yaml"))
+    namespace = Namespace(tmp_path, resources + read("kubernetes-outside.yaml"), forks=True)
     with closing(namespace):
         workers = start_with_voters(namespace, tls=False)
         address = namespace.address("redbroker:9092")
         create_topic(address, "greetings", 12)
         assert set(leaders(address, "greetings").values()) == {f"localhost:{pod.ports[9092]}" for pod in workers}
-        variables = namespace.links | {name: workers[0].here(url)}
+        variables = with_python_of_test(namespace.links | {name: workers[0].here(url)})
         subprocess.run([sys.executable, "-m", "examples.hello"], env=variables, cwd=ROOT, check=True, timeout=30)
         doctor = [sys.executable, "-m", "redbroker", "doctor"]
         report = subprocess.run(doctor, env=variables, capture_output=True, text=True, check=True, timeout=30).stdout
@@ -150,6 +151,7 @@ def create_admin(worker: Pod, authority: Authority) -> dict[str, str]:
     }
 
 
+@pytest.mark.long
 def test_secure_workers_on_another_redis_serve_clients_inside_and_outside(tmp_path: Path) -> None:
     """The manual's example for your own Redis."""
     authority = Authority(tmp_path)
@@ -193,6 +195,7 @@ def test_secure_workers_on_another_redis_serve_clients_inside_and_outside(tmp_pa
         assert [pod.stop() for pod in workers] == [0, 0]
 
 
+@pytest.mark.long
 def test_secure_voters_with_a_bucket_prometheus_keda_and_fewer_workers(tmp_path: Path) -> None:
     """The manual's example for production. The copies are Redis servers, because the Valkey of tests has no TLS."""
     authority = Authority(tmp_path)

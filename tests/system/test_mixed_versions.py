@@ -10,10 +10,11 @@ import pytest
 from confluent_kafka import Consumer
 from confluent_kafka.admin import AdminClient
 
-from examples.clients import QUIET, create_topic
+from examples.clients import QUIET, create_topic, leaders
 from examples.load import Load
+from examples.processes import Process, stop_all
 from tests.support.later_version import lost_in, update
-from tests.support.servers import Server
+from tests.support.servers import Server, wait_until
 from tests.support.warm_python import forking
 from tests.support.worker_process import addresses_of, running_workers
 from tests.system.faults.checker import Policy
@@ -34,6 +35,24 @@ def other_version(folder: Path) -> Path:
     return folder
 
 
+def test_workers_with_different_scripts_serve_the_same_topic(valkey: Server, tmp_path: Path) -> None:
+    """A worker of another version joins under load, and leaves again."""
+    other_root = other_version(tmp_path)
+    with running_workers(valkey.url, 1) as processes, Load(processes[0].address, "orders", 6) as load:
+        load.wait_received(100)
+        other = Process("worker", "--storage", valkey.url, "--port", "0", cwd=other_root)
+        try:
+            wait_until(lambda: other.address in leaders(other.address, "orders").values(), what="both workers lead")
+            load.wait_received(load.received + 200)
+            assert other.stop() == 0
+            load.wait_received(load.received + 100)
+        finally:
+            stop_all([other])
+    assert (load.lost, load.errors, load.producer.errors) == (0, [], [])
+    assert load.received == load.producer.sent
+
+
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_a_rolling_update_and_the_way_back_lose_nothing(tmp_path: Path) -> None:
     """`make faults FROM=…` does the same with real earlier versions."""

@@ -15,6 +15,7 @@ from examples.processes import Process, stop_all
 from redbroker.app.app import RedBroker
 from tests.support.clusters import Cluster
 from tests.support.command import command
+from tests.support.repetitions import in_long
 from tests.support.servers import Server, wait_until
 from tests.support.waiting import until
 from tests.support.worker_process import running_workers
@@ -32,7 +33,7 @@ OFTEN = {
 }
 
 
-@pytest.fixture(params=["Redis 7.0", "cluster"])
+@pytest.fixture(params=["cluster", *in_long("Redis 7.0")])
 def nodes(request: pytest.FixtureRequest) -> Iterator[list[Server]]:
     """Servers with both users."""
     if request.param == "cluster":
@@ -78,8 +79,9 @@ def test_a_new_password_needs_no_restart_and_loses_no_record(redis7: Server, tmp
         producer = Producing(worker.address, "orders")
         for number in range(6_000):
             if number % 2_000 == 1_000:
+                redis7.command("ACL", "LOG", "RESET")
                 set_password(f"number {number}")
-                time.sleep(0.1)
+                wait_until(lambda: redis7.command("ACL", "LOG"), what="Redis rejects the old password")
                 file.write_text(f"number {number}")
             producer.send(b"", b"%d" % number, 1_000)
             producer.wait_until_unanswered(200)

@@ -48,7 +48,7 @@ def test_an_unknown_part_is_an_error(tmp_path: Path) -> None:
 
 def test_faults_do_not_begin_if_a_tool_for_some_is_missing(tmp_path: Path) -> None:
     words = [sys.executable, "-m", "tests.system.faults", "run", "--minutes", "0", "--out", str(tmp_path)]
-    settings = {"PATH": str(tmp_path), "REQUIRE_TOOLS": "1"}
+    settings = os.environ | {"PATH": str(tmp_path), "REQUIRE_TOOLS": "1"}
     done = subprocess.run(words, cwd=ROOT, env=settings, capture_output=True, text=True)
     assert done.returncode == 1
     assert "fix: run as root on Linux, with nftables" in done.stderr

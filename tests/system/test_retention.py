@@ -23,6 +23,7 @@ from redbroker.engine.slots import key_slot
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
 from tests.support.clusters import Cluster
+from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server, wait_until
 from tests.support.tools import need
 from tests.support.worker_process import running_workers
@@ -32,6 +33,7 @@ pytestmark = pytest.mark.system
 KEYS = 500
 BATCHES = 600
 PER_BATCH = 20
+RECORD_BYTES = 20_000
 OFTEN = {
     "REDBROKER_COMPACTION_CHECK_MS": "50",
     "REDBROKER_COMPACTION_DIRTY_BYTES_MIN": "0",
@@ -207,20 +209,21 @@ async def test_compaction_survives_a_killed_master(cluster: Cluster) -> None:
                 await asyncio.sleep(0.05)
 
 
-async def test_producers_faster_than_retention_are_slowed_down_without_errors(often: None) -> None:
+@pytest.mark.parametrize("megabytes", quick_and_long(70, 200))
+async def test_producers_faster_than_retention_are_slowed_down_without_errors(often: None, megabytes: int) -> None:
     """More data than fits into Redis: no record fails, and memory stays bounded."""
     with Server("--maxmemory", "40mb") as small:
         async with Engine.open(Settings(storage_url=small.url)) as engine:
             await engine.topics.create("flood", 2, {"retention.ms": "600000"})
         with running_workers(small.url, 1) as [worker]:
-            throttled, failed, most = await asyncio.to_thread(flood, worker.address, small)
+            throttled, failed, most = await asyncio.to_thread(flood, worker.address, small, megabytes)
     assert not failed
     assert throttled, "it was never throttled"
     assert most < 50_000_000
 
 
-def flood(address: str, small: Server) -> tuple[list[float], list[str], int]:
-    """Send 200 MB as fast as possible. Returns throttle times in seconds, errors, and the maximum memory in use.
+def flood(address: str, small: Server, megabytes: int) -> tuple[list[float], list[str], int]:
+    """Send data as fast as possible. Returns throttle times in seconds, errors, and the maximum memory in use.
 
     Records only begin to expire after the first throttle. So the producer is faster than retention on any machine.
     """
@@ -239,7 +242,7 @@ def flood(address: str, small: Server) -> tuple[list[float], list[str], int]:
     admin = AdminClient({"bootstrap.servers": address})
     most = 0
     expiring = False
-    for number in range(10_000):
+    for number in range(megabytes * 1_000_000 // RECORD_BYTES):
         while True:
             if throttled and not expiring:
                 entry = ConfigEntry("retention.ms", "1500", incremental_operation=AlterConfigOpType.SET)
@@ -248,7 +251,7 @@ def flood(address: str, small: Server) -> tuple[list[float], list[str], int]:
                 expiring = True
             try:
                 producer.produce(
-                    "flood", os.urandom(20_000), on_delivery=lambda e, _: failed.append(str(e)) if e else None
+                    "flood", os.urandom(RECORD_BYTES), on_delivery=lambda e, _: failed.append(str(e)) if e else None
                 )
                 break
             except BufferError:

@@ -112,7 +112,14 @@ class Place:
 
 
 @pytest.fixture
-def place() -> Iterator[Place]:
+def timeout_s() -> int:
+    """storage_timeout_ms of the worker and of the SDK."""
+    return 5
+
+
+@pytest.fixture
+def place(timeout_s: int, monkeypatch: pytest.MonkeyPatch) -> Iterator[Place]:
+    monkeypatch.setenv("REDBROKER_STORAGE_TIMEOUT_MS", str(timeout_s * 1_000))
     with a_cluster(3, 0, "--cluster-node-timeout", "60000") as cluster:
         worker = Process("worker", "--storage", cluster.url, "--port", "0", "--http-port", "0")
         try:
@@ -122,8 +129,25 @@ def place() -> Iterator[Place]:
 
 
 @pytest.mark.parametrize("client", [with_librdkafka, with_the_sdk], ids=["librdkafka", "sdk"])
+@pytest.mark.parametrize("timeout_s", [20])
+def test_records_of_other_masters_do_not_wait_for_the_timeout(
+    place: Place, client: Callable[[Reader], None], timeout_s: int
+) -> None:
+    assert measure_delay_s(place, client, silent_s=1.0) < timeout_s / 2
+
+
+@pytest.mark.long
+@pytest.mark.real_time("measures a delay")
+@pytest.mark.parametrize("client", [with_librdkafka, with_the_sdk], ids=["librdkafka", "sdk"])
 def test_records_of_other_masters_come_as_ever(place: Place, client: Callable[[Reader], None]) -> None:
-    """For a consumer at the end and for a new one. When the master is back, both get all records once and in order."""
+    assert measure_delay_s(place, client, silent_s=SILENT_S) < LATE_S
+
+
+def measure_delay_s(place: Place, client: Callable[[Reader], None], *, silent_s: float) -> float:
+    """Let a master hang, and return the longest delay of a record, for a consumer at the end and for a new one.
+
+    When the master is back, both must get all records once and in order.
+    """
     silent, served = place.spread("spread")
     where = place.worker.address if client is with_librdkafka else place.cluster.url
     place.send("spread", list(range(PARTITIONS)), 0)
@@ -135,7 +159,7 @@ def test_records_of_other_masters_come_as_ever(place: Place, client: Callable[[R
         began_s = time.monotonic()
         readers[1].may_begin.set()
         value = 0
-        while time.monotonic() < began_s + SILENT_S:
+        while time.monotonic() < began_s + silent_s:
             value += 1
             place.send("spread", served, value)
             time.sleep(0.9)
@@ -153,7 +177,7 @@ def test_records_of_other_masters_come_as_ever(place: Place, client: Callable[[R
         lost = [number for number in range(PARTITIONS) if number not in served]
         wanted = {number: list(range(value + 2)) for number in served} | {number: [0, value + 1] for number in lost}
         wait_until(lambda: all(each.values == wanted for each in readers), 20, "everything is read, once and in order")
-        assert max(late_s) < LATE_S
+        return max(late_s)
     finally:
         silent.cont()
         for reader in readers:

@@ -63,6 +63,7 @@ def test_a_killed_master_loses_and_duplicates_no_acknowledged_record(
     check_load(workers, "killed", kill_a_master)
 
 
+@pytest.mark.long
 def test_slot_migration_under_load_loses_and_duplicates_nothing(redis_cluster: Cluster, workers: list[Process]) -> None:
     def move_every_partition() -> None:
         for partition in range(PARTITIONS):

@@ -19,6 +19,7 @@ from redbroker.engine.quorum.voter_file import Member, VoterFile
 from redbroker.machines.quorum.state import QuorumState
 from redbroker.settings.config import Settings
 from tests.support.command import command
+from tests.support.repetitions import in_long
 from tests.support.servers import Server, redis_binary
 from tests.support.worker import response_of
 from tests.system.stored import streams_group
@@ -30,14 +31,11 @@ pytestmark = pytest.mark.system
 
 RELEASES = sorted(FIXTURES.glob("*.tar.xz"))
 """The oldest first. Their names begin with the date."""
-
-
-def releases(*always: Path) -> pytest.MarkDecorator:
-    """Run a test with what each release has stored: the first two and these always, the others with `-m long`."""
-    marks = {path: [] if path in (*RELEASES[:2], *always) else [pytest.mark.long] for path in RELEASES}
-    return pytest.mark.parametrize(
-        "archive", [pytest.param(path, id=path.name.partition(".")[0], marks=marks[path]) for path in RELEASES]
-    )
+each_release = pytest.mark.parametrize(
+    "archive",
+    [RELEASES[0], *in_long(*RELEASES[1:-1]), RELEASES[-1]],
+    ids=lambda path: path.name.partition(".")[0],
+)
 
 
 @pytest.fixture
@@ -82,7 +80,7 @@ def differences(before: Any, now: Any, place: str = "") -> list[str]:
     return [] if before == now else [f"{place}: {before} -> {now}"]
 
 
-@releases(*RELEASES[-2:])
+@each_release
 def test_everything_is_there_and_continues(archive: Path, server: Server) -> None:
     with a_folder() as folder:
         facts = unpack(archive, folder)
@@ -95,7 +93,7 @@ def test_everything_is_there_and_continues(archive: Path, server: Server) -> Non
                 assert not differences({name: facts[name] for name in now}, now)
 
 
-@releases(*RELEASES[-2:])
+@each_release
 def test_the_audit_log_is_there(archive: Path, server: Server) -> None:
     with a_folder() as folder:
         facts = unpack(archive, folder)
@@ -105,7 +103,7 @@ def test_the_audit_log_is_there(archive: Path, server: Server) -> None:
     assert not differences(facts["audit"], read_audit(server.url))
 
 
-@releases(*RELEASES[-2:])
+@each_release
 def test_a_lost_redis_is_restored_from_the_bucket(archive: Path, valkey: Server) -> None:
     async def restored(groups: list[str]) -> tuple[Any, ...]:
         async with Engine.open(Settings(storage_url=valkey.url)) as engine:
@@ -132,7 +130,7 @@ def test_a_lost_redis_is_restored_from_the_bucket(archive: Path, valkey: Server)
     assert len(acls) == len(stored["acls"])
 
 
-@releases(*RELEASES[-2:])
+@each_release
 def test_a_voter_knows_what_it_has_stored(archive: Path) -> None:
     with a_folder() as folder:
         if not unpack(archive, folder)["has_all"]:
@@ -146,7 +144,7 @@ def test_a_voter_knows_what_it_has_stored(archive: Path) -> None:
     assert [state.extra, state.shards[0].extra] == [{}, {}], "it has other names for them now"
 
 
-@releases()
+@each_release
 def test_the_folder_of_the_embedded_server_opens_and_empty_groups_expire(archive: Path) -> None:
     with a_folder() as folder:
         facts = unpack(archive, folder)
