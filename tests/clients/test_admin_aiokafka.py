@@ -23,6 +23,7 @@ async def admin(cluster: Cluster) -> AsyncIterator[AIOKafkaAdminClient]:
     await client.close()
 
 
+@pytest.mark.long
 async def test_a_topic_is_created_gets_more_partitions_and_is_deleted(admin: AIOKafkaAdminClient, topic: str) -> None:
     made = await admin.create_topics([NewTopic(topic, 2, 1, topic_configs={"retention.ms": "60000"})])
     assert made.topic_errors[0][1] == 0
@@ -45,6 +46,7 @@ async def test_a_topic_is_created_gets_more_partitions_and_is_deleted(admin: AIO
     await until(is_gone)
 
 
+@pytest.mark.long
 async def test_configs_are_read_and_replaced(admin: AIOKafkaAdminClient, topic: str) -> None:
     await admin.create_topics([NewTopic(topic, 1, 1, topic_configs={"retention.ms": "60000"})])
     changed = await admin.alter_configs([ConfigResource(ConfigResourceType.TOPIC, topic, configs={"flush.ms": "7"})])
@@ -54,11 +56,13 @@ async def test_configs_are_read_and_replaced(admin: AIOKafkaAdminClient, topic: 
     assert (values["flush.ms"], values["retention.ms"]) == ("7", "604800000")
 
 
+@pytest.mark.long
 async def test_the_cluster_is_described(cluster: Cluster, admin: AIOKafkaAdminClient) -> None:
     described = await admin.describe_cluster()
     assert sorted(broker["port"] for broker in described["brokers"]) == sorted(cluster.ports)
 
 
+@pytest.mark.long
 async def test_records_are_deleted(cluster: Cluster, admin: AIOKafkaAdminClient, topic: str) -> None:
     await admin.create_topics([NewTopic(topic, 1, 1)])
     async with AIOKafkaProducer(bootstrap_servers=cluster.bootstrap) as producer:

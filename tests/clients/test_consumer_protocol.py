@@ -82,7 +82,8 @@ def test_a_static_member_that_restarts_in_time_gets_its_partitions_back(consumer
         scene.finish(first, back)
 
 
-@pytest.mark.parametrize("strategy", ["range", pytest.param("cooperative-sticky", marks=pytest.mark.long)])
+@pytest.mark.parametrize("strategy", ["range", "cooperative-sticky"])
+@pytest.mark.long
 def test_a_running_group_changes_to_the_consumer_protocol_and_back(
     consumer_cluster: Cluster, topic: str, strategy: str
 ) -> None:
