@@ -182,6 +182,9 @@ class EmbeddedServer:
                     await presence.ask(("SHUTDOWN",))
                     await self._wait_for_exit()
                     self.socket.unlink(missing_ok=True)
+                else:
+                    # The next process may get the lock before this connection has closed, and must not count it.
+                    await presence.ask(("CLIENT", "SETNAME", ""))
         await presence.close()
 
     async def _wait_for_exit(self) -> None:

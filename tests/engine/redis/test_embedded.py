@@ -107,6 +107,24 @@ async def test_data_survives_a_restart_and_no_process_is_left(server):
         }
 
 
+async def test_two_processes_that_leave_at_once_stop_the_server(server, folder, monkeypatch):
+    """The second one leaves when the first one has unlocked the folder, but is still connected."""
+    second = EmbeddedServer(folder)
+    await second.start()
+    pid = process_id(server)
+    first_presence = server._presence
+    close = type(first_presence).close
+
+    async def close_late(connection):
+        if connection is first_presence:
+            await second.leave()
+        await close(connection)
+
+    monkeypatch.setattr(type(first_presence), "close", close_late)
+    await server.leave()
+    assert not running(pid)
+
+
 async def test_the_last_process_stops_the_server(server, folder):
     second = EmbeddedServer(folder)
     pid = process_id(server)
