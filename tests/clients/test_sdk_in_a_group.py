@@ -39,8 +39,7 @@ def test_sdk_and_confluent_kafka_members_share_a_group_and_survive_kills(
         scene.finish(ours, back)
 
 
-@pytest.mark.parametrize("protocol", [CLASSIC, CONSUMER])
-@pytest.mark.long
+@pytest.mark.parametrize("protocol", [CLASSIC, *in_long(CONSUMER)])
 def test_confluent_kafka_members_process_the_records_of_a_killed_app(
     consumer_cluster: Cluster, topic: str, protocol: str
 ) -> None:
