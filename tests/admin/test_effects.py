@@ -256,9 +256,8 @@ def test_retries_dead_letters_and_streams_are_counted(site: Site) -> None:
     [
         ["queue delete Q"],
         ["group delete Q", "topic delete Q Q.dlq"],
-        ["topic delete Q.dlq Q", "group delete Q"],
-        ["group delete Q", "queue delete Q"],
         ["topic delete Q Q.dlq", "queue delete Q"],
+        *in_long(["topic delete Q.dlq Q", "group delete Q"], ["group delete Q", "queue delete Q"]),
     ],
 )
 def test_a_deleted_queue_leaves_nothing(valkey: Server, lines: list[str]) -> None:

@@ -52,6 +52,7 @@ from redbroker.security.permissions import ERRORS
 from redbroker.settings.config import Settings
 from tests.support.memberships import Membership, joined
 from tests.support.raw import RawEngine
+from tests.support.repetitions import in_long
 from tests.support.requests import TOPIC_FIELDS, VALUES, error_codes, filled
 from tests.support.signs import still_waits
 from tests.support.worker import DirectWorker, a_batch, only, request_frame
@@ -548,16 +549,18 @@ def test_super_users_are_names_or_principals() -> None:
 @pytest.mark.parametrize(
     "name",
     [
-        "AlterConfigs",
-        "ConsumerGroupDescribe",
-        "DeleteGroups",
         "DescribeGroups",
-        "DescribeTopicPartitions",
-        "DescribeTransactions",
-        "ElectLeaders",
         "FindCoordinator",
         "IncrementalAlterConfigs",
-        "ShareGroupDescribe",
+        *in_long(
+            "AlterConfigs",
+            "ConsumerGroupDescribe",
+            "DeleteGroups",
+            "DescribeTopicPartitions",
+            "DescribeTransactions",
+            "ElectLeaders",
+            "ShareGroupDescribe",
+        ),
     ],
 )
 async def test_others_continue_during_a_request_with_many_denied_names(
