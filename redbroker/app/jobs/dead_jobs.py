@@ -73,7 +73,7 @@ class DeadJobs:
             log.warning("%s: dead letters of jobs will be stored later: %s", name, error)
 
     async def _bury_range(self, share: Share, dead_range: AcquiredRange) -> None:
-        """Read the jobs of a range from the log, and store a dead letter for each. Stop if they were deleted."""
+        """Read the jobs of a range from the log, and store a dead letter for each. Skip deleted ones."""
         topic, partition = share.topic_partition
         was_rejected = dead_range.owner != EXHAUSTED  # by a Kafka client; otherwise, no attempts are left
         offset = dead_range.first_offset
@@ -81,7 +81,12 @@ class DeadJobs:
             read = Read(topic, partition, offset, READ_BYTES, committed=True)
             result = await Backoff(0.01, 0.1).retry(partial(self._read_batches, read), within_s=READ_S)
             if result is None:
-                return
+                [bounds] = await self._log.bounds([(topic, partition)])
+                log_start_offset = value_or_raise(bounds).log_start_offset
+                if log_start_offset <= offset:  # the log ends before these jobs
+                    return
+                offset = log_start_offset  # later jobs of the range can still exist
+                continue
             visible_batches = [batch for batch in result.batches if not is_hidden(batch, result.aborted)]
             delivery = Delivery(visible_batches, [dead_range._replace(first_offset=offset)])
             for record, _ in self._decoder.iter_locked_records(topic.name, partition, delivery):
@@ -90,7 +95,7 @@ class DeadJobs:
             offset = result.batches[-1].next_offset
 
     async def _read_batches(self, read: Read) -> ReadResult | None:
-        """Read at least one batch from the log. Return None if the jobs are deleted.
+        """Read at least one batch from the log. Return None if the first job is deleted.
 
         A broker can return no batches for a while although they exist: it enforces a quota, or waits for the bucket in
         object storage. In that case, this raises a retriable KafkaError.

@@ -129,14 +129,19 @@ class DeadLetters:
     async def _read_records(self, share: SharePartition, first: int, last: int) -> tuple[dict[int, Record], int]:
         """Read records from offset `first` on, with one read. Return them by offset, and the last offset covered.
 
-        That offset is at most `last`. If the records no longer exist, the result has none, and covers all up to `last`.
+        That offset is at most `last`. If the record at `first` no longer exists, the result has no records, and covers
+        the offsets that are gone.
         """
         topic, partition = share.topic_partition
         [result] = await self._log.read([Read(topic, partition, first, READ_BYTES)], max_bytes=READ_BYTES)
         if isinstance(result, KafkaError):
-            if result.code is ErrorCode.OFFSET_OUT_OF_RANGE:
-                return {}, last  # retention has deleted them
-            raise result
+            if result.code is not ErrorCode.OFFSET_OUT_OF_RANGE:
+                raise result
+            [bounds] = await self._log.bounds([(topic, partition)])
+            log_start_offset = value_or_raise(bounds).log_start_offset
+            if first < log_start_offset:  # retention has deleted some, but later records of the range can exist
+                return {}, min(last, log_start_offset - 1)
+            return {}, last  # a failover has lost the end of the log
         if not result.batches:
             return {}, last
         records = {}

@@ -13,6 +13,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Read
 from redbroker.engine.metadata.topic import Topic
+from redbroker.engine.shares.dead_letters import DeadLetters
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch, iter_records
 from tests.engine.shares.members import GROUP, SETTINGS, SHORT_LOCKS, Member, put
@@ -148,3 +149,22 @@ async def test_letters_that_could_not_be_written_are_written_later(
     waiting = asyncio.create_task(ann.next())  # meanwhile, the lock of the first attempt to copy it ends
     assert len(await letters(engine, 1)) == 1
     waiting.cancel()
+
+
+@pytest.mark.virtual_time
+async def test_only_a_record_that_retention_has_deleted_gets_a_dead_letter_without_its_value(
+    engine: Engine, topic: Topic, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await engine.topics.create("dlq.jobs", 1, ENABLED)
+    await engine.topics.configs.change_group(GROUP, {"errors.deadletterqueue.copy.record.enable": "true"})
+    read_records = DeadLetters._read_records
+
+    async def trim_and_read(*arguments: Any) -> Any:
+        await engine.log.trim([(topic, 0, 1)])
+        return await read_records(*arguments)
+
+    monkeypatch.setattr(DeadLetters, "_read_records", trim_and_read)
+    await reject_all(engine, topic, 3)
+    found = await letters(engine, 3)
+    values = {dict(letter.headers)["__dlq.errors.offset"]: letter.value for letter in found}
+    assert values == {b"0": None, b"1": b"1", b"2": b"2"}
