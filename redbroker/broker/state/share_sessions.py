@@ -109,9 +109,6 @@ class ShareSessions:
         self._sessions: dict[tuple[str, str], ShareSession] = {}
         self._releasing = TaskSet()
 
-    def __len__(self) -> int:
-        return len(self._sessions)
-
     def begin(self, group: str, member: str, connection: ConnectionState) -> ShareSession:
         """Begin a session, in place of an earlier one of the member. It ends at the latest with its connection.
 

@@ -157,8 +157,8 @@ class Input:
         return max(self.get_time_ms(self._records[0]), self.get_time_ms(self._records[-1]))
 
     def get_middle_ms(self) -> int:
-        """Return the time of the waiting record in the middle."""
-        return self.get_time_ms(self._records[len(self._records) // 2])
+        """Return the time of the waiting record in the middle. Only an input that can be full needs this."""
+        raise NotImplementedError
 
     def count_ready(self, limit_ms: float) -> int:
         """Return how many records can be taken if those from the time `limit_ms` on must wait for tasks upstream.
