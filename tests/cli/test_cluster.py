@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import shutil
+import signal
+import subprocess
 from collections.abc import Iterator
 
 import pytest
@@ -16,7 +19,7 @@ from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import parse_address
 from redbroker.machines.quorum.report import QuorumReport
 from redbroker.operations.doctor.quorum_health import Health, assess_health
-from tests.support.command import Result, command
+from tests.support.command import REDBROKER, Result, command
 from tests.support.console import running_console
 from tests.support.notes import noted
 from tests.support.quorum import COPY_OPTIONS, Quorum, Voter, a_quorum
@@ -284,3 +287,16 @@ def test_init_deletes_no_data_by_surprise() -> None:
         voters[0].kill()
         assert command(*again, "--new-voters").code == 0
         wait_until(lambda: full.command("HGET", "rb-copies", "epoch") == b"2")
+
+
+@pytest.mark.long
+def test_a_watched_status_prints_a_json_line_for_each_look(quorum: Quorum) -> None:
+    words = [*REDBROKER, "cluster", "status", "--watch", "--every", "0.1", "--format", "json", "--storage", quorum.url]
+    with subprocess.Popen(words, stdout=subprocess.PIPE) as watching:
+        assert watching.stdout
+        try:
+            looks = [json.loads(watching.stdout.readline()) for _ in range(2)]
+        finally:
+            watching.send_signal(signal.SIGINT)
+    single_look = json.loads(cluster(quorum, "status", "--format", "json").out)
+    assert [look.keys() for look in looks] == [single_look.keys()] * 2

@@ -9,6 +9,7 @@ import pytest
 
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
+from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.settings.config import Settings
 from tests.support.command import command
 from tests.support.logins import set_password
@@ -23,6 +24,7 @@ def storage(storage: Server) -> Server:
         async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
             for name in ("billing", "billing/eu", "b$(touch x)", "b*", "-b"):
                 await engine.offsets.commit(name, [Commit("orders", 0, 0)])
+            await engine.groups.share_heartbeat("orders-eu", ShareHeartbeat("ann", 0, topics=("orders-eu",)))
             await set_password(engine, "bob", "b")
             await engine.transactions.init_producer("shop", 1_000)
             await engine.storage.call(b"rb:{meta}:streams", "HSET", "rb:{meta}:streams", "fraud", "{}")
@@ -38,6 +40,7 @@ COMPLETIONS = [
     ("group describe b", ["billing", "billing/eu"]),
     ("lag billing/", ["billing/eu"]),
     ("group seek billing --topic v", ["visits"]),
+    ("queue describe or", ["orders-eu"]),
     ("user delete b", ["bob"]),
     ("transaction abort s", ["shop"]),
     ("streams describe f", ["fraud"]),

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+import pytest
+
 from redbroker import Admin, Connection, Producer
+from redbroker.console.pages import topics
 from redbroker.console.rendering import HERE
 from tests.support.console import Site
 
@@ -41,3 +46,25 @@ def test_wrong_addresses_and_forms_are_no_errors_of_the_console(site: Site) -> N
     for fields in ({"partition": many}, {f"field{number}": "" for number in range(1_001)}):
         assert site.post("/topics/orders/produce", **fields).status_code == 400
     assert site.post("/group/seek?name=billing", plan="[]").status_code == 400
+
+
+@pytest.mark.parametrize(
+    ("error", "status", "sentence"),
+    [
+        (MemoryError("canary"), 503, "needs more memory than the console may use; fix: show fewer"),
+        (RuntimeError("canary"), 500, "The console failed. Its log has the reason."),
+    ],
+    ids=["memory", "unexpected"],
+)
+def test_a_page_that_fails_shows_a_sentence_and_nothing_of_the_error(
+    site: Site, monkeypatch: pytest.MonkeyPatch, error: Exception, status: int, sentence: str
+) -> None:
+    def fail(*_: Any, **__: Any) -> None:
+        raise error
+
+    monkeypatch.setattr(topics, "render_page", fail)
+    response = site.get("/topics")
+    assert response.status_code == status
+    assert sentence in response.text
+    assert "canary" not in response.text
+    assert "script-src 'self'" in response.headers["content-security-policy"]

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from redbroker import RedBroker, Retry
+from redbroker import Admin, RedBroker, Retry
 from redbroker.base.errors import UsageError
 from redbroker.engine import Engine
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
@@ -182,3 +182,15 @@ async def test_wrong_arguments(valkey: Server, arguments: dict[str, Any], text: 
 )
 def test_what_a_row_shows_of_a_value(value: bytes | None, shown: tuple[str | None, str | None]) -> None:
     assert describe_call(value) == shown
+
+
+async def test_a_cancelled_job_is_not_listed_after_the_group_has_moved_back(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    mails = app.queue("mails", value=int)
+    async with app.sending(), Admin(app.connection) as admin:
+        engine = app.connection.engine
+        sent = [await mails.send(number) for number in range(3)]
+        assert await QueueChanges(engine, "mails").cancel(sent[1].id) == "done"
+        await admin.seek("mails", {("mails", 0): 3}, force=True)
+        await admin.seek("mails", {("mails", 0): 0}, force=True)
+        assert numbers(await all_jobs(engine, "waiting")) == [0, 2]

@@ -13,11 +13,13 @@ import pytest
 from redbroker import Consumer, Context, Producer, RedBroker, Retry, TopicPartition
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.connection import Connection
+from redbroker.remote import leaders
 from redbroker.remote.channel import Channel
 from redbroker.settings.config import SettingsError
 from tests.support.errors import raises_code
 from tests.support.reading import values
-from tests.support.servers import free_port
+from tests.support.remote_engines import redirect
+from tests.support.servers import Server, free_port
 from tests.support.teams import Teams, running_teams
 from tests.support.waiting import until
 from tests.support.worker_process import WorkerProcess
@@ -255,3 +257,22 @@ async def test_retries_that_a_process_on_redis_has_left_under_another_prefix_are
         await until(lambda: app.health()["subscriptions"][0]["retried"])
     async with service(**login(teams)):
         assert "1 records wait for a retry" in caplog.text and "alice -o read --topic b.moved.a-moved." in caplog.text
+
+
+@pytest.mark.virtual_time
+async def test_brokers_are_reachable_after_a_recent_request_or_if_they_respond(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(**_: Any) -> None:
+        raise KafkaError(ErrorCode.NETWORK_EXCEPTION, "No broker responds.")
+
+    redirect(monkeypatch, valkey, None)
+    async with Connection(valkey.url) as connection, Producer(connection) as producer:
+        engine: Any = connection.engine
+        assert await engine.is_reachable()
+        await producer.send("orders", b"v")
+        with monkeypatch.context() as patch:
+            patch.setattr(engine.brokers, "load_metadata", fail)
+            assert await engine.is_reachable()
+            await asyncio.sleep(leaders.WORKING_S + 1)
+            assert not await engine.is_reachable()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 from typing import Any
@@ -9,11 +10,13 @@ from typing import Any
 import pytest
 
 from redbroker.admin.remote import connection
+from redbroker.admin.remote import log as remote_log
 from redbroker.admin.remote.producer import PortProducer
 from redbroker.admin.remote.through_port import ThroughPort
 from redbroker.admin.reports import catalog
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.quotas import make_overdrawn_error
+from redbroker.engine.log.log import Read, ReadResult
 from redbroker.remote import brokers, channel, login
 from redbroker.settings.config import Settings
 from tests.support.command import command
@@ -265,3 +268,28 @@ async def test_one_holder_marks_letters_and_only_those_that_exist(teams: Teams) 
                 await port.connection.load_report(catalog.TOPIC_COUNTS, "a.marked", ranges)
         with raises_code(ErrorCode.UNSUPPORTED_VERSION):
             await port.connection.load_report(catalog.Report("topic.later"), "a.marked")
+
+
+async def test_a_reader_waits_at_the_worker_until_a_record_arrives(
+    teams: Teams, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(remote_log, "WAIT_S", 600)
+    settings = Settings(
+        bootstrap_server=f"sasl_plaintext://{teams.servers.addresses['sasl_plaintext']}", kafka_username="alice"
+    )
+    async with (
+        ThroughPort.open(settings, lambda: "alice-secret") as port,
+        ThroughPort.open(settings, lambda: "alice-secret") as other_port,
+    ):
+        await port.ensure_topic("a.awaited")
+        await other_port.ensure_topic("a.awaited")
+        read = Read(port.get_topics()["a.awaited"], 0, 0, 1_000)
+        [result] = await port.read([read], max_bytes=1_000)
+        assert isinstance(result, ReadResult)
+        waiting = asyncio.create_task(port.wait([(read, result)], timeout_s=600))
+        producer = PortProducer(other_port)
+        for partition in (1, 0):
+            assert not waiting.done()
+            producer.send_nowait("a.awaited", b"v", key=None, headers=(), partition=partition)
+            await producer.flush()
+        await waiting

@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from redbroker import RedBroker, Retry
+from redbroker.app.topics.own_topics import add_missing_configs
+from redbroker.base.errors import ErrorCode, KafkaError
 from tests.support.engines import engine_on, records_in
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -101,3 +104,18 @@ async def test_topics_of_an_earlier_version_are_completed_but_what_was_set_on_th
     caplog.clear()
     async with service(valkey.url):
         assert "now has" not in caplog.text
+
+
+@pytest.mark.virtual_time
+async def test_a_refused_config_causes_a_warning_and_an_outage_an_error(
+    valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    refused = KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED, "No permission.")
+    outage = KafkaError(ErrorCode.REQUEST_TIMED_OUT, "No reply.")
+    async with engine_on(valkey) as engine:
+        topic = await engine.topics.create("jobs", 1)
+        with mock.patch.object(engine.topics, "configure", side_effect=[refused, outage]):
+            assert await add_missing_configs(engine.topics, topic, {"retention.ms": -1}) == topic
+            assert "Topic jobs may lose records that are needed, because it cannot get retention.ms" in caplog.text
+            with pytest.raises(KafkaError, match="No reply"):
+                await add_missing_configs(engine.topics, topic, {"retention.ms": -1})

@@ -211,3 +211,18 @@ async def test_after_the_last_epoch_the_queue_uses_a_new_producer_id() -> None:
     queue._epoch = 32_767
     await send_three(queue)
     assert len(log.producers) == 2 and log.producers[queue._producer_id] == (0, [(0, 0, 1)])
+
+
+async def test_an_open_batch_is_due_when_it_is_as_old_as_linger_ms() -> None:
+    log = ScriptedLog([])
+    state = state_for(log, linger_ms=20_000)
+    queue = PartitionQueue(state, TOPIC, 0)
+    delivery = queue.add(1, None, b"a", (), 34)
+    queue.send_due()
+    assert log.in_flight == 0
+
+    assert queue.open is not None
+    queue.open.deadline -= 20  # as if it had been opened 20 s ago, and its timer had found a batch in flight
+    queue.send_due()
+    assert log.in_flight == 1
+    await delivery

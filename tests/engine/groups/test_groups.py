@@ -15,6 +15,7 @@ import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
+from redbroker.engine.groups import groups as groups_module
 from redbroker.engine.groups.groups import RECHECK_S
 from redbroker.engine.groups.maintenance import Maintenance
 from redbroker.engine.groups.offsets import Commit
@@ -860,3 +861,33 @@ async def test_a_group_of_a_later_version_disturbs_no_other(
     assert [error and error.code for error in errors] == [ErrorCode.UNSUPPORTED_VERSION] * 2 + [None]
     assert {name: valkey.command("GET", f"rb:{{g:{name}}}:state") for name in before} == before
     await until(lambda: all(f"Group '{name}' is not maintained: The group has the" in caplog.text for name in before))
+
+
+@pytest.mark.virtual_time
+async def test_a_full_cache_drops_its_oldest_idle_group_which_is_loaded_again(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(groups_module, "CACHED_MAX", 4)
+    for name in "abcd":
+        await engine.groups.step(name, heartbeat("ann"))
+    engine.groups._get_cached("a").busy = True
+    await engine.groups.step("e", heartbeat("ann"))
+    assert list(engine.groups._cache) == ["a", "c", "d", "e"]
+    group = await engine.groups.get("b")
+    assert group is not None
+    assert list(group.members) == ["ann"]
+
+
+@pytest.mark.virtual_time
+async def test_an_unexpected_error_fails_its_events_and_the_group_continues(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(groups_module, "pack", lambda *_: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            await engine.groups.step("g", heartbeat("ann"))
+    assert "Group 'g': applying events failed" in caplog.text
+    await engine.groups.step("g", heartbeat("bob"))
+    group = await engine.groups.get("g")
+    assert group is not None
+    assert list(group.members) == ["bob"]

@@ -23,6 +23,7 @@ from redbroker.wire.records import Record, build_batch, iter_records, read_heade
 from tests.engine.shares.members import SETTINGS, Member, put
 from tests.support.engines import either_engine
 from tests.support.repetitions import in_long
+from tests.support.transactions import TransactionalProducer
 
 QUEUE = "workers"
 SENT_MS = 1_000
@@ -216,3 +217,18 @@ async def test_the_report_of_a_queue_names_the_groups_that_hold_jobs_back(engine
     Console(file=page, width=200).print(render_queue(snapshot))
     assert "group audit has not read finished jobs" in page.getvalue()
     assert "a group that you may not see has not read" in page.getvalue()
+
+
+@pytest.mark.parametrize("engine", ["valkey"], indirect=True)
+async def test_aborted_jobs_behind_an_unfinished_one_are_deleted_and_never_become_visible(engine: Engine) -> None:
+    topic = await engine.topics.create("jobs", 1)
+    await put(engine, topic, 0)
+    producer = TransactionalProducer(engine)
+    await producer.begin()
+    await producer.write(topic, 0, b"-1")
+    await producer.end(commit=False)
+    for number in range(3, 50):
+        await put(engine, topic, number)
+    await finish(engine, topic, but={0, 1})
+    await delete(engine, topic, now_ms=1 << 50)
+    assert await stored(engine, topic) == [0]

@@ -14,6 +14,7 @@ import redbroker.engine
 from redbroker import Consumer, Producer
 from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
+from redbroker.engine.redis import permissions
 from redbroker.engine.redis.permissions import format_acl_rules, format_voter_rules, script_commands
 from redbroker.engine.scripts import LUA
 from redbroker.engine.storage import StorageError
@@ -152,3 +153,14 @@ async def test_a_replica_without_the_same_user_is_reported() -> None:
         assert "on this replica, the Redis user lacks +xadd" in await findings()
         replica.command("ACL", "SETUSER", "redbroker-app", "+xadd")
         assert not any("user" in each for each in await findings())
+
+
+@pytest.mark.parametrize("probe", ["return 'no INFO here.'", "return redis.error_reply('ERR unknown command INFO')"])
+async def test_a_further_master_whose_scripts_cannot_run_info_is_refused(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, probe: str
+) -> None:
+    """The storage asks one master whether it is a service. This probe is the later one, which asks all."""
+    monkeypatch.setattr(permissions, "INFO_PROBE", probe)
+    with pytest.raises(StorageError, match=r"does not let scripts run INFO \(.*INFO.*; fix: start again"):
+        async with Engine.open(Settings(storage_url=valkey.url)):
+            pass

@@ -11,10 +11,11 @@ from typing import Any
 
 import pytest
 
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.topic import Topic
+from redbroker.engine.tier import cleaning as cleaning_module
 from redbroker.engine.tier.cleaning import CLOCK_SKEW_MS_MAX
 from redbroker.engine.tier.objects import LogObject, format_partition_path
 from tests.support.repetitions import in_long, seeds
@@ -247,3 +248,25 @@ async def test_a_worker_deletes_by_itself_what_is_due(engine: Engine) -> None:
     await until(empty)
     task.cancel()
     assert engine.tier.stats.failures == {}
+
+
+@pytest.mark.parametrize("error", [KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, "denied"), OSError("denied")], ids=type)
+async def test_a_failed_deletion_is_counted_and_tried_again(
+    engine: Engine, error: Exception, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    attempts = []
+
+    async def fail_once() -> None:
+        attempts.append(error)
+        if len(attempts) == 1:
+            raise error
+
+    cleaning = engine.tier.cleaning
+    assert cleaning is not None
+    monkeypatch.setattr(cleaning_module, "CHECK_S", 0)
+    monkeypatch.setattr(cleaning, "clean_topics", fail_once)
+    task = asyncio.create_task(cleaning.run(engine.janitor.list_led_partitions, lambda: True))
+    await until(lambda: len(attempts) >= 2)
+    task.cancel()
+    assert engine.tier.stats.failures == {"delete": 1}
+    assert "Old objects were not deleted from the bucket" in caplog.text

@@ -9,9 +9,12 @@ import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
+from redbroker.engine.log.log import Read, ReadResult
 from redbroker.engine.metadata.topic import Topic
+from redbroker.engine.tier import copying
 from redbroker.engine.tier.objects import LogObject
 from tests.support.tiered import LOCAL_NOTHING, TIERED, copied_topic, copy, local_range, put, read_all, tiered_engine
+from tests.support.transactions import TransactionalProducer
 
 
 async def names(engine: Engine, topic: Topic, key: str = "objects") -> list[LogObject]:
@@ -102,3 +105,24 @@ async def test_an_object_that_returns_other_bytes_is_not_recorded(
     assert engine.tier.stats.failures["copy"] == 1
     assert await names(engine, topic) == []
     assert await read_all(engine, topic) == list(range(30))
+
+
+async def test_an_object_lists_the_aborted_transactions_of_its_records(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(copying, "ABORTED_PAGE", 2)
+    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
+    producer = TransactionalProducer(engine)
+    await producer.begin()
+    for commits in (False, True, False, False, True):  # each has one record and a marker
+        await producer.write(topic)
+        await producer.end(commit=commits)
+    await put(engine, topic, 60)
+    await producer.write(topic)
+    await producer.end(commit=False)
+    await copy(engine, topic)
+    assert (await local_range(engine, topic))[1] > 10, "Redis does not have these transactions any more"
+
+    [result] = await engine.log.read([Read(topic, 0, 0, 10_000, committed=True)], max_bytes=10_000)
+    assert isinstance(result, ReadResult)
+    assert [aborted.first_offset for aborted in result.aborted] == [0, 4, 6]

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
-from redbroker.base.errors import ErrorCode
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.transactions import maintenance, outages
 from redbroker.machines.transaction import COMPLETE_ABORT, COMPLETE_COMMIT, ONGOING, PREPARE_COMMIT
@@ -130,3 +131,28 @@ async def test_many_short_time_outs_cost_little(valkey: Server, monkeypatch: pyt
         monkeypatch.setattr(engine.transactions, "get", noted)
         await asyncio.sleep(1.5)
         assert 0 < len(checks) <= 15
+
+
+@pytest.mark.virtual_time
+async def test_a_master_that_fails_gets_one_check_at_a_time_and_all_after_its_return(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attempts_s: list[float] = []
+
+    async def fail(self: object, name: str) -> None:
+        attempts_s.append(asyncio.get_running_loop().time())
+        raise KafkaError(ErrorCode.COORDINATOR_NOT_AVAILABLE, "The master is down.")
+
+    async with opened(valkey) as engine:
+        topic = await engine.topics.create("orders", 1, {})
+        producers = [TransactionalProducer(engine, f"shop-{number}") for number in range(5)]
+        with monkeypatch.context() as patch:
+            patch.setattr(maintenance.Maintenance, "end_if_due", fail)
+            for producer in producers:
+                await producer.begin(timeout_ms=1_000)
+                await producer.write(topic)
+            await until(lambda: len(attempts_s) >= 10)
+        gaps_s = [later - earlier for earlier, later in itertools.pairwise(attempts_s)]
+        assert min(gaps_s) >= maintenance.RETRY_S * 0.99
+        for producer in producers:
+            await until_state(producer, COMPLETE_ABORT)

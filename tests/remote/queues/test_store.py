@@ -11,6 +11,7 @@ from uuid import uuid4
 import pytest
 
 from redbroker import Job, RedBroker, Retry
+from redbroker.app.jobs.fetcher import COUNT_INTERVAL_S
 from redbroker.app.jobs.job_results import JobError
 from redbroker.app.jobs.stores import get_queue_store
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -193,3 +194,27 @@ async def test_a_locked_job_of_a_deleted_topic_ends(valkey: Server, monkeypatch:
         await service.queue.send(7, unique="x")
         await until(lambda: asked and not service.health["running"])
     assert (len(asked), service.began) == (1, [])
+
+
+@pytest.mark.virtual_time
+async def test_a_busy_member_counts_the_jobs_that_wait(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    redirect(monkeypatch, valkey, None)
+    app = RedBroker(valkey.url)
+    jobs = app.queue("jobs", value=int)
+    began: list[int] = []
+    may_end = asyncio.Event()
+
+    @jobs.worker(concurrency=1)
+    async def work(number: int) -> None:
+        began.append(number)
+        await may_end.wait()
+
+    async with app:
+        await jobs.send(0)
+        await until(lambda: began)
+        for waiting_count in (1, 2, 3):
+            await jobs.send(waiting_count)
+            await asyncio.sleep(2 * COUNT_INTERVAL_S)
+            assert app.health()["queues"][0]["waiting"] == waiting_count
+        assert began == [0]
+        may_end.set()

@@ -223,3 +223,16 @@ async def test_a_bad_row_is_named_if_a_record_cannot_join_it(app: RedBroker, cap
         await t.send("in", 6, key="a")
         assert await letters(t) == [("in", 0)]
     assert "The row that it is joined with is wrong" in caplog.text
+
+
+async def test_a_batch_of_a_stream_finds_the_last_good_row_of_joined_tables(app: RedBroker) -> None:
+    cents, shares = (app.table(name, partitions=1, dlq="dead") for name in ("cents", "shares"))
+    prices = cents.join(shares, lambda total, count: total // count)
+    app.stream("orders", partitions=1, dlq="dead").join(prices, lambda _, price: price).to("out")
+    async with app.test() as t:
+        await send_together(t, "cents", [("a", 6, 1), ("b", 8, 1)])
+        await send_together(t, "shares", [("a", 2, 2), ("b", 2, 2)])
+        await send_together(t, "shares", [("a", 0, 3)])
+        await send_together(t, "orders", [("a", 1, 4), ("b", 1, 4)])
+        assert await t.sent("out") == [b"3", b"4"]
+        assert await letters(t) == [("shares", 2)]

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
 from redbroker import RedBroker
 from redbroker.base.types import ConsumerRecord
 from redbroker.streams.stream_time import StreamTime, add_time_headers
+from redbroker.streams.tasks import sorted_input
 from redbroker.streams.tasks.inputs import Inputs
 from redbroker.streams.tasks.sorted_input import SortedInput
 from redbroker.streams.topology import Source
@@ -158,3 +160,18 @@ async def test_the_stored_epoch_is_not_that_of_a_record_which_was_sorted_last() 
         assert task.commits.positions[topic] == (2, 2)
         await task.commits.finish()
         assert await t.sent("out") == [b"2", b"1"]
+
+
+def test_the_earlier_half_stops_waiting_if_too_many_records_wait(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(sorted_input, "WAITING_MAX", 4)
+    log = [ConsumerRecord("t", 0, offset, time_ms, None, b"") for offset, time_ms in enumerate([50, 10, 40, 20, 30])]
+    task = Reader(log, None, "", frozenset())
+    task.read(4)
+    task.take(limit_ms=0)
+    assert not task.done
+    task.read(1)
+    task.begin(limit_ms=0)
+    assert [record.timestamp_ms for record in task.begun] == [10, 20, 30]
+    assert "t has 5 records that wait for a slower task" in caplog.text

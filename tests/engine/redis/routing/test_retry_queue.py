@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from typing import Any
+from unittest import mock
 
 import hiredis
 import pytest
 
 from redbroker.base.errors import ErrorCode
+from redbroker.engine.redis.routing.retry_queue import RetryQueue
 from redbroker.engine.slots import key_slot
 from tests.support.clusters import Cluster
 from tests.support.errors import raises_code
@@ -171,3 +174,19 @@ async def test_writes_stay_in_order_while_slots_move_key_by_key(cluster: Cluster
         await acked.check()
         assert load.errors == [] and acked.errors == []
     assert any(node.info("errorstat_ASK") for node in cluster.nodes), "no call met a half-moved slot"
+
+
+async def test_a_command_of_a_lost_connection_is_sent_between_rejected_and_new_ones() -> None:
+    sent: list[Any] = []
+    route_table = mock.Mock(route=sent.append)
+    rejected, unanswered, new = (mock.Mock(done=lambda: False) for _ in range(3))
+    ping = asyncio.get_running_loop().create_future()
+    queue = RetryQueue(route_table, routes=[], slot=0, commands_max=10)
+    queue.retry(mock.Mock(send_control=lambda _: ping), rejected, delay_s=0)
+    queue.submit(new)
+    queue.retry_unanswered(unanswered)
+    await asyncio.sleep(0)
+    assert sent == []
+    ping.set_result(None)
+    await asyncio.sleep(0)
+    assert sent == [rejected, unanswered, new]
