@@ -33,7 +33,7 @@ from tests.support.virtual_time import VirtualLoop
 
 pytest_plugins = ["pytester"]
 
-TOGETHER = ("tests/console/", "tests/engine/tier/")  # Chromium, and the S3 server
+TOGETHER = ("tests/console/", "tests/engine/tier/", "tests/app/outbox/")  # Chromium, the S3 server, and PostgreSQL
 FIRST = ("tests/simulation/test_runs.py", *TOGETHER)  # each keeps one process busy for minutes
 SHORT = ("tests/broker/api/", "tests/machines/", "tests/security/", "tests/wire/")
 

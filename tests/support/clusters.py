@@ -91,7 +91,7 @@ class Cluster:
         return replica
 
     def flush(self) -> None:
-        """Delete all data and scripts on every master."""
+        """Delete all data on every master."""
         for node in self.nodes:
             if node.command("ROLE")[0] == b"master":
                 node.flush()

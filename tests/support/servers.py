@@ -174,8 +174,8 @@ class Server:
         return ""
 
     def flush(self) -> None:
-        """Delete all data and scripts."""
-        self.commands(("FLUSHALL",), ("SCRIPT", "FLUSH"))
+        """Delete all data. Scripts stay, because the server would compile them again for each test."""
+        self.command("FLUSHALL")
 
     def kill(self) -> None:
         """Kill the process (SIGKILL)."""
