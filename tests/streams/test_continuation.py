@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from redbroker import RedBroker
+from redbroker import RedBroker, tumbling
 from redbroker.base.errors import KafkaError
 from redbroker.streams.continuation import adopt
 from redbroker.streams.description import Application
@@ -153,3 +153,26 @@ def test_what_a_later_version_has_described_stays() -> None:
     lost = [*lost_fields(before, after)]
     assert all(".operations" in path for path in lost), lost
     assert [part["name"] for part in before["parts"]] == ["orders", "payments"]
+
+
+def counts_of_minutes(app: RedBroker) -> None:
+    app.stream("orders", partitions=1).group_by_key().windowed_by(tumbling("1m")).count(store="counts")
+
+
+def counts_of_hours(app: RedBroker) -> None:
+    app.stream("orders", partitions=1).group_by_key().windowed_by(tumbling("1h")).count(store="counts")
+
+
+def counts_by_number(app: RedBroker) -> None:
+    app.stream("orders", key=int, partitions=1).group_by_key().windowed_by(tumbling("1m")).count(store="counts")
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    ("build", "change"), [(counts_of_hours, "has other windows than before"), (counts_by_number, "has keys and values")]
+)
+async def test_a_store_with_other_windows_or_keys_is_refused(valkey: Server, build: Any, change: str) -> None:
+    async with topology(counts_of_minutes, valkey.url):
+        pass
+    with pytest.raises(KafkaError, match=f"the store 'counts' {change}"):
+        await topology(build, valkey.url).__aenter__()

@@ -294,3 +294,16 @@ async def test_a_partition_whose_position_is_not_found_does_not_delay_others(
         assert await values(consumer, 1) == [b"b"]
         responding = True
         assert await values(consumer, 1) == [b"a"]
+
+
+@pytest.mark.virtual_time
+async def test_a_position_after_the_end_is_logged_and_reset(
+    connection: Connection, caplog: pytest.LogCaptureFixture
+) -> None:
+    topic = await orders(connection, partitions=1)
+    await append(connection, topic, b"a", b"b")
+    async with reader(connection, "orders") as consumer:
+        assert await values(consumer, 2) == [b"a", b"b"]
+        await consumer.seek(FIRST, 9)
+        assert await values(consumer, 2) == [b"a", b"b"]
+    assert "its position 9 is after the high watermark 2" in caplog.text

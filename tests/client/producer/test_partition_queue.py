@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 from uuid import UUID
 
 import pytest
@@ -14,6 +15,7 @@ from hypothesis import strategies as st
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.clock import Clock
 from redbroker.client.errors import DeliveryError
+from redbroker.client.producer.batch import Batch
 from redbroker.client.producer.buffer_pool import BufferPool
 from redbroker.client.producer.config import ProducerConfig
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
@@ -226,3 +228,26 @@ async def test_an_open_batch_is_due_when_it_is_as_old_as_linger_ms() -> None:
     queue.send_due()
     assert log.in_flight == 1
     await delivery
+
+
+async def test_a_batch_that_cannot_be_encoded_fails_alone() -> None:
+    log = ScriptedLog([])
+    queue = PartitionQueue(state_for(log), TOPIC, 0)
+    await queue.add(1, None, b"a", (), 34)
+    with mock.patch.object(Batch, "encode", side_effect=MemoryError), pytest.raises(DeliveryError, match="MemoryError"):
+        await queue.add(1, None, b"b", (), 34)
+    await queue.add(1, None, b"c", (), 34)
+    assert log.records == [b"a", b"c"]
+
+
+@pytest.mark.virtual_time
+async def test_a_producer_id_is_requested_again_after_an_outage_but_not_after_a_refusal() -> None:
+    outage = KafkaError(ErrorCode.REQUEST_TIMED_OUT, "No reply.")
+    refusal = KafkaError(ErrorCode.CLUSTER_AUTHORIZATION_FAILED, "No permission.")
+    log = ScriptedLog([])
+    state: Any = state_for(log)
+    renew = mock.AsyncMock(side_effect=[outage, refusal])
+    state.engine.producer_ids = SimpleNamespace(take=lambda *_: None, renew=renew)
+    with pytest.raises(DeliveryError, match="No permission"):
+        await PartitionQueue(state, TOPIC, 0).add(1, None, b"a", (), 34)
+    assert log.records == []

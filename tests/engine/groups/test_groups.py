@@ -15,7 +15,9 @@ import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
+from redbroker.engine.groups import event_batch
 from redbroker.engine.groups import groups as groups_module
+from redbroker.engine.groups.group_types import step
 from redbroker.engine.groups.groups import RECHECK_S
 from redbroker.engine.groups.maintenance import Maintenance
 from redbroker.engine.groups.offsets import Commit
@@ -891,3 +893,22 @@ async def test_an_unexpected_error_fails_its_events_and_the_group_continues(
     group = await engine.groups.get("g")
     assert group is not None
     assert list(group.members) == ["bob"]
+
+
+@pytest.mark.virtual_time
+async def test_an_event_that_breaks_the_state_machine_fails_alone(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def fail_for_bob(group: Any, event: Any, *others: Any) -> Any:
+        if getattr(event, "member_id", "") == "bob":
+            raise ZeroDivisionError
+        return step(group, event, *others)
+
+    monkeypatch.setattr(event_batch, "step", fail_for_bob)
+    joins = [engine.groups.step("g", heartbeat(name)) for name in ("ann", "bob", "cid")]
+    _, error, _ = await asyncio.gather(*joins, return_exceptions=True)
+    assert isinstance(error, ZeroDivisionError)
+    assert "ConsumerHeartbeat failed in the state machine of a group" in caplog.text
+    group = await engine.groups.get("g")
+    assert group is not None
+    assert sorted(group.members) == ["ann", "cid"]

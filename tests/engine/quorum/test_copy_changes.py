@@ -4,11 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import time
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
 
 from redbroker import Producer
+from redbroker.engine.quorum import copy_changes
 from redbroker.engine.quorum.copy_changes import lead
+from redbroker.engine.storage import StorageError
+from redbroker.settings.config import Settings
 from tests.support.quorum import Quorum
-from tests.support.servers import Server
+from tests.support.servers import Server, free_port, started
 
 WRITERS = 5
 
@@ -48,3 +55,23 @@ def test_the_master_changes_under_load_without_loss(quorum: Quorum) -> None:
     assert sent > 10 * WRITERS
     assert 0 < records(quorum.master()) - sent <= 1 + WRITERS, "the last record of each writer was cancelled"
     assert longest_s < 4, "0.1 s on a quiet machine; the pause would end after 5 s"
+
+
+async def test_a_forced_election_refuses_a_copy_that_would_lose_more_than_another(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The master is gone, and it was the only copy in sync. Only the state of the voters is made up."""
+    with started([Server(), Server()]) as (empty, behind):
+        behind.command("SET", "record", "1")
+        master = f"127.0.0.1:{free_port()}"
+        shard = SimpleNamespace(master=master, copies=(master, empty.address, behind.address), in_sync={master: "old"})
+        state = SimpleNamespace(shards=[shard], redis_cluster=False)
+        monkeypatch.setattr(copy_changes, "newest_state", mock.AsyncMock(return_value=state))
+        settings = Settings(storage_url=f"redis+voters://{master}")
+
+        with pytest.raises(StorageError, match=f"{master} does not reply"):
+            await copy_changes.check_forced_election(settings, 0, master)
+        with pytest.raises(StorageError, match=f"{empty.address} is empty, and {behind.address} has data"):
+            await copy_changes.check_forced_election(settings, 0, empty.address)
+        _, run_id = await copy_changes.check_forced_election(settings, 0, behind.address)
+        assert f"run_id:{run_id}".encode() in behind.command("INFO", "server")

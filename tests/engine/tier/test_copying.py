@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from redbroker.engine.tier import copying
 from redbroker.engine.tier.objects import LogObject
 from tests.support.tiered import LOCAL_NOTHING, TIERED, copied_topic, copy, local_range, put, read_all, tiered_engine
 from tests.support.transactions import TransactionalProducer
+from tests.support.waiting import until
 
 
 async def names(engine: Engine, topic: Topic, key: str = "objects") -> list[LogObject]:
@@ -126,3 +128,19 @@ async def test_an_object_lists_the_aborted_transactions_of_its_records(
     [result] = await engine.log.read([Read(topic, 0, 0, 10_000, committed=True)], max_bytes=10_000)
     assert isinstance(result, ReadResult)
     assert [aborted.first_offset for aborted in result.aborted] == [0, 4, 6]
+
+
+async def test_the_copying_loop_frees_a_redis_that_fills_up(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
+    await put(engine, topic, 60)
+    monkeypatch.setattr(engine.pressure, "get_excess_bytes", lambda key: 10_000_000)
+    engine.pressure.filling.set()
+    assert engine.tier.copying is not None
+
+    async def is_freed() -> bool:
+        return (await local_range(engine, topic))[1] > 0
+
+    task = asyncio.create_task(engine.tier.copying.run(engine.janitor.list_led_partitions))
+    await until(is_freed)
+    task.cancel()
+    assert await read_all(engine, topic) == list(range(120))

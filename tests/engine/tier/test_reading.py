@@ -12,11 +12,13 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append, Read, ReadResult
 from redbroker.engine.tier import relay
+from redbroker.engine.tier.reading import load_head
 from redbroker.settings.config import Settings
+from redbroker.wire.log_object import HEAD_START, DamagedObject
 from redbroker.wire.records import Record, build_batch, iter_records
 from tests.support.servers import Server
 from tests.support.slow_link import slow_link
-from tests.support.tiered import LOCAL_NOTHING, copied_topic, copy, local_range, put, read_all, tiered_engine
+from tests.support.tiered import LOCAL_NOTHING, copied_topic, copy, in_bucket, local_range, put, read_all, tiered_engine
 
 
 class Slow:
@@ -131,3 +133,19 @@ async def test_an_app_gets_an_error_if_no_worker_can_read_the_bucket(engine: Eng
         [result] = await asyncio.wait_for(app.log.read([Read(topic, 0, 0, 1_000)], max_bytes=1_000), 5)
         assert isinstance(result, KafkaError)
         assert "start a worker with the setting tier_url" in result.message
+
+
+async def test_a_long_head_needs_a_second_read_and_must_be_complete(engine: Engine) -> None:
+    await copied_topic(engine, 30)
+    bucket = engine.tier.bucket
+    assert bucket is not None
+    path = f"{engine.cluster_id}/log/{(await in_bucket(engine))[0]}"
+    head, _ = await load_head(bucket.get, path, 1_000)
+    head_after_two_reads, _ = await load_head(bucket.get, path, HEAD_START.size)
+    assert head_after_two_reads == head
+
+    async def get_cut_off(path: str, start: int, _: int) -> memoryview:
+        return await bucket.get(path, start, HEAD_START.size)
+
+    with pytest.raises(DamagedObject, match="it ends in its head"):
+        await load_head(get_cut_off, path, 1_000)

@@ -12,6 +12,7 @@ import pytest
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
+from redbroker.engine.tier import snapshots as snapshots_module
 from redbroker.engine.tier.owner import Owner
 from redbroker.engine.tier.snapshots import DAY_MS, HOUR_MS, Snapshot, Snapshots, select_superfluous
 from tests.support.tiered import TIERED, put, snapshots
@@ -110,3 +111,14 @@ async def test_a_damaged_snapshot_is_an_error_with_its_path(engine: Engine, tmp_
     (tmp_path / "bucket" / engine.cluster_id / "meta" / str(NOW_MS)).write_bytes(b"x" * 100)
     with pytest.raises(KafkaError, match=f"{NOW_MS} cannot be used"):
         await newest(written)
+
+
+async def test_a_snapshot_of_many_chunks_has_each_line_once(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in "abc":
+        await engine.topics.create(name)
+    written = snapshots(engine)
+    whole, digest = await written._collect(NOW_MS)
+    monkeypatch.setattr(snapshots_module, "CHUNK_BYTES", 1)
+    chunked, chunked_digest = await written._collect(NOW_MS)
+    assert gzip.decompress(chunked) == gzip.decompress(whole)
+    assert chunked_digest == digest
