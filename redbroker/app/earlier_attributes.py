@@ -6,8 +6,6 @@ import warnings
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.app.sending.app_loop import NOT_RUNNING
-
 if TYPE_CHECKING:
     from redbroker.app.hosting.host import Host
     from redbroker.engine.interface import ClientEngine
@@ -29,6 +27,8 @@ class EarlierAttribute(NamedTuple):
 
 def get_engine(host: Host) -> ClientEngine:
     """Return the engine of the running app. Raises `NotRunningError` if the app does not run."""
+    from redbroker.app.sending.app_loop import NOT_RUNNING  # otherwise importing `RedBroker` would load the clients
+
     sender = host.declared.sender
     if sender.instance is None:
         raise NotRunningError(NOT_RUNNING)
