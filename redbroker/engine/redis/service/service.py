@@ -122,7 +122,7 @@ class Service:
 
         Without INFO, failovers are detected by a token: a variable in a Redis function that must keep its value between
         calls. So the token is read three times, on the shard of `key`. `replicas` is the setting of this name, which
-        must be set. Returns a finding if the service has no WAIT.
+        must be set. Without WAIT, it must be 0, and a finding is returned.
         """
 
         def build_error(reason: str, code: ErrorCode = ErrorCode.UNSUPPORTED_VERSION) -> StorageError:
@@ -147,7 +147,11 @@ class Service:
         if replicas is None:
             fix = "set replicas (REDBROKER_REPLICAS) to 1 if the database has high availability, otherwise to 0"
             raise build_error(f"such services do not show their replicas; fix: {fix}", ErrorCode.INVALID_CONFIG)
-        return await self._count_replicas(storage)
+        missing_wait_findings = await self._count_replicas(storage)
+        if missing_wait_findings and replicas:
+            fix = "choose a plan that has it. With the setting replicas=0, acks=all means one copy"
+            raise build_error(f"does not run WAIT, which replicas={replicas} needs; fix: {fix}")
+        return missing_wait_findings
 
     async def _count_replicas(self, storage: Storage) -> list[Finding]:
         """Count the replicas of each master with WAIT. Returns a finding if the service rejects WAIT."""
