@@ -8,13 +8,12 @@ async with Admin("redis://localhost:6379") as admin:
 from __future__ import annotations
 
 import contextlib
-import functools
 import logging
 import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
 from dataclasses import dataclass
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Unpack, cast
 from uuid import UUID
 
 from redbroker.admin import groups, topics
@@ -25,7 +24,7 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Place, resolve_exact_offsets
 from redbroker.admin.reports.groups import load_committed_offsets
 from redbroker.base.arguments import check_whole_number
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.config import ClientConfig, warn_once
 from redbroker.client.connection import Connection, configure_client
@@ -49,8 +48,6 @@ __all__ = [
 ]
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 class AdminConfig(ClientConfig):
@@ -109,13 +106,13 @@ class ClusterDescription:
 
 
 class Admin:
-    """Manages topics and groups.
+    """Manages topics and groups, with the same safety rules as the `redbroker` command and the console.
 
     `storage` is a URL, or a `Connection` to share. Nothing connects before `async with`; outside of it, methods raise
     RuntimeError. They raise `KafkaError` if they fail, and its `code` is the name in capitals in each description.
 
-    A risky change, which the `redbroker` command refuses, is made with a warning; `force=True` says that you mean it.
-    What a change does to jobs or streams is always logged as a warning. All methods:
+    A change that would damage data raises POLICY_VIOLATION, unless you pass `force=True`. What a change does to jobs or
+    streams is logged as a warning. All methods:
 
         async with Admin("redis://localhost:6379") as admin:
             await admin.create_topic("orders", 6, {"retention.ms": "604800000"}, if_not_exists=True)
@@ -133,7 +130,7 @@ class Admin:
             await admin.delete_topic("orders")
 
     With `kafka://`, results have only the topics, groups and configs that the login may see, and `risks` is empty.
-    A compacted topic cannot be trimmed. With "end", a queue keeps its delayed jobs, and a warning says so.
+    `force` cannot trim a compacted topic. With "end", a queue keeps its delayed jobs, and a warning says so.
     The offsets of a queue have no `leader_epoch`.
     On Apache Kafka, `nbytes` is -1, `lag_records` counts offsets instead of records, and `workers` are its brokers.
     """
@@ -237,16 +234,15 @@ class Admin:
         """Raise the number of partitions of a topic to `to`. Afterwards, keys may go to other partitions than before.
 
         Raises `KafkaError` with UNKNOWN_TOPIC_OR_PARTITION, or with INVALID_PARTITIONS if the topic has as many or
-        more. If a stream application has state for the topic, it cannot start until it is reset. A warning says so,
-        with or without `force`. Raises TypeError if `to` is not a whole number.
+        more. It needs `force` if a stream application has state for the topic: that application cannot start until it
+        is reset. Raises TypeError if `to` is not a whole number.
         """
         to = check_whole_number("to", to)
         async with self._use_cluster() as cluster:
             await find_topic(cluster, name)
-            # Without `force`, the warning about the risk says the same.
-            warnings = await describe_effects(cluster, "add partitions", name) if force else []
+            warnings = await describe_effects(cluster, "add partitions", name)
             with _log_on_success(warnings):
-                await _make_risky_change(functools.partial(topics.add_partitions, cluster, name, to), force=force)
+                await topics.add_partitions(cluster, name, to, force=force)
 
     async def configs(self, name: str, *, defaults: bool = False) -> dict[str, str | None]:
         """Return the configs that are set on this topic or on all topics. With `defaults`, return every config.
@@ -284,8 +280,7 @@ class Admin:
         """Delete the records before an offset in each partition, and return the new log start offsets.
 
         "end" deletes all present records; a queue then also loses its delayed jobs, but not its schedules. Raises
-        `KafkaError` with OFFSET_OUT_OF_RANGE for an offset outside of the log. A compacted topic also loses the
-        newest record of keys; without `force`, a warning says so.
+        `KafkaError` with OFFSET_OUT_OF_RANGE for an offset outside of the log. A compacted topic needs `force`.
 
             await admin.trim({TopicPartition("orders", 0): 1_000, TopicPartition("orders", 1): "end"})
         """
@@ -297,8 +292,7 @@ class Admin:
                     await cluster.require_trimmable(name)
             warnings = await describe_effects(cluster, "trim", name="", offsets=new_starts, emptied=emptied)
             with _log_on_success(warnings):
-                trim = functools.partial(topics.trim, cluster, new_starts, emptied=emptied)
-                return await _make_risky_change(trim, force=force)
+                return await topics.trim(cluster, new_starts, force=force, emptied=emptied)
 
     # --- groups ------------------------------------------------------------------------------------------------
 
@@ -351,9 +345,8 @@ class Admin:
         """Set committed offsets of a group or a queue, and return them as numbers.
 
         Each position is an offset in the log, "start" or "end". For a time, use `Consumer.offsets_for_times`. Raises
-        `KafkaError` with NON_EMPTY_GROUP if the group has members. With "end", a queue also loses its delayed jobs.
-        A stream application ignores these offsets, because its own are stored with its state; without `force`, a
-        warning says so.
+        `KafkaError` with NON_EMPTY_GROUP if the group has members. A stream application needs `force`, and ignores
+        these offsets: its own are stored with its state. With "end", a queue also loses its delayed jobs.
 
             await admin.seek("billing", {TopicPartition("orders", 0): "start"})
         """
@@ -366,19 +359,17 @@ class Admin:
                     cluster, "seek", name, new_offsets, emptied=_list_emptied_partitions(offsets)
                 )
             with _log_on_success(warnings):
-                seek = functools.partial(groups.seek, cluster, name, _normalize_keys(offsets))
-                return await _make_risky_change(seek, force=force)
+                return await groups.seek(cluster, name, _normalize_keys(offsets), force=force)
 
     async def delete_group(self, name: str, *, force: bool = False) -> None:
         """Delete a group and its committed offsets. Raises `KafkaError` with NON_EMPTY_GROUP or GROUP_ID_NOT_FOUND.
 
-        A queue then runs all jobs again that are in its topic. A stream application keeps its state and its position;
-        without `force`, a warning says so.
+        A stream application needs `force`, and keeps its state. A queue then runs all jobs again that are in its topic.
         """
         async with self._use_cluster() as cluster:
             warnings = await describe_effects(cluster, "delete group", name)
             with _log_on_success(warnings):
-                await _make_risky_change(functools.partial(groups.delete_groups, cluster, [name]), force=force)
+                await groups.delete_groups(cluster, [name], force=force)
 
     # --- cluster -----------------------------------------------------------------------------------------------
 
@@ -407,13 +398,15 @@ class Admin:
     async def _use_cluster(self) -> AsyncIterator[OverRedis | ThroughEngine]:
         """Reload the topics, and yield the access to the cluster for one call.
 
-        The block runs code of the `redbroker` command, so its errors are reworded for programs: "there is no …"
-        becomes a sentence, without the hint to run `redbroker … list`.
+        The block runs code of the `redbroker` command, so its errors are reworded for programs. A refused change
+        becomes POLICY_VIOLATION. "there is no …" becomes a sentence, without the hint to run `redbroker … list`.
         """
         cluster = self._get_cluster()
         await cluster.reload_topics()
         try:
             yield cluster
+        except RefusedError as error:
+            raise KafkaError(ErrorCode.POLICY_VIOLATION, f"{error}. To do it all the same, pass force=True.") from None
         except KafkaError as error:
             if match := re.fullmatch(r"there (is no .*?)(; `redbroker \w+ list`.*)?", error.message, re.DOTALL):
                 statement, command_hint = match.groups()
@@ -434,20 +427,6 @@ def _make_cluster(connection: Connection) -> OverRedis | ThroughEngine:
 
     engine = cast("RemoteEngine", connection.engine)
     return ThroughEngine(engine) if engine.brokers.are_workers else OnKafka(engine)
-
-
-async def _make_risky_change(change: Callable[..., Awaitable[T]], *, force: bool) -> T:
-    """Await `change(force=…)`, and return its result. If a guard refuses it, force it, and log the guard's reason.
-
-    A guard raises before anything has changed, so the second call repeats nothing.
-    """
-    try:
-        return await change(force=force)
-    except RefusedError as refusal:
-        reason = str(refusal)
-    result = await change(force=True)
-    warn_once(f"Admin has made a risky change: {reason}. If you mean it, pass force=True.")
-    return result
 
 
 def _drop_unknown_configs(names: list[str], topic_configs: Mapping[str, str]) -> list[str]:

@@ -1,4 +1,4 @@
-"""Each change has the same effect, guards and audit line through every way in. In the SDK, guards only warn."""
+"""Each change has the same effect, the same guards and the same audit line through every way in."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from redbroker import Connection, KafkaError, Producer, RedBroker, TopicPartitio
 from redbroker.admin.reports.groups import load_committed_offsets
 from redbroker.base.errors import ErrorCode
 from redbroker.blocking import Admin
-from redbroker.client.config import warn_once
 from redbroker.engine.audit.stored_audit import Part
 from redbroker.engine.groups.offsets import Commit
 from tests.support.command import command
@@ -38,7 +37,7 @@ class Call(NamedTuple):
     line: str = ""
     refusal: str = ""
     sdk_warns: bool = False
-    """Whether the SDK accepts the call that the other ways refuse."""
+    """Whether the SDK only warns of the call that the other ways refuse."""
 
 
 def moving(group: str, at: TopicPartition, old: int | None, to: int) -> tuple[str, dict[str, str]]:
@@ -73,7 +72,6 @@ CALLS = [
         ("/topics/lines/partitions", {"count": "4"}),
         {},
         refusal="words has state for the partitions of lines",
-        sdk_warns=True,
     ),
     Call(
         lambda admin: admin.alter_configs("new", {"retention.ms": "2h"}),
@@ -110,7 +108,6 @@ CALLS = [
         ("/topics/users/delete-messages", {"targets": "0:1", "id": "{users}"}),
         {},
         refusal="users is compacted",
-        sdk_warns=True,
     ),
     Call(
         lambda admin: admin.seek("billing", {ORDERS: "start"}),
@@ -132,7 +129,6 @@ CALLS = [
         moving("words", LINES, 1, 0),
         {},
         refusal="words is a stream application",
-        sdk_warns=True,
     ),
     Call(
         lambda admin: admin.delete_group("words"),
@@ -140,7 +136,6 @@ CALLS = [
         ("/group/delete?name=words", {}),
         {},
         refusal="words is a stream application",
-        sdk_warns=True,
     ),
     Call(
         lambda admin: admin.delete_group("billing"),
@@ -244,10 +239,9 @@ def test_each_way_has_the_same_rules(site: Site, way: str) -> None:
         expected = read_storage(site, state)
         created = [each.replace("topic", "create topic", 1) for each in expected if each.startswith("topic")]
         for call in CALLS:
-            if way == "sdk" and call.sdk_warns:
-                continue  # see the next test
             refusal = refusal_of(call)
-            assert call.refusal in refusal and bool(refusal) == bool(call.refusal), call.words
+            expected_refusal = "" if way == "sdk" and call.sdk_warns else call.refusal
+            assert expected_refusal in refusal and bool(refusal) == bool(expected_refusal), call.words
             expected = {name: value for name, value in (expected | call.effect).items() if value is not None}
             assert read_storage(site, state) == expected, call.words
         lines = sorted(created + [call.line for call in CALLS if call.line])
@@ -257,32 +251,31 @@ def test_each_way_has_the_same_rules(site: Site, way: str) -> None:
         assert read_storage(site, audit_log) == lines
 
 
-@pytest.mark.parametrize("force", [False, True])
-def test_the_sdk_makes_a_risky_change_and_warns_unless_it_is_forced(
-    site: Site, caplog: pytest.LogCaptureFixture, force: bool
-) -> None:
-    warn_once.cache_clear()
+def test_the_sdk_ignores_the_reset_of_an_unknown_config(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    with Admin(site.storage) as admin:
+        admin.alter_configs("orders", {"retention.byte": None, "retention.ms": 86_400_000})
+        assert admin.configs("orders") == {"retention.ms": "86400000"}
+    assert "ignores a name: retention.byte is not a topic config; did you mean retention.bytes?" in caplog.text
+
+
+def test_the_sdk_names_the_argument_that_makes_a_refused_change(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     with Admin(site.storage) as admin:
         with pytest.raises(KafkaError) as same:  # a program that makes sure of the number at its start expects this
             admin.add_partitions("lines", 1)
         assert same.value.code is ErrorCode.INVALID_PARTITIONS
-        admin.alter_configs("orders", {"retention.mss": None, "retention.ms": 86_400_000})
-        assert admin.configs("orders") == {"retention.ms": "86400000"}
-        assert "ignores a name: retention.mss is not a topic config; did you mean retention.ms?" in caplog.text
         before = read_storage(site, state)
         changes = [
-            ("users is compacted", admin.trim, {ORDERS: "end", USERS: "end"}),
-            ("fix: redbroker streams reset words", admin.seek, "words", {LINES: "start"}),
-            ("fix: redbroker streams delete words", admin.delete_group, "words"),
-            ("words has state for the partitions of lines", admin.add_partitions, "lines", 2),
+            (admin.trim, {ORDERS: "end", USERS: "end"}),
+            (admin.seek, "words", {LINES: "start"}),
+            (admin.delete_group, "words"),
+            (admin.add_partitions, "lines", 2),
         ]
-        for risk, change, *arguments in changes:
-            caplog.clear()
-            change(*arguments, force=force)
+        for change, *arguments in changes:
+            with pytest.raises(KafkaError, match=r"POLICY_VIOLATION: .*; fix: .* pass force=True"):
+                change(*arguments)
+            assert read_storage(site, state) == before
+            change(*arguments, force=True)
             assert before != (before := read_storage(site, state))
-            warnings = [line for line in caplog.messages if risk in line and "pass force=True" in line]
-            assert len(warnings) == (0 if force else 1)
-        assert ("the stream application words needs a reset" in caplog.text) == force
         admin.delete_topic("lines")
         assert "The stream application words reads lines." in caplog.text
         admin.delete_group("mails")
