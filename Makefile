@@ -16,14 +16,17 @@ help:            ## show this list
 demo: .venv/.demo   ## send real flights through real clients while a worker is killed; KEEP=1: leave it running
 	@$(PY) -m examples.demo $(if $(KEEP),--keep) $(ARGS)
 
-# Tests often wait, so that six processes use two cores. Each takes whole files, whose tests share servers.
+# Tests often wait, so that eight processes use two cores. Each takes whole files, whose tests share servers. Forks save
+# each process the collection of the tests, but they are only safe on Linux.
+PARALLEL := $(if $(filter Linux,$(shell uname)),--forks 8,-n 6 --dist loadfile)
+
 test: .venv/.compiled ## run the tests, except the long ones and the client matrix; ARGS="-k fetch": run some
-	@$(PY) -m pytest -n 6 --dist loadfile $(ARGS)
+	@$(PY) -m pytest $(PARALLEL) $(ARGS)
 
 coverage: .venv/.test ## run the same tests, and report which statements they do not run
-	@$(PY) -m tests.support.coverage -n 6 --dist loadfile $(ARGS)
+	@$(PY) -m tests.support.coverage $(PARALLEL) $(ARGS)
 
-# Otherwise each of these processes would compile all tests. An error shows again when they run.
+# Compiles the tests on two cores, and not in each process of pytest-xdist. An error shows again when they run.
 .venv/.compiled: .venv/.test
 	@echo "compiling the tests" >&2
 	@for half in a-d e-z; do $(PY) -m pytest --collect-only --ignore-glob "tests/[$$half]*" >/dev/null 2>&1 & done; wait

@@ -19,7 +19,6 @@ from typing import Any
 import hypothesis
 import pydantic
 import pytest
-from xdist.scheduler import LoadFileScheduling
 
 from tests.support import declared_keys
 from tests.support.clusters import Cluster, a_cluster
@@ -81,20 +80,15 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
             freeze()
 
 
-class ByFile(LoadFileScheduling):
-    """Gives each process whole files, and whole folders if their tests share a program that starts slowly."""
-
-    def _split_scope(self, nodeid: str) -> str:
-        return next((folder for folder in TOGETHER if nodeid.startswith(folder)), nodeid.partition("::")[0])
+def pytest_get_group(item: pytest.Item) -> str | None:
+    """Run a whole folder in one process if its tests share a program that starts slowly."""
+    return next((folder for folder in TOGETHER if item.nodeid.startswith(folder)), None)
 
 
-def pytest_xdist_setupnodes(config: pytest.Config) -> None:
-    config.add_cleanup(no_orphan().communicate)
-
-
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> ByFile | None:
-    config.option.loadscopereorder = False  # it would begin with the files that have most tests, and end with slow ones
-    return ByFile(config, log) if config.option.dist == "loadfile" else None
+def pytest_sessionstart(session: pytest.Session) -> None:
+    config = session.config
+    if config.option.forks or config.pluginmanager.hasplugin("dsession"):  # the second is pytest-xdist
+        config.add_cleanup(no_orphan().communicate)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -110,7 +104,7 @@ def pytest_runtest_call() -> Iterator[None]:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Keep all cores busy: mix the folders, because some mostly wait and others compute, and end with short tests."""
-    if hasattr(config, "workerinput"):
+    if config.option.forks:
         items.sort(key=lambda item: (not item.nodeid.startswith(FIRST), item.nodeid.startswith(SHORT), item.path.name))
 
 

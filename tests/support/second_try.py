@@ -1,4 +1,7 @@
-"""A plugin of pytest: a test with the marker `real_time` gets a second try if it fails, and the run names it."""
+"""A plugin of pytest: a test with the marker `real_time` gets a second try if it fails, and the run names it.
+
+Such a test must be `long`, so that the default run passes without a second try.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     if marker := item.get_closest_marker("real_time"):
         if not marker.args:
             raise pytest.UsageError(f"{item.nodeid}: real_time has no reason; fix: say why it needs the real clock")
+        if not item.get_closest_marker("long"):
+            raise pytest.UsageError(f"{item.nodeid}: the default run has no second try; fix: also mark it long")
         if item.config.pluginmanager.hasplugin("rerunfailures"):
             item.add_marker(pytest.mark.flaky(reruns=1))
 

@@ -127,7 +127,9 @@ def forking(folder: Path, *, at_once: bool = False) -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def forks(request: pytest.FixtureRequest) -> Iterator[None]:
-    with forking(ROOT, at_once=hasattr(request.config, "workerinput")):  # the first of many tests need not wait for it
+    with forking(
+        ROOT, at_once=request.config.getoption("forks", 0) > 0
+    ):  # the first of many tests need not wait for it
         yield
 
 

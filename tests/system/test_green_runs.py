@@ -1,4 +1,4 @@
-"""A run of these tests hides nothing: it names each second try, and each tool that is missing."""
+"""A run of these tests hides nothing: it names each failure, each second try, and each tool that is missing."""
 
 from __future__ import annotations
 
@@ -42,6 +42,7 @@ def fail(name, times):
     tries[name] += 1
     assert tries[name] > times, "too late"
 
+@pytest.mark.long
 @pytest.mark.real_time("it measures a pause")
 @pytest.mark.parametrize("times", [0, 1, 2])
 def test_marked(times):
@@ -49,6 +50,22 @@ def test_marked(times):
 
 def test_unmarked():
     fail("unmarked", 1)
+"""
+OUTCOMES = """
+import os, warnings, pytest
+
+@pytest.fixture(scope="session")
+def server():
+    yield
+    open(f"stopped-{__name__}", "x").close()
+
+def test_passes(server):
+    open(f"ran-{__name__}", "x").close()
+    warnings.warn("it is old")
+
+def test_fails(server):
+    print("output of", __name__)
+    assert 1 + 1 == 3
 """
 
 
@@ -60,13 +77,15 @@ def plain(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def run(pytester: pytest.Pytester, *words: str) -> pytest.RunResult:
-    ours = ("-ptests.support.tools", "-ptests.support.second_try")
-    return pytester.runpytest_subprocess("-q", "--strict-markers", "-pxdist", "-prerunfailures", *ours, *words)
+    ours = ("-ptests.support.tools", "-ptests.support.second_try", "-ptests.support.forked_run")
+    return pytester.runpytest_subprocess(
+        "-q", "--strict-markers", "-omarkers=long", "-pxdist", "-prerunfailures", *ours, *words
+    )
 
 
 def test_without_tools_a_run_passes_and_its_last_line_says_what_to_install(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(test_tools=TOOLS, test_whole_file=WHOLE_FILE)
-    result = run(pytester, "-n2")
+    result = run(pytester, "--forks=2")
     assert result.ret == 0
     assert result.outlines[-2].startswith("1 passed, 6 skipped")
     assert result.outlines[-1] == (
@@ -87,7 +106,7 @@ def test_if_tools_are_required_a_missing_one_is_a_failure(
 
 def test_only_a_marked_test_gets_a_second_try_and_the_run_names_it(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(test_tries=TRIES)
-    result = run(pytester, "-n1")
+    result = run(pytester, "--forks=1")
     assert [line.partition(" - ")[0] for line in result.outlines if line.startswith(("SECOND TRY", "FAILED"))] == [
         "SECOND TRY test_tries.py::test_marked[1]",
         "SECOND TRY test_tries.py::test_marked[2]",
@@ -102,3 +121,29 @@ def test_the_marker_needs_a_reason(pytester: pytest.Pytester) -> None:
     result = run(pytester)
     assert result.ret == pytest.ExitCode.USAGE_ERROR
     result.stderr.fnmatch_lines(["*test_marked: real_time has no reason*"])
+
+
+def test_a_test_with_a_second_try_must_be_long(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile("import pytest\n@pytest.mark.real_time('it measures a pause')\ndef test_marked(): ...")
+    result = run(pytester)
+    assert result.ret == pytest.ExitCode.USAGE_ERROR
+    result.stderr.fnmatch_lines(["*test_marked: *no second try; fix: also mark it long*"])
+
+
+def test_forks_run_each_test_once_report_all_of_it_and_stop_their_fixtures(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(test_a=OUTCOMES, test_b=OUTCOMES, test_c=OUTCOMES)
+    result = run(pytester, "--forks=2")
+    assert result.ret == pytest.ExitCode.TESTS_FAILED
+    result.assert_outcomes(passed=3, failed=3, warnings=3)
+    outputs = sorted(line for line in result.outlines if line.startswith("output of"))
+    assert outputs == ["output of test_a", "output of test_b", "output of test_c"]
+    result.stdout.fnmatch_lines(["E*assert (1 + 1) == 3", "*UserWarning: it is old"])
+    assert len(list(pytester.path.glob("stopped-*"))) == 3
+
+
+@pytest.mark.parametrize("exit_code", [0, 7])
+def test_a_fork_that_dies_fails_the_run(pytester: pytest.Pytester, exit_code: int) -> None:
+    pytester.makepyfile(f"import os\ndef test_dies(): os._exit({exit_code})\ndef test_next(): ...")
+    result = run(pytester, "--forks=2")
+    assert result.ret == pytest.ExitCode.TESTS_FAILED
+    result.stdout.fnmatch_lines([f"*a fork has ended with code {exit_code} in *::test_dies; 2 tests have not run*"])
