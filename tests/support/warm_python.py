@@ -127,9 +127,8 @@ def forking(folder: Path, *, at_once: bool = False) -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def forks(request: pytest.FixtureRequest) -> Iterator[None]:
-    with forking(
-        ROOT, at_once=request.config.getoption("forks", 0) > 0
-    ):  # the first of many tests need not wait for it
+    has_many_tests = request.config.getoption("forks", 0) > 0
+    with forking(ROOT, at_once=has_many_tests):  # so that the first of them need not wait for it
         yield
 
 
