@@ -273,7 +273,7 @@ def test_no_link_changes_anything(valkey: Server) -> None:
 
 def test_a_change_that_redis_may_have_stored_is_in_the_audit_log(caplog: pytest.LogCaptureFixture) -> None:
     with Server() as server, running_console(server.url, storage_timeout_ms=300) as site:
-        site.text("/topics")
+        wait_until(lambda: site.get("/topics").status_code == 200)
         with paused(server):
             assert site.post("/topics", name="orders").status_code == 503
             assert site.post("/topics/orders/delete", name="orders").status_code == 503  # it only tried to read

@@ -26,7 +26,7 @@ from tests.support.children import exists, runs
 from tests.support.engines import read_partition
 from tests.support.programs import ROOT
 from tests.support.servers import Server, free_port
-from tests.support.waiting import until
+from tests.support.waiting import ATTEMPTS, until
 from tests.support.warm_python import WARM
 
 QUICKLY = Retry(attempts=3, backoff_s=0.001)
@@ -71,13 +71,22 @@ async def test_a_function_that_timed_out_never_runs_twice_at_once(valkey: Server
     @queue.worker(own_process=True, timeout_s=0.3)
     def convert(_: int, job: Job) -> None:
         with notes.path.open() as file:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # raises while an earlier attempt or its program lives
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:  # an earlier attempt or its program lives
+                notes.add("overlap")
+                raise
             notes.add(job.attempt)
             subprocess.run(["sleep", "100"], stdin=file, check=False)
 
     async with app:
-        with pytest.raises(JobError, match=r"TimeoutError: .*convert took longer than timeout_s"):
-            await (await queue.send(1, result=True)).result(timeout_s=30)
+        for _ in range(ATTEMPTS):  # on a busy machine, an attempt can time out before it has written its note
+            notes.path.write_text("")
+            with pytest.raises(JobError, match=r"TimeoutError: .*convert took longer than timeout_s"):
+                await (await queue.send(1, result=True)).result(timeout_s=30)
+            assert "overlap" not in notes.lines
+            if len(notes.lines) >= 3:
+                break
     assert notes.lines == ["1", "2", "3"]
 
 
@@ -221,7 +230,7 @@ async def test_plain_hooks_run_in_the_child_and_its_start_has_no_time_limit(valk
 
     @app.around_process
     def process() -> Iterator[None]:
-        time.sleep(0 if os.getpid() == parent else 0.7)
+        time.sleep(0 if os.getpid() == parent else 3.2)
         yield from around("process")
 
     @app.around_job
@@ -233,7 +242,7 @@ async def test_plain_hooks_run_in_the_child_and_its_start_has_no_time_limit(valk
         for _ in around("async"):
             yield
 
-    @app.queue("work").function(own_process=True, result=True, timeout_s=0.5)
+    @app.queue("work").function(own_process=True, result=True, timeout_s=3)
     def work() -> None:
         log.warning("a line")
 

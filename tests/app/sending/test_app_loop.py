@@ -496,18 +496,19 @@ print(sorted(ended) == [*range(15)], signal.getsignal(signal.SIGTERM) is signal.
 @pytest.mark.parametrize(("pause_s", "ended"), [(0.0, True), (0.8, False)])
 def test_only_a_later_second_signal_ends_running_jobs(valkey: Server, pause_s: float, ended: bool) -> None:
     program = """
-import os, signal, sys, time
+import os, signal, sys, time, types
 from redbroker import RedBroker
-from redbroker.base.stop_signals import stop_signalled
+from redbroker.base import stop_signals
 
+stop_signals.time = clock = types.SimpleNamespace(monotonic=lambda: 100)  # a busy machine cannot lengthen the pause
 app = RedBroker(sys.argv[1])
 mails = app.queue("mails", value=float)
 
 @mails.worker
 def deliver(pause_s: float) -> None:
     os.kill(os.getpid(), signal.SIGINT)
-    stop_signalled.wait()
-    time.sleep(pause_s + 0.05)
+    stop_signals.stop_signalled.wait()
+    clock.monotonic = lambda: 100 + pause_s + 0.05
     os.kill(os.getpid(), signal.SIGTERM)
     time.sleep(20 if pause_s else 1)  # the later signal ends this wait
     print("ended")

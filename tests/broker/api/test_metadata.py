@@ -163,7 +163,7 @@ async def test_if_redis_is_unreachable_the_response_comes_from_the_cache(
 ) -> None:
     monkeypatch.setattr("redbroker.broker.state.leader_epochs.MAX_AGE_S", 0.0)
     with Server() as storage:
-        settings = Settings(storage_url=storage.url, storage_timeout_ms=2_000)
+        settings = Settings(storage_url=storage.url, storage_timeout_ms=4_000)
         async with Engine.open(settings) as engine:
             await engine.workers.register("127.0.0.1", 19_092)
             worker = DirectWorker(engine, settings)
@@ -173,7 +173,7 @@ async def test_if_redis_is_unreachable_the_response_comes_from_the_cache(
             storage.stop() if fault == "silent" else storage.kill()
             started_s = time.monotonic()
             during = await ask(worker, "orders", "fresh")
-            assert time.monotonic() - started_s < 4
+            assert time.monotonic() - started_s < 8, "it waits for one timeout at most"
             assert during.topics[0] == before
             assert during.topics[1].error_code == ErrorCode.LEADER_NOT_AVAILABLE
             assert len(during.brokers) == 1

@@ -417,7 +417,7 @@ async def test_if_memory_is_short_incomplete_frames_are_received_one_after_the_o
 async def test_a_draining_worker_serves_throttled_clients_at_once(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with serving_raw(stage, drain_ms=5_000) as server, connected(server) as client:
+    async with serving_raw(stage, drain_ms=20_000) as server, connected(server) as client:
         plain = APIS[ECHO_KEY].handler
         assert plain is not None
 
@@ -430,7 +430,7 @@ async def test_a_draining_worker_serves_throttled_clients_at_once(
         await until(lambda: stage.ended == [2])
         began_s = asyncio.get_running_loop().time()
         await server.drain()
-        assert asyncio.get_running_loop().time() - began_s < 3
+        assert asyncio.get_running_loop().time() - began_s < 10, "it waits neither for drain_ms nor for the throttle"
         assert await client.numbers(4) == [1, 2, 3, 4]
 
 

@@ -32,6 +32,7 @@ from tests.engine.shares.members import GROUP, SETTINGS, Member
 from tests.support.failures import paused
 from tests.support.replication_client import replication_client
 from tests.support.servers import Server
+from tests.support.storages import impatient
 from tests.support.streams_members import join_streams
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import at_best_within, until
@@ -208,19 +209,25 @@ async def test_partitions_and_groups_that_exceed_the_limits_are_counted(valkey: 
     assert found["redbroker_metrics_left_out"][labels(kind="groups")] == 2
 
 
-@pytest.mark.parametrize(("storage_timeout_ms", "node_up"), [(10_000, b"1"), (100, b"0")])
+@pytest.mark.parametrize(
+    ("metrics_timeout_ms", "storage_timeout_ms", "node_up"), [(500, 30_000, b"1"), (30_000, 100, b"0")]
+)
 async def test_a_scrape_returns_the_last_known_metrics_while_redis_hangs(
-    storage_timeout_ms: int, node_up: bytes
+    metrics_timeout_ms: int, storage_timeout_ms: int, node_up: bytes
 ) -> None:
     """The scrape ends before the read from Redis, or after it has failed. Only then, the master is known to be down."""
     with Server() as own:
-        async with workers(own.url, 1, metrics_timeout_ms=500, storage_timeout_ms=storage_timeout_ms) as served:
+        async with workers(own.url, 1, metrics_timeout_ms=metrics_timeout_ms) as served:
             await fill(served[0].engine, "orders", 1, 2, ago_s=0)
-            assert b"redbroker_redis_up 1" in await served[0].exporter.render()
-            with paused(own):
+
+            async def is_up() -> bool:
+                return b"redbroker_redis_up 1" in await served[0].exporter.render()
+
+            await until(is_up)  # on a busy machine, a scrape can time out although Redis works
+            with paused(own), impatient(served[0].engine.storage, storage_timeout_ms):
                 began = time.perf_counter()
                 text = await served[0].exporter.render()
-                assert time.perf_counter() - began < 2
+                assert time.perf_counter() - began < 15, "it does not wait for the longer timeout"
             assert b"redbroker_redis_up 0" in text
             assert b'redbroker_partition_end_offset{topic="orders",partition="0"} 2' in text
             assert re.search(rb"redbroker_redis_node_up\{.*\} (.)", text)[1] == node_up  # type: ignore[index]

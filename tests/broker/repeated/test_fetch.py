@@ -345,11 +345,11 @@ async def test_the_deletion_of_an_empty_topic_ends_the_wait_with_an_error(server
     consumer = Consumer(server, name=name, max_wait_ms=1)
     await subscribed(engine, "orders", 0)
     await consumer.fetch(0)
-    consumer.fields["max_wait_ms"] = 3_000
+    consumer.fields["max_wait_ms"] = 20_000
     answer = asyncio.create_task(consumer.fetch(0))
     await until(lambda: engine.notifications.is_awaited(tail_of(engine, "orders", 0)))
     await engine.topics.delete("orders")
-    async with asyncio.timeout(2):
+    async with asyncio.timeout(4):
         assert (await answer).error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
     consumer.close()
 

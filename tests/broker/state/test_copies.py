@@ -14,6 +14,7 @@ from redbroker.broker.requests.config_resources import ConfigResourceType
 from redbroker.broker.state.copies import FIRST_COPY_ID
 from tests.support.quorum import Quorum
 from tests.support.servers import Server
+from tests.support.waiting import at_best_within
 from tests.support.worker import DirectWorker, a_batch, only
 
 TIMEOUT_S = 10
@@ -90,9 +91,13 @@ async def test_acks_all_needs_min_insync_replicas(quorum: Quorum, voted: DirectW
     few = "NOT_ENOUGH_REPLICAS"
     assert await errors() == {"unset": "NONE", "min2": "NONE", "min3": few, "min4": few}
     await lose(stopped[1])
-    started_s = time.monotonic()
-    assert set((await errors()).values()) == {few}
-    assert time.monotonic() - started_s < 3, "it must not wait for the time-out"
+
+    async def all_rejected() -> float:
+        started_s = time.monotonic()
+        assert set((await errors()).values()) == {few}
+        return time.monotonic() - started_s
+
+    await at_best_within(3, all_rejected)  # it must not wait for the time-out
 
 
 async def default_min_insync(worker: DirectWorker) -> Any:

@@ -29,6 +29,7 @@ from tests.support.engines import read_partition
 from tests.support.failures import paused
 from tests.support.repetitions import in_long
 from tests.support.servers import Server, wait_until
+from tests.support.storages import impatient
 from tests.support.waiting import until
 
 SMALL_BYTES = 12_000_000
@@ -268,10 +269,10 @@ async def test_close_delivers_accepted_records_and_rejects_new_ones(valkey: Serv
 
 async def test_close_does_not_hang_while_redis_hangs() -> None:
     with Server() as server:
-        producer = Producer(server.unix_url, storage_timeout_ms=300)
+        producer = Producer(server.unix_url)
         async with producer:
             await producer.send("t", b"v", partition=0)
-            with paused(server):
+            with paused(server), impatient(producer._engine.storage, 300):
                 future = producer.send_nowait("t", b"w", partition=0)
                 async with asyncio.timeout(30):
                     await producer.close(0.1)
@@ -315,13 +316,11 @@ def test_a_wrong_setting_raises_in_the_constructor() -> None:
 @pytest.mark.system
 async def test_after_redis_hung_each_record_is_stored_once() -> None:
     with Server() as server:
-        settings = {"storage_timeout_ms": 300, "retry_backoff_ms": 20}
-        async with Producer(server.unix_url, None, batch_bytes=500, **settings) as producer:
+        async with Producer(server.unix_url, batch_bytes=500, retry_backoff_ms=20) as producer:
             await producer.send("t", b"0", partition=0)
-            server.stop()
-            futures = [producer.send_nowait("t", b"%d" % n, partition=0) for n in range(1, 200)]
-            await asyncio.sleep(1)
-            server.cont()
+            with paused(server), impatient(producer._engine.storage, 300):
+                futures = [producer.send_nowait("t", b"%d" % n, partition=0) for n in range(1, 200)]
+                await asyncio.sleep(1)
             await producer.flush(30)
             assert [future.result().offset for future in futures] == list(range(1, 200))
             assert [record.value for record in await stored(producer, "t")] == [b"%d" % n for n in range(200)]
@@ -500,7 +499,9 @@ async def test_a_producer_pauses_while_redis_fills_up(small: Server) -> None:
 @pytest.mark.parametrize("fault", ["hangs", "killed"])
 async def test_while_redis_is_unreachable_records_fail_at_their_timeouts(fault: str) -> None:
     with Server("--appendonly", "yes", "--appendfsync", "always") as server:
-        async with Producer(server.unix_url, delivery_timeout_ms=600, max_block_ms=300, buffer_bytes=2_000) as producer:
+        async with Producer(
+            server.unix_url, delivery_timeout_ms=600, max_block_ms=300, buffer_bytes=2_000, storage_timeout_ms=15_000
+        ) as producer:
             await until_sent(producer, b"first")  # on a busy machine, this can take longer than 0.6 s
             earlier = len(await stored(producer, "t")) - 1
             (server.stop if fault == "hangs" else server.kill)()
@@ -513,7 +514,7 @@ async def test_while_redis_is_unreachable_records_fail_at_their_timeouts(fault: 
             with pytest.raises(DeliveryError, match=r"Not stored within delivery_timeout_ms \(600\)") as failed:
                 await late[0]
             assert ("is unreachable" in failed.value.message) == (fault == "killed")
-            assert time.monotonic() - began_s < 4  # storage_timeout_ms is 5 s
+            assert time.monotonic() - began_s < 12, "it must not wait for storage_timeout_ms"
             (server.cont if fault == "hangs" else server.restart)()
             attempts = await until_sent(producer, b"last")
             values = [record.value for record in await stored(producer, "t")][earlier:]

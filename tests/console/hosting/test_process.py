@@ -103,10 +103,10 @@ def test_a_page_cannot_take_the_memory_of_the_worker() -> None:
 
 def test_a_process_that_hangs_ends_with_a_traceback() -> None:
     ended = run(
-        "process.HANG_S = 1\n"
+        "process.HANG_S = 4\n"
         "async def main():\n"
         "    watch = asyncio.create_task(process._end_if_busy())\n"
-        "    await asyncio.sleep(1.5)\n"
+        "    await asyncio.sleep(4.5)\n"
         "    print('works', flush=True)\n"
         "    time.sleep(50)\n"
         "asyncio.run(main())"

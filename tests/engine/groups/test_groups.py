@@ -18,7 +18,6 @@ from redbroker.engine import Engine
 from redbroker.engine.groups import event_batch
 from redbroker.engine.groups import groups as groups_module
 from redbroker.engine.groups.group_types import step
-from redbroker.engine.groups.groups import RECHECK_S
 from redbroker.engine.groups.maintenance import Maintenance
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.transactions.members import abort_member_transactions
@@ -35,6 +34,7 @@ from tests.support.failures import configured
 from tests.support.members import Member, enter_together
 from tests.support.servers import Server
 from tests.support.signs import still_waits, until_called
+from tests.support.storages import impatient
 from tests.support.virtual_redis import block_loop
 from tests.support.waiting import until
 
@@ -149,7 +149,9 @@ async def test_all_members_rebalance_after_a_join_and_after_a_leave(engine: Engi
     assert await error_of(two.heartbeat()) is ErrorCode.UNKNOWN_MEMBER_ID
 
 
-async def test_a_delayed_request_is_woken_by_another_worker(valkey: Server) -> None:
+async def test_a_delayed_request_is_woken_by_another_worker(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    recheck_s = 40  # a request that is not woken waits so long
+    monkeypatch.setattr("redbroker.engine.groups.groups.RECHECK_S", recheck_s)
     async with opened(valkey) as one, opened(valkey) as two:
         leader = Member(one.groups, "g", "a")
         follower = Member(two.groups, "g", "b")
@@ -163,7 +165,7 @@ async def test_a_delayed_request_is_woken_by_another_worker(valkey: Server) -> N
         began_s = time.monotonic()
         await leader.sync(leading)
         await waiting
-        assert time.monotonic() - began_s < RECHECK_S / 2
+        assert time.monotonic() - began_s < recheck_s / 2
         assert follower.assignment not in (b"", leader.assignment)
 
 
@@ -358,13 +360,14 @@ async def test_members_stay_if_redis_had_too_few_replicas(engine: Engine, valkey
 
 async def test_members_stay_if_redis_was_paused() -> None:
     with Server() as server:
-        async with opened(server, storage_timeout_ms=200) as engine:
+        async with opened(server) as engine:
             await engine.workers.register("h", 1)
             member = Member(engine.groups, "g", "a", session_timeout_ms=500)
             await member.enter()
-            server.stop()
-            await asyncio.sleep(0.9)
-            server.cont()
+            with impatient(engine.storage, 200):
+                server.stop()
+                await asyncio.sleep(0.9)
+                server.cont()
 
             async def beats() -> bool:
                 with contextlib.suppress(KafkaError):

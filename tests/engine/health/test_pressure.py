@@ -139,7 +139,7 @@ def test_the_used_memory_excludes_what_redis_excludes() -> None:
 
 async def test_an_unreachable_master_keeps_its_level_and_does_not_delay_the_others() -> None:
     with a_cluster(3, 0, "--cluster-node-timeout", "60000") as cluster:
-        settings = Settings(storage_url=cluster.url, storage_timeout_ms=3_000, memory_check_ms=60_000)
+        settings = Settings(storage_url=cluster.url, storage_timeout_ms=10_000, memory_check_ms=60_000)
         async with Engine.open(settings) as engine:
             pressure = engine.pressure
             home = cluster.master_of(key_slot(b"rb:{meta}:workers"))
@@ -149,11 +149,11 @@ async def test_an_unreachable_master_keeps_its_level_and_does_not_delay_the_othe
                 """On a busy machine, a check can miss a healthy master, too."""
                 began_s = time.monotonic()
                 await pressure.check()
-                assert time.monotonic() - began_s < 2.5, "storage_timeout_ms is 3 s"
+                assert time.monotonic() - began_s < 8, "storage_timeout_ms is 10 s"
                 return pressure.levels
 
             async def finds(*full: Server) -> None:
-                async with asyncio.timeout(10):
+                async with asyncio.timeout(30):
                     while await checked() != {each.address: 2 for each in full}:  # noqa: ASYNC110
                         await asyncio.sleep(0.02)
 

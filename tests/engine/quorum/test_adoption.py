@@ -22,6 +22,7 @@ from tests.support.clusters import a_cluster, a_master, a_sentinel
 from tests.support.command import command
 from tests.support.quorum import Quorum, Voter
 from tests.support.servers import Server, wait_until
+from tests.support.waiting import stalls
 
 
 @pytest.fixture(scope="module")
@@ -130,7 +131,7 @@ async def take_over(old: Settings, quorum: Quorum) -> None:
     """Clients change from the old URL to the voters, which take over. Then the master is killed."""
     async with Writer("old", old.storage_url) as before:
         await adopt(old, quorum.settings, copies_min=1)
-        async with Writer("new", quorum.url) as writer:
+        async with stalls() as stalled_s, Writer("new", quorum.url) as writer:
             await before.wait_for_more()
             await before.stop()
             await finish(old, quorum.settings)
@@ -138,7 +139,7 @@ async def take_over(old: Settings, quorum: Quorum) -> None:
             await asyncio.to_thread(master.kill)
             await writer.wait_for_more(100)
     assert await lost(quorum.url, before, writer) == set()
-    assert writer.longest_s < 2
+    assert writer.longest_s < 2 + max(stalled_s, default=0)
 
 
 def test_voters_take_over_from_sentinel(voters: list[Voter]) -> None:

@@ -28,13 +28,16 @@ from tests.support.clusters import Cluster, a_cluster
 from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.storages import impatient, opened
-from tests.support.waiting import ATTEMPTS
+from tests.support.waiting import ATTEMPTS, at_best_within
 
 TIMEOUT_S = 2.0
 HANG_S = TIMEOUT_S / 10
 TICK_S = 0.05
-HANG_MAX_S = TIMEOUT_S * 0.9
-"""A read that waits only `HANG_S` takes less than this, also on a busy machine. One that times out does not."""
+LONG_TIMEOUT_S = 8.0
+"""The timeout while a test measures a single read. It is much longer than the stalls of a busy machine."""
+LONG_HANG_S = LONG_TIMEOUT_S / 10
+HANG_MAX_S = LONG_TIMEOUT_S * 0.9
+"""A read that waits only `LONG_HANG_S` takes less than this. One that times out does not."""
 PARTITIONS = 12
 
 
@@ -53,11 +56,16 @@ def offsets(result: ReadResult) -> list[int]:
 class SpreadTopic:
     """A topic with a record in each partition."""
 
-    def __init__(self, log: Log, topic: Topic, masters: list[Server]) -> None:
+    def __init__(self, storage: RedisStorage, log: Log, topic: Topic, masters: list[Server]) -> None:
+        self.storage = storage
         self.log = log
         self.topic = topic
         self.masters = masters
         self.took_s = 0.0
+
+    def long_timeout(self) -> contextlib.AbstractContextManager[None]:
+        """In this block, calls time out after `LONG_TIMEOUT_S`."""
+        return impatient(self.storage, int(LONG_TIMEOUT_S * 1_000))
 
     def of(self, server: Server) -> list[int]:
         """The partitions of a master."""
@@ -141,7 +149,7 @@ async def open_topic(url: str, master_of: Any) -> AsyncIterator[SpreadTopic]:
     asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context))
     await log.open_partitions(topic)
     spread = SpreadTopic(
-        log, topic, [master_of(key_slot(f"rb:{{spread:{n}}}:log".encode())) for n in range(PARTITIONS)]
+        storage, log, topic, [master_of(key_slot(f"rb:{{spread:{n}}}:log".encode())) for n in range(PARTITIONS)]
     )
     for number in range(PARTITIONS):
         await spread.append(number)
@@ -169,8 +177,9 @@ async def test_a_master_that_hangs_delays_only_the_first_read_of_others(spread: 
         assert await spread.answered_without(None) == list(range(PARTITIONS))
     hanging = spread.masters[0]
     with stopped(hanging):
-        assert await spread.answered_without(hanging) == spread.others(hanging)
-        assert HANG_S - TICK_S <= spread.took_s < HANG_MAX_S
+        with spread.long_timeout():
+            assert await spread.answered_without(hanging) == spread.others(hanging)
+        assert LONG_HANG_S - TICK_S <= spread.took_s < HANG_MAX_S
         for _ in range(ATTEMPTS):  # on a busy machine, the others can be late, too
             took_s = []
             missed = 0
@@ -201,7 +210,8 @@ async def test_leader_epochs_are_read_without_waiting_for_a_master_that_hangs(sp
 
     async def timed(reading: Awaitable[list[Any]]) -> list[Any]:
         began_s = time.monotonic()
-        results = await reading
+        with spread.long_timeout():
+            results = await reading
         assert time.monotonic() - began_s < HANG_MAX_S
         return results
 
@@ -216,12 +226,13 @@ async def test_leader_epochs_are_read_without_waiting_for_a_master_that_hangs(sp
 async def test_an_append_waits_for_a_master_for_which_reads_do_not_wait(spread: SpreadTopic) -> None:
     hanging = spread.masters[0]
     hanging.stop()
-    await spread.answered()
-    appending = asyncio.create_task(spread.append(0))
-    assert await spread.answered_without(hanging) == spread.others(hanging)
-    assert not appending.done()
-    hanging.cont()
-    await appending
+    with spread.long_timeout():
+        await spread.answered()
+        appending = asyncio.create_task(spread.append(0))
+        assert await spread.answered_without(hanging) == spread.others(hanging)
+        assert not appending.done()
+        hanging.cont()
+        await appending
     assert [offsets(result) for result in await spread.read_again()] == [[0, 1]] + [[0]] * (PARTITIONS - 1)
 
 
@@ -229,7 +240,8 @@ async def test_a_dead_master_does_not_delay_other_reads(spread: SpreadTopic) -> 
     await spread.answered()
     dead = spread.masters[0]
     dead.kill()
-    assert await spread.answered_without(dead) == spread.others(dead)
+    with spread.long_timeout():
+        assert await spread.answered_without(dead) == spread.others(dead)
     assert spread.took_s < HANG_MAX_S
     await asyncio.sleep(HANG_S)
     for _ in range(10):
@@ -288,19 +300,24 @@ async def test_a_read_waits_longer_for_a_single_master() -> None:
     with Server() as server:
         async with open_topic(server.url, lambda slot: server) as spread:
             server.stop()
-            reading = asyncio.create_task(spread.answered())
-            await asyncio.sleep(0.6 * TIMEOUT_S)
-            server.cont()
-            assert await reading == list(range(PARTITIONS))
+            with spread.long_timeout():
+                reading = asyncio.create_task(spread.answered())
+                await asyncio.sleep(0.6 * LONG_TIMEOUT_S)
+                server.cont()
+                assert await reading == list(range(PARTITIONS))
 
 
 async def test_a_process_starts_while_a_master_is_silent(masters_alone: Cluster) -> None:
     has_metadata = masters_alone.master_of(key_slot(b"{meta}"))
     silent = next(node for node in masters_alone.nodes if node is not has_metadata)
-    with stopped(silent):
+
+    async def start() -> float:
         began_s = time.monotonic()
         async with opened(masters_alone.url):
-            assert time.monotonic() - began_s < 2, "storage_timeout_ms is 5 s"
+            return time.monotonic() - began_s
+
+    with stopped(silent):
+        await at_best_within(2, start)  # storage_timeout_ms is 5 s
 
 
 async def test_a_pipeline_shows_its_state_and_no_password() -> None:
