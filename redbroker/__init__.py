@@ -118,8 +118,8 @@ def __getattr__(name: str) -> Any:
     if module_name is None:
         raise AttributeError(f"module 'redbroker' has no attribute {name!r}")
     value = getattr(importlib.import_module(module_name), name)
-    if name == "RedBroker":
-        # A program can log with a format such as `%(topic)s` before it creates its app.
+    if name in ("RedBroker", "BatchContext", "BatchRecord", "add_log_fields"):
+        # A program can log with a format such as `%(topic)s` before it creates its app, or without one.
         importlib.import_module("redbroker.app.calls.log_fields").wrap_formats()
     globals()[name] = value
     return value

@@ -11,7 +11,9 @@ from itertools import islice
 from types import SimpleNamespace
 from typing import Any, get_type_hints
 
-log = logging.getLogger(__name__)
+from redbroker.base.earlier_names import get_earlier_logger_name
+
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))  # the warnings are about functions of an app
 
 LAYERS_MAX = 100
 WARNINGS_MAX = 1_000

@@ -13,6 +13,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.schemas.avro_limits import build_limit_check
 from redbroker.schemas.avro_reading import Resolution, resolve_name
 from redbroker.schemas.avro_types import Type, parse, reduce_schema
+from redbroker.schemas.avro_units import warn_of_no_unit
 from redbroker.schemas.avro_writing import PreparerBuilder
 from redbroker.schemas.declared import Declared
 from redbroker.schemas.libraries import import_library
@@ -54,6 +55,7 @@ class Avro(Schema):
 
     _format = "AVRO"
     _declared = Declared()
+    _declared_by = ""  # for warnings, such as `value=Order of the topic orders`
 
     def __init__(
         self,
@@ -115,6 +117,8 @@ class Avro(Schema):
         attach_names = with_names and (self._has_choices or not has_schema)
         resolution = Resolution(attach_names)
         converters = [resolution.build_converter(writer_type, reader_type, self._declared)]
+        for label in sorted(resolution.without_unit):
+            warn_of_no_unit(self._declared_by, label)
         for side in sorted(resolution.one_sided):
             plainer_resolution = Resolution(attach_names, ignored_side=side)
             converters.append(plainer_resolution.build_converter(writer_type, reader_type, self._declared))

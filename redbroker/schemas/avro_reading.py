@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Literal
 
 from redbroker.schemas.avro_types import Type
-from redbroker.schemas.avro_units import build_time_converter, warn_of_no_unit
+from redbroker.schemas.avro_units import build_time_converter
 from redbroker.schemas.declared import Declared
 from redbroker.schemas.libraries import import_library
 from redbroker.schemas.named import Branch, attach_name, list_tags
@@ -58,16 +58,23 @@ class Resolution:
     with_names      where a union has several records or enums, attach the name of its type to each value
     ignored_side    do not apply the one-sided logical types of this schema, unless the app's class declares a time
     one_sided       the schemas in which one-sided logical types were found so far
+    without_unit    the labels of the numbers so far for which the app's class declares a time, but no schema a unit
     """
 
     def __init__(self, with_names: bool, ignored_side: Side | None = None) -> None:
         self._with_names = with_names
         self._ignored_side = ignored_side
         self.one_sided: set[Side] = set()
+        self.without_unit: set[str] = set()
         self._record_converters: dict[tuple[Type, Type, frozenset[int]], Convert] = {}
 
     def build_converter(
-        self, writer: Type, reader: Type, declared: Declared, branch_names: frozenset[str] = frozenset()
+        self,
+        writer: Type,
+        reader: Type,
+        declared: Declared,
+        label: str = "the value",
+        branch_names: frozenset[str] = frozenset(),
     ) -> Convert:
         """Return the function that converts a value of the writer's type to the reader's.
 
@@ -75,15 +82,16 @@ class Resolution:
         branch of a union that no value uses.
 
         declared      what the app's class expects at this position
+        label         names this position in errors, for example `Order.total`
         branch_names  the names of the records, enums and fixed types in the writer's union, if `writer` is its branch
         """
         if writer.kind == "union":
-            return self._build_union_converter(writer, reader, declared)
+            return self._build_union_converter(writer, reader, declared, label)
         target = max(reader.branches, key=partial(_rate_match, writer), default=reader)
         if _rate_match(writer, target) == NO_MATCH:
             return partial(_raise_incompatible, f"{writer.name} cannot be read as {reader.name}")
-        convert = self._build_value_converter(writer, target, declared)
-        convert = self._add_logical_type(convert, writer, target, declared)
+        convert = self._build_value_converter(writer, target, declared, label)
+        convert = self._add_logical_type(convert, writer, target, declared, label)
         # The result may need to show which branch of a union it is: by its name, so that the app can choose a class,
         # or by remembering the branch, so that it can be sent again although another branch has the same fields.
         other_names = (branch_names | _collect_branch_names(reader)) - {writer.name, target.name}
@@ -93,10 +101,10 @@ class Resolution:
             return _chain(convert, partial(_remember_branch, target.full_name))
         return convert
 
-    def _build_union_converter(self, writer: Type, reader: Type, declared: Declared) -> Convert:
+    def _build_union_converter(self, writer: Type, reader: Type, declared: Declared, label: str) -> Convert:
         """Return a function that finds the branch in which a value was written, and applies that branch's converter."""
         branch_names = _collect_branch_names(writer)
-        converters = [self.build_converter(branch, reader, declared, branch_names) for branch in writer.children]
+        converters = [self.build_converter(branch, reader, declared, label, branch_names) for branch in writer.children]
         if not writer.is_optional:
             converter_by_index = {str(index): convert for index, convert in enumerate(converters)}
 
@@ -115,7 +123,9 @@ class Resolution:
             return _identity
         return lambda value: convert_null(value) if value is None else convert_other(value)
 
-    def _add_logical_type(self, convert: Convert, writer: Type, reader: Type, declared: Declared) -> Convert:
+    def _add_logical_type(
+        self, convert: Convert, writer: Type, reader: Type, declared: Declared, label: str
+    ) -> Convert:
         """Return a converter that also turns a raw value into a date, decimal and so on, if either schema says so.
 
         There are two kinds of conversion. `…_logical` is for the logical types that fastavro or this module knows.
@@ -134,7 +144,7 @@ class Resolution:
         if writer_time and (declared.times or reader_logical):
             return writer_time
         if reader_time and declared.times and not writer_logical:
-            return _chain(convert, reader_time)
+            return _chain(convert, _explain_misfits(reader_time, reader, declared, label))
         ignored_side = None if declared.times else self._ignored_side  # a class that declares a time always gets one
         if writer_logical and reader.logical:
             return writer_logical
@@ -143,12 +153,14 @@ class Resolution:
             return convert if ignored_side == "writer" else writer_logical
         if reader_logical:
             self.one_sided.add("reader")
-            return convert if ignored_side == "reader" else _chain(convert, reader_logical)
+            if ignored_side == "reader":
+                return convert
+            return _chain(convert, _explain_misfits(reader_logical, reader, declared, label))
         if declared.times and reader.kind in ("int", "long", "float", "double"):
-            warn_of_no_unit()
+            self.without_unit.add(label)
         return convert
 
-    def _build_value_converter(self, writer: Type, reader: Type, declared: Declared) -> Convert:
+    def _build_value_converter(self, writer: Type, reader: Type, declared: Declared, label: str) -> Convert:
         """Return the converter between two matching types that are no unions, without their own logical types."""
         if writer.kind == "record":
             cached = self._record_converters.get((writer, reader, declared.key))
@@ -157,7 +169,7 @@ class Resolution:
             return _build_enum_converter(writer, reader)
         if not writer.children:
             return PROMOTIONS.get((writer.kind, reader.kind), _identity)
-        convert_item = self.build_converter(writer.children[0], reader.children[0], declared.descend())
+        convert_item = self.build_converter(writer.children[0], reader.children[0], declared.descend(), label)
         if convert_item is _identity:
             return _identity
         if writer.kind == "array":
@@ -187,7 +199,8 @@ class Resolution:
             accepted_names = (name, *field.get("aliases", ()))
             written_name = next((alias for alias in accepted_names if alias in written_types), None)
             if written_name:
-                convert = self.build_converter(written_types[written_name], field_type, declared.descend(name))
+                label = f"{reader.name}.{name}"
+                convert = self.build_converter(written_types[written_name], field_type, declared.descend(name), label)
                 field_steps.append((name, written_name, convert))
             elif "default" in field:
                 convert = _build_default_converter(field_type, field["default"], declared.descend(name))
@@ -199,6 +212,28 @@ class Resolution:
         if changes_nothing:
             self._record_converters[key] = _identity
         return self._record_converters[key]
+
+
+def _explain_misfits(convert: Convert, reader: Type, declared: Declared, label: str) -> Convert:
+    """Wrap the converter of a logical type that only the app's schema has, for the values that do not fit that type.
+
+    Such a value stays as it is if the app's class expects the raw value. Otherwise the result raises a ValueError that
+    names the field and the type, but not the value, which may be secret.
+    """
+    logical = reader.definition.get("logicalType") or reader.definition["connect.name"]
+
+    def convert_or_explain(value: Any) -> Any:
+        try:
+            return convert(value)
+        except (ValueError, OverflowError):
+            if declared.is_raw:
+                return value
+            raise ValueError(
+                f"{label} does not fit the logical type {logical}, which only the app's schema has. Fix: remove it"
+                " there, or use the type and unit in which the writer sends this value"
+            ) from None
+
+    return convert_or_explain
 
 
 def _build_enum_converter(writer: Type, reader: Type) -> Convert:

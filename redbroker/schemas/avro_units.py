@@ -66,14 +66,17 @@ def _warn_of_lost_nanoseconds() -> None:
     log.warning("A time in Avro has nanoseconds, and is cut to microseconds. To keep them, declare a long and an int.")
 
 
-@functools.cache
-def warn_of_no_unit() -> None:
-    """Warn once that the app's class declares a time for a number whose Avro schema has no time unit.
+@functools.lru_cache(1_024)
+def warn_of_no_unit(declared_by: str, label: str) -> None:
+    """Warn once that the app's class declares a time for the number at `label`, whose Avro schema has no time unit.
 
     Pydantic then guesses the unit. This is only a warning, because an error would also stop the apps for which the
-    guess is right.
+    guess is right. `declared_by` names the class and its topic.
     """
     log.warning(
-        "A class declares a time for a number whose Avro schema has no unit. Pydantic takes it for seconds, or a large"
-        " one for milliseconds. Fix: add a logicalType to the app's schema, or declare an int."
+        "%s declares a time for %s, but the Avro schema of this number has no unit. Pydantic takes it for seconds, or"
+        " a large one for milliseconds. Fix: declare an int, or add the logicalType with the writer's unit to the app's"
+        " schema.",
+        declared_by,
+        label,
     )

@@ -37,6 +37,10 @@ class MismatchError(ValueError):
     """The value does not have this type. In a union, it may have another one."""
 
 
+class LimitError(MismatchError):
+    """The value has the Python type for a logical type, but that cannot hold it."""
+
+
 class PreparerBuilder:
     """Builds the functions that check the values of one schema, and convert them to the form that fastavro writes.
 
@@ -69,8 +73,7 @@ class PreparerBuilder:
                 try:
                     raw = encode_logical(value, avro_type.definition)
                 except (ValueError, ArithmeticError, struct.error):  # its message may contain the value
-                    expected = f"{avro_type.definition['logicalType']} within its limits"
-                    raise _make_mismatch_error(label, expected, value) from None
+                    raise _make_limit_error(label, avro_type.definition, value) from None
             if not accepts(raw):
                 raise _make_mismatch_error(label, avro_type.name, value)
             return raw if convert is None else convert(raw)
@@ -199,16 +202,16 @@ def _prepare_union(union: Type, branch_preparers: list[Prepare], label: str, val
     if isinstance(value, Named):
         named_indexes = [index for index, branch in enumerate(union.children) if branch.name == value.name]
     prepared_by_index = {}
-    named_branch_error = None
+    specific_error = None  # says more than the list of the branches
     for index in named_indexes or range(len(branch_preparers)):
         try:
             prepared_by_index[index] = branch_preparers[index](value)
         except MismatchError as error:
-            if named_indexes and named_branch_error is None:
-                named_branch_error = error
+            if specific_error is None and (named_indexes or isinstance(error, LimitError)):
+                specific_error = error
     if not prepared_by_index:
         expected = " or ".join(branch.name for branch in union.children)
-        raise named_branch_error or _make_mismatch_error(label, expected, value)
+        raise specific_error or _make_mismatch_error(label, expected, value)
     chosen = _choose_branch(union, prepared_by_index, label, value)
     # In fastavro's schema, each branch is a wrapper record. A tuple selects one: (its name, its only field).
     return format_branch_name(union, chosen), {str(chosen): prepared_by_index[chosen]}
@@ -311,4 +314,18 @@ def _is_map(value: Any) -> bool:
 def _make_mismatch_error(label: str, expected: str, value: Any) -> MismatchError:
     """Return the error for a value of the wrong type. It names the type, but not the value, which may be secret."""
     actual = value.name if isinstance(value, Named) else type(value).__name__
-    return MismatchError(f"{label} does not match the Avro schema: {expected} is expected, and this {actual} is none")
+    reason = f"{expected} is expected, and this {actual} does not fit"
+    return MismatchError(f"{label} does not match the Avro schema: {reason}")
+
+
+def _make_limit_error(label: str, definition: dict[str, Any], value: Any) -> LimitError:
+    """Return the error for a value that the logical type in `definition` cannot hold. It does not show the value."""
+    logical = definition["logicalType"]
+    reason = f"the logical type {logical} cannot hold this {type(value).__name__}"
+    if logical == "decimal":
+        scale = definition.get("scale", 0)
+        reason = (
+            f"its decimal has at most {scale} digits after the point (scale), and {definition['precision']} in all"
+            " (precision). Fix: round the number with Decimal.quantize, or raise these limits in the schema"
+        )
+    return LimitError(f"{label} does not match the Avro schema: {reason}")

@@ -16,6 +16,7 @@ class Declared:
     It holds pydantic's core schemas for that position: one, or several for a union.
 
     key     a cache key, which is equal for positions that have the same schemas
+    is_raw  whether a number or a string is expected there, and no time
     times   which of datetime, date, time and timedelta are expected there. Empty if a number is accepted, too
     """
 
@@ -34,6 +35,7 @@ class Declared:
         type_names = {schema["type"] for schema in self._schemas_by_id.values()}
         accepts_number = "int" in type_names or "float" in type_names
         self.times = frozenset() if accepts_number else TIMES & type_names
+        self.is_raw = accepts_number or ("str" in type_names and not self.times)
 
     def descend(self, field_name: str | None = None) -> Declared:
         """Return what is expected one level deeper: in the items of a list or dict, and in the field with this name."""

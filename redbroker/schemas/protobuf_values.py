@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -64,9 +64,29 @@ def build_message(descriptor: Any, plain: Any, plain_structs: bool = False) -> A
     """
     if plain_structs or descriptor.full_name not in (STRUCT, LIST):
         return _build_from_fields(descriptor, plain, plain_structs)
-    with contextlib.suppress(TypeError, ValueError):
-        return _build_from_fields(descriptor, plain, plain_structs=False)
-    return _build_from_fields(descriptor, plain, plain_structs=True)
+    # Protobuf would take None or [] for an empty map, so the key "fields" and its value would be lost.
+    has_own_key_fields = isinstance(plain, Mapping) and not isinstance(plain.get("fields", {}), Mapping)
+    if not has_own_key_fields:
+        with contextlib.suppress(TypeError, ValueError):
+            return _build_from_fields(descriptor, plain, plain_structs=False)
+    return _build_from_content(descriptor, plain)
+
+
+def _build_from_content(descriptor: Any, content: Any) -> Any:
+    """Convert a dict to a `Struct`, or any other iterable to a `ListValue`, as the constructors of messages do."""
+    message = import_library("google.protobuf.message_factory").GetMessageClass(descriptor)()
+    is_mapping = isinstance(content, Mapping)
+    if descriptor.full_name == STRUCT and is_mapping:
+        fill = message.update
+    elif descriptor.full_name == LIST and isinstance(content, Iterable) and not is_mapping:
+        fill = message.extend
+    else:
+        raise TypeError(f"{descriptor.name} is expected, not {type(content).__name__}")
+    try:
+        fill(content)
+    except ValueError:  # its message is only "Unexpected type"
+        raise TypeError(f"a {descriptor.name} holds only values of JSON. Fix: convert others to strings") from None
+    return message
 
 
 def _build_from_fields(descriptor: Any, plain: Any, plain_structs: bool) -> Any:

@@ -104,6 +104,13 @@ def test_a_module_that_has_moved_keeps_the_name_of_its_logger() -> None:
     assert {"redbroker.client.app.queues.runner", "redbroker.engine.cluster.topics"} <= names.keys()
 
 
+def test_new_loggers_of_apps_are_covered_by_the_level_of_the_client() -> None:
+    package = Path(redbroker.__file__).parent
+    files = [*package.glob("app/**/*.py"), *package.glob("base/*.py")]
+    with_own_name = {file.stem for file in files if "getLogger(__name__)" in file.read_text()}
+    assert with_own_name == {"inbox", "relay", "reporter", "variables"}  # released with these names
+
+
 def test_findings_also_have_the_fields_of_earlier_versions(valkey: Server) -> None:
     [finding, *_] = command("doctor", "--format", "json", "--storage", valkey.url).json["findings"]
     assert finding["mend"] == finding["fix"] == "CONFIG SET appendonly yes"

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import pytest
 from pydantic import AwareDatetime, BaseModel, BeforeValidator, Field
 
-from redbroker import Avro
+from redbroker import Avro, DeserializationError
 from redbroker.schemas.avro_units import warn_of_no_unit
 from tests.support.schemas import avro_bytes, logical, orders_with, record
 
@@ -74,4 +74,19 @@ async def test_a_default_has_the_unit_too() -> None:
 async def test_the_log_says_if_no_schema_has_a_unit(caplog: pytest.LogCaptureFixture) -> None:
     warn_of_no_unit.cache_clear()
     assert await read(dict[str, datetime], record(at="long"), None, {"at": 1}) == {"at": SECOND}
-    assert "has no unit" in caplog.text
+    assert await read(make_dataclass("Row", [("at", datetime)]), record(at="long"), None, {"at": 1})
+    of_dict, of_class = caplog.messages
+    assert "has no unit" in of_dict
+    assert of_class.startswith("value=Row of the topic orders declares a time for Order.at,")
+    assert "the writer's unit" in of_class
+
+
+@pytest.mark.parametrize(("ours", "value"), [(MILLIS, 1_767_229_323_456_000), (logical("string", "uuid"), "secret")])
+async def test_a_value_that_does_not_fit_a_logical_type_of_the_app_needs_a_class_for_it(ours: Any, value: Any) -> None:
+    theirs = record(at=ours["type"])
+    why = f"Order.at does not fit the logical type {ours['logicalType']}, which only the app's schema has. Fix: "
+    with pytest.raises(DeserializationError, match=why) as caught:
+        await read(dict, theirs, record(at=ours), {"at": value})
+    assert str(value) not in str(caught.value)
+    row = await read(make_dataclass("Row", [("at", type(value))]), theirs, record(at=ours), {"at": value})
+    assert row.at == value

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+from collections import deque
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from fractions import Fraction
 from typing import Any
 from uuid import UUID
 
@@ -16,6 +18,8 @@ from pydantic import BaseModel, Field
 from redbroker import Avro, DeserializationError, RedBroker, SerializationError
 from redbroker.schemas.avro_writing import _warn_of_unclear_record
 from tests.support.schemas import ORDER, Order, avro_bytes, logical, orders_with, record, with_schema
+
+PRICE = logical("bytes", "decimal", precision=4, scale=2)
 
 
 @dataclass(frozen=True)
@@ -193,13 +197,18 @@ async def test_a_tuple_in_a_dict_is_an_array(caplog: pytest.LogCaptureFixture) -
 @pytest.mark.parametrize(
     ("kind", "value", "read", "why"),
     [
-        (MILLIS, NOON.astimezone().replace(tzinfo=None), NOON, "field has no time zone and would be read with one"),
+        (MILLIS, NOON.astimezone().replace(tzinfo=None), NOON, "with one'. Avro takes it for the local time of this"),
         (MILLIS, int(NOON.timestamp() * 1000), NOON, "is of type int and would be read as datetime"),
-        (logical("long", "local-timestamp-micros"), NOON, NOON.replace(tzinfo=None), "would be read without one"),
-        (logical("int", "date"), NOON, NOON.date(), "would be read as date"),
-        (logical("long", "time-micros"), time(12, tzinfo=UTC), time(12), "would be read as another value"),
+        (
+            logical("long", "local-timestamp-micros"),
+            NOON,
+            NOON.replace(tzinfo=None),
+            "without one'. A local timestamp has no",
+        ),
+        (logical("int", "date"), NOON, NOON.date(), "as date'. Fix: send it as date,"),
+        (logical("long", "time-micros"), time(12, tzinfo=UTC), time(12), "another value'. Avro drops the zone"),
         (logical("string", "uuid"), str(UUID(int=1)), UUID(int=1), "would be read as UUID"),
-        ("double", 2**53 + 1, 2**53, "would be read as float"),
+        ("double", 2**53 + 1, 2**53, "as float'. A float rounds large integers"),
         ({"type": "array", "items": "int"}, b"a", [97], "would be read as list"),
     ],
 )
@@ -213,6 +222,7 @@ async def test_a_value_that_is_read_in_another_form_is_sent_with_one_warning(
     [warning] = caplog.messages
     assert warning.startswith("A value of orders is sent")
     assert why in warning
+    assert "Protobuf" not in warning
 
 
 async def test_one_change_hides_no_other(caplog: pytest.LogCaptureFixture) -> None:
@@ -226,9 +236,12 @@ async def test_one_change_hides_no_other(caplog: pytest.LogCaptureFixture) -> No
 @pytest.mark.parametrize(
     ("kind", "value", "why"),
     [
-        (logical("bytes", "decimal", precision=4, scale=2), Decimal("0.001"), "decimal within its limits is expected"),
+        (PRICE, Decimal("1.105"), r"at most 2 digits after the point \(scale\), and 4 in all .* Fix: round"),
+        (["string", PRICE], Decimal("100.10"), "at most 2 digits after the point"),
+        ("float", Fraction(10**300), "too large for a float"),
+        ({"type": "array", "items": "float"}, deque([1e300]), "too large for a float: field"),
         ("float", -1e300, "too large for a float: field is -1e"),
-        (["null", "long"], date(2026, 1, 2), "long is expected, and this date is none"),
+        (["null", "long"], date(2026, 1, 2), "long is expected, and this date does not fit"),
     ],
 )
 async def test_a_value_that_the_schema_cannot_hold_is_not_sent(kind: Any, value: Any, why: str) -> None:

@@ -5,37 +5,36 @@ from __future__ import annotations
 import logging
 import math
 from array import array
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from datetime import datetime, time, timedelta
-from typing import Any
+from typing import Any, SupportsFloat
 
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.client.differences import Difference, describe_difference, iter_differences
 
-log = logging.getLogger(__name__)
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.values.topic_schema"))
 
-ROUND_TRIP_FIX = (
-    "send and declare what the schema is read as: a datetime for a timestamp, with a time zone unless it is local, a"
-    " date for a date, a UUID for a uuid, the name for an enum, and a list for an array. For a plain dict or list as"
-    " Struct or ListValue, use Protobuf(…, plain_structs=True)"
-)
+PLAIN_STRUCTS_FIX = "for a plain dict or list as Struct or ListValue, use Protobuf(…, plain_structs=True)"
 
 
 class RoundTripCheck:
     """Compares the keys or the values of one topic with what consumers get for them.
 
-    label     names them in warnings, such as `A value of orders`
-    to_plain  converts one to dicts, lists and scalars
+    label        names them in warnings, such as `A value of orders`
+    to_plain     converts one to dicts, lists and scalars
+    is_protobuf  whether the schema is Protobuf. Otherwise it is Avro
     """
 
-    def __init__(self, label: str, to_plain: Callable[[Any], Any]) -> None:
+    def __init__(self, label: str, to_plain: Callable[[Any], Any], *, is_protobuf: bool) -> None:
         self._label = label
         self._to_plain = to_plain
-        self._logged_types: set[tuple[type, type]] = set()
+        self._is_protobuf = is_protobuf
+        self._logged_causes: set[tuple[type, type, str]] = set()
 
     def check(self, sent: Any, received: Any) -> None:
         """Raise ValueError if a part of `sent` is lost in `received`. Warn of other changes, except of rounding.
 
-        Each pair of a sent and a received type gets one warning. Paths would be too many: they have the keys of maps.
+        Each cause gets one warning, whatever its path. Paths would be too many: they have the keys of maps.
         """
         changes = _list_changes(sent, received)
         if changes and isinstance(sent, dict):  # a dict may be sent in place of an instance
@@ -46,11 +45,36 @@ class RoundTripCheck:
         for change in _list_changes(self._to_plain(sent), self._to_plain(received)):
             _refuse_loss(change)
         for change in changes:
-            types = type(change.sent), type(change.read)
-            if types not in self._logged_types:
-                self._logged_types.add(types)
-                message = "%s is sent, but consumers get it in another form: %r. Fix: %s."
-                log.warning(message, self._label, change.description, ROUND_TRIP_FIX)
+            advice = _choose_advice(change, self._is_protobuf)
+            cause = type(change.sent), type(change.read), advice
+            if cause not in self._logged_causes:
+                self._logged_causes.add(cause)
+                message = "%s is sent, but consumers get it in another form: %r. %s."
+                log.warning(message, self._label, change.description, advice)
+
+
+def _choose_advice(change: Difference, is_protobuf: bool) -> str:
+    """Return the fix for a change, after its reason if the two types do not show that."""
+    sent = change.sent
+    read = change.read
+    if isinstance(sent, datetime) and isinstance(read, datetime) and bool(sent.tzinfo) != bool(read.tzinfo):
+        if sent.tzinfo:
+            return "A local timestamp has no time zone. Fix: send a datetime without one, or use a timestamp"
+        reason = "Protobuf takes it for UTC" if is_protobuf else "Avro takes it for the local time of this process"
+        return f"{reason}. Fix: send a datetime with a time zone"
+    if isinstance(sent, time) and isinstance(read, time) and sent.tzinfo:
+        return "Avro drops the zone of a time of day. Fix: send a time without one"
+    if is_protobuf and isinstance(read, dict) and not hasattr(sent, "DESCRIPTOR"):
+        return f"Fix: {PLAIN_STRUCTS_FIX}"
+    if is_protobuf and read is None:
+        return "Fix: set only one field of a oneof"
+    if sent is None:
+        return "Fix: send a value, or make the field optional in the schema"
+    if isinstance(sent, int) and isinstance(read, float):
+        return "A float rounds large integers. Fix: use an integer or a string in the schema"
+    if type(sent) is not type(read):
+        return f"Fix: send it as {type(read).__name__}, or change its type in the schema"
+    return "Fix: use a type in the schema that holds it exactly"
 
 
 def _list_changes(sent: Any, received: Any) -> list[Difference]:
@@ -76,5 +100,10 @@ def _refuse_loss(change: Difference) -> None:
     """Raise ValueError if a field with content became null, or a number became infinite."""
     if change.read is None and change.sent:
         raise ValueError(f"a part of it would be lost: {change.description}. Fix: set only one field of a oneof")
-    if isinstance(change.sent, int | float) and change.read in (math.inf, -math.inf):
-        raise ValueError(f"a number is too large for a float: {change.description}. Fix: use the type double")
+    if isinstance(change.sent, SupportsFloat) and change.read in (math.inf, -math.inf):
+        fix = "use a type that holds it, such as double or string"
+        raise ValueError(f"a number is too large for a float: {change.description}. Fix: {fix}")
+    # A deque or an array differs from the received list as a whole, which hides the differences of its items.
+    if isinstance(change.read, list) and isinstance(change.sent, Collection) and not isinstance(change.sent, list):
+        for item_change in _list_changes(list(change.sent), change.read):
+            _refuse_loss(item_change._replace(description=change.description))

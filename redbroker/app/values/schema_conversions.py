@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from redbroker.app.values.class_names import with_names
 from redbroker.app.values.own_serializers import as_base64_json
 from redbroker.app.values.plain_values import converter_for, in_state_as_json
-from redbroker.app.values.round_trip import ROUND_TRIP_FIX, RoundTripCheck
+from redbroker.app.values.round_trip import PLAIN_STRUCTS_FIX, RoundTripCheck
 from redbroker.client.serializers import JSON, describe_error, make_serializer
 from redbroker.schemas.json_schema import JsonSchema
 from redbroker.schemas.named import attach_name
@@ -100,7 +100,7 @@ def _build_for_plain_values(label: str, data_type: Any, schema: Schema) -> Conve
             return convert_by_name(decoded)
         return converter.typed(decoded)
 
-    round_trip = RoundTripCheck(label, converter.plain)
+    round_trip = RoundTripCheck(label, converter.plain, is_protobuf=isinstance(schema, Protobuf))
     return Conversions(
         write=_make_verifying_writer(schema, to_plain, to_type, round_trip.check, uses_names=uses_names),
         to_type=to_type,
@@ -122,13 +122,16 @@ def _make_verifying_writer(
     It then passes the value and the decoded one to `compare`, which may raise, too.
     """
     read = bytes if schema._text is None else schema._build_own_reader(uses_names)
+    fix = "send and declare the types that the schema is read as, such as a datetime for a timestamp"
+    if isinstance(schema, Protobuf) and not schema._plain_structs:
+        fix += f"; {PLAIN_STRUCTS_FIX}"
 
     def write(value: Any) -> bytes:
         data = schema._write(to_plain(value))
         try:
             received = to_type(read(data))
         except Exception as error:
-            raise ValueError(f"consumers would not decode it: {describe_error(error)}. Fix: {ROUND_TRIP_FIX}") from None
+            raise ValueError(f"consumers would not decode it: {describe_error(error)}. Fix: {fix}") from None
         if compare is not None:
             compare(value, received)
         return data

@@ -67,6 +67,8 @@ class TopicSchema:
         if isinstance(schema, Avro) and not is_message(data_type):
             schema = schema._copy_for_part(part)  # other topics may use it with other types
             schema._declared = converter_for(data_type).declared
+            type_name = data_type.__name__ if isinstance(data_type, type) else repr(data_type)
+            schema._declared_by = f"{part}={type_name} of the topic {topic}"
         self._topic = topic
         self.part = part
         self._schema = schema

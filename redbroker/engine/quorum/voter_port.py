@@ -78,7 +78,7 @@ class VoterPort:
         address_infos = socket.getaddrinfo(host or "::", port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         for *_, address in address_infos:
             try:
-                listening = open_port(str(address[0]), port, backlog=1_024)
+                listening = open_port(str(address[0]), port, backlog=1_024, log=log)
             except OSError as error:
                 if error.errno in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT) and len(address_infos) > 1:
                     continue  # `localhost` has an IPv6 address also on machines without IPv6

@@ -185,6 +185,17 @@ logging.warning(logging.Logger.makeRecord is wrapped)
     assert run_program(program) == "- -1 early\n- -1 True\n"
 
 
+@pytest.mark.parametrize("name", ["add_log_fields", "BatchContext", "BatchRecord"])
+def test_formats_have_the_fields_without_the_app_class(name: str) -> None:
+    program = f"""
+import logging, sys
+from redbroker import {name}
+logging.basicConfig(format="%(topic)s %(message)s", stream=sys.stdout)
+logging.warning("early")
+"""
+    assert run_program(program) == "- early\n"
+
+
 @pytest.mark.parametrize(("text", "style"), [("%(topic)s", "%"), ("{topic}", "{"), ("$topic", "$")])
 def test_logging_has_the_undocumented_names_that_are_wrapped(text: str, style: Any) -> None:
     found = logging.Formatter(text, style=style, defaults={"group": "none"})._style

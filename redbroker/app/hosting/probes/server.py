@@ -141,7 +141,7 @@ def encode_response(http: h11.Connection, request: h11.Request, response: Respon
 def open_listening_socket(host: str, port: int) -> socket.socket:
     """Return a non-blocking socket that listens on the first address of a host. Raises `SettingsError` if it cannot."""
     try:
-        listener = listen_on_host(host, port)
+        listener = listen_on_host(host, port, log)
     except (OSError, UnicodeError) as error:
         in_use = getattr(error, "errno", None) == errno.EADDRINUSE
         problem = f"Port {port} of {host} is in use" if in_use else f"Port {port} of {host} cannot be opened: {error}"
