@@ -391,7 +391,7 @@ async def test_a_service_stops_in_time_while_a_handler_thread_hangs(valkey: Serv
         process.send_signal(signal.SIGTERM)
         printed, _ = await asyncio.to_thread(process.communicate, None, 20)
         assert (process.returncode, printed) == (0, "")
-        assert await committed(other) == -1
+        assert await committed(other) == 0  # the record is not done
     finally:
         process.kill()
         process.wait()

@@ -242,6 +242,9 @@ class SubscriptionCommits:
 
         If the group has no committed offset for a partition, the offset where reading began is committed, too. With
         `auto_offset_reset="latest"`, the next member would otherwise skip the records that arrived since.
+
+        The offset of a partition's first record is committed even while no record is done. If that record is deleted
+        before a restart, the next member then notices the gap and logs it. A queue keeps its jobs from that offset on.
         """
         owned_before = dict(self.partitions)
         async with self._commit_lock:
@@ -266,16 +269,14 @@ class SubscriptionCommits:
         without_records = first_positions.keys() - self.partitions.keys()
         changes = {partition: (first_positions[partition], "") for partition in without_records}
         offsets = {**first_positions, **offsets}
-        for partition in {*offsets, *closing} & self.partitions.keys() & assigned:
+        for partition in self.partitions.keys() & assigned:
             owned = self.partitions[partition]
             owned.offset = max(owned.offset, offsets.get(partition, 0))
             metadata = ""
             if self._counts_deliveries:
                 is_closing = partition in closing
                 metadata = format_metadata(owned.offset, owned.deliveries, owned.marked_batch_end, closing=is_closing)
-            has_changed = owned.committed != (owned.offset, metadata)
-            # A partition that closes without any commit or finished record has nothing to store.
-            if has_changed and (owned.committed or partition in offsets):
+            if owned.committed != (owned.offset, metadata):
                 changes[partition] = owned.offset, metadata
         return changes
 

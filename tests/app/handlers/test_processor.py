@@ -49,7 +49,8 @@ async def test_results_share_their_appends_and_are_stored_before_the_commit(
     await orders(connection, *NUMBERS)
     async with proxy_to(valkey, watch) as proxy, copying(proxy.url, seen), reader(connection, "out") as results:
         await until(lambda: len(seen) == len(NUMBERS) and len(appends) > 3)  # longer than the time between commits
-        assert await committed(connection, "g") == {}
+        await until(lambda: committed(connection, "g"))
+        assert [*(await committed(connection, "g")).values()] == [0]
         is_full = False
         assert await values(results, len(NUMBERS)) == NUMBERS
     assert len(appends) < 20 and [*(await committed(connection, "g")).values()] == [len(NUMBERS)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import threading
+import time
 from typing import Any
 from unittest import mock
 
@@ -17,7 +18,7 @@ from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.consumer import Consumer
 from tests.support.apps import instance_of
-from tests.support.reading import committed
+from tests.support.reading import append, committed, orders
 from tests.support.waiting import until
 
 
@@ -94,6 +95,66 @@ async def test_a_group_that_begins_at_the_end_skips_nothing_after_a_failure(
 
 
 @pytest.mark.virtual_time
+async def test_a_queue_keeps_its_jobs_for_a_handler_that_fails_on_its_first_record(connection: Connection) -> None:
+    app = RedBroker(connection)
+    audit = RedBroker(connection)
+    done = list[str]()
+    audited = list[str]()
+    is_down = True
+    jobs = app.queue("jobs", value=str, partitions=1, keep="1s")
+
+    @jobs.worker()
+    async def work(job: str) -> None:
+        done.append(job)
+
+    @audit.topic("jobs", value=str).subscribe(group="audit")
+    async def record(job: str) -> None:
+        if is_down:
+            raise ConnectionError
+        audited.append(job)
+
+    async with app, audit:
+        await jobs.send("early")
+        await until(lambda: done and audit.health()["failure"] is not None)
+        topic = connection.engine.topics.all()["jobs"]
+        for _ in range(12):  # also between the restarts, when the group has no member
+            await asyncio.sleep(0.5)
+            await connection.engine.janitor.finished_jobs.delete(topic, 0, "jobs", 1_000, int(time.time() * 1000))
+        is_down = False
+        await jobs.send("late")
+        await until(lambda: "late" in audited)
+    assert audited == ["early", "late"]
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("options", [{}, {"batch": 1}, {"exactly_once": True}])
+@pytest.mark.parametrize("fails", [True, False])
+async def test_a_first_record_that_is_deleted_before_the_next_start_is_logged(
+    connection: Connection, caplog: pytest.LogCaptureFixture, options: dict[str, Any], fails: bool
+) -> None:
+    topic = await orders(connection, b"first", b"second")
+    app = RedBroker(connection)
+    calls = list[Any]()
+
+    @app.topic("orders", value=str).subscribe(group="g", drain_s=0, **options)
+    async def handle(value: Any) -> None:
+        calls.append(value)
+        if len(calls) > 1:
+            return
+        if fails:
+            raise ConnectionError
+        await asyncio.Event().wait()
+
+    async with app:
+        await until(lambda: calls)
+    await connection.engine.log.trim([(topic, 0, 2)])
+    await append(connection, topic, b"third")
+    async with app:
+        await until(lambda: len(calls) == 2)
+    assert caplog.text.count("the records from its position 0 to 1 were deleted") == 1
+
+
+@pytest.mark.virtual_time
 async def test_a_queue_starts_again(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> None:
     app = RedBroker(connection)
     done = list[int]()
@@ -136,7 +197,7 @@ async def test_a_stop_lets_a_failed_subscription_finish_its_other_records(
         await words.send("fails", partition=1)
         await began.wait()
         await asyncio.sleep(1)
-    assert await committed(connection, "g") == {TopicPartition("words", 0): 1}
+    assert await committed(connection, "g") == {TopicPartition("words", 0): 1, TopicPartition("words", 1): 0}
     [error] = errors(caplog)
     assert error.endswith("until the app restarts: ConnectionError")
 
