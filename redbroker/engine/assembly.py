@@ -271,7 +271,7 @@ async def assemble(
         storage=storage,
         log=log,
         shares=shares,
-        other_groups=OtherGroups(groups.group_list, offsets, shares),
+        other_groups=OtherGroups(groups, offsets, shares),
         topics=topics,
         workers=workers,
         settings=settings,

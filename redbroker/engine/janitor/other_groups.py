@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.base.errors import value_or_raise
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.groups.group_list import ListedGroup
+from redbroker.engine.groups.group_types import is_subscribed
 from redbroker.engine.groups.offsets import NO_COMMIT, parse_partition_field
 from redbroker.engine.log.log import gather_results
 from redbroker.engine.shares.shares import AT_ONCE
+from redbroker.machines.classic_types import EMPTY
 
 if TYPE_CHECKING:
-    from redbroker.engine.groups.group_list import GroupList
+    from redbroker.engine.groups.groups import Groups
     from redbroker.engine.groups.offsets import Offsets
     from redbroker.engine.shares.shares import SharePartition, Shares
+    from redbroker.machines.group import Group
 
 CommitsByTopic = dict[str, dict[str, dict[int, int]]]
 """Committed offsets by topic, group and partition."""
@@ -28,43 +31,81 @@ class GroupPosition(NamedTuple):
     is_share_group: bool
 
 
+class ConsumerGroups:
+    """The members and the commits of all consumer groups, as one round has loaded them."""
+
+    def __init__(self, groups_with_members: dict[str, Group], commits: CommitsByTopic) -> None:
+        self._groups_with_members = groups_with_members
+        self._commits = commits
+        self._subscribers_by_topic: dict[str, list[str]] = {}  # so that only the first partition searches the members
+
+    def find_offsets(self, topic: str, partition: int) -> dict[str, int]:
+        """Return the offset in a partition of each group that subscribes to its topic, or has committed in the topic.
+
+        Without a commit in this partition, the offset is 0.
+        """
+        if topic not in self._subscribers_by_topic:
+            subscribers = [name for name, group in self._groups_with_members.items() if is_subscribed(group, topic)]
+            self._subscribers_by_topic[topic] = subscribers
+        offsets = dict.fromkeys(self._subscribers_by_topic[topic], 0)
+        for name, committed_offsets in self._commits.get(topic, {}).items():
+            offsets[name] = committed_offsets.get(partition, 0)
+        return offsets
+
+
 class OtherGroups:
     """Finds the groups that read a partition of a queue, apart from the group of the queue."""
 
-    def __init__(self, group_list: GroupList, offsets: Offsets, shares: Shares) -> None:
-        self._group_list = group_list
+    def __init__(self, groups: Groups, offsets: Offsets, shares: Shares) -> None:
+        self._groups = groups
         self._offsets = offsets
         self._shares = shares
-        self._commits: CommitsByTopic = {}
-        self._commits_round_ms: int | None = None
+        self._consumer_groups = ConsumerGroups(groups_with_members={}, commits={})
+        self._round_ms: int | None = None
 
     async def load_positions(self, share: SharePartition, round_ms: int) -> list[GroupPosition]:
         """Return the position of each other group in the partition of `share`. Raises KafkaError if one is unknown.
 
-        A consumer group that has committed only in other partitions of the topic is at offset 0, as for its lag.
-
-        Redis has no list of the consumer groups of a topic, so this loads the commits of all groups. Calls with the
-        same `round_ms`, the time at which a round over many partitions began, share that work.
+        Redis has no list of the consumer groups of a topic, so this loads all groups. Calls with the same `round_ms`,
+        the time at which a round over many partitions began, share that work.
         """
-        if round_ms != self._commits_round_ms:
-            self._commits = await self._load_commits()
-            self._commits_round_ms = round_ms
+        if round_ms != self._round_ms:
+            self._consumer_groups = await self._load_consumer_groups()
+            self._round_ms = round_ms
         topic, partition = share.topic_partition
-        positions = [
-            GroupPosition(group, offsets.get(partition, 0), is_share_group=False)
-            for group, offsets in self._commits.get(topic.name, {}).items()
-        ]
+        offsets = self._consumer_groups.find_offsets(topic.name, partition)
+        positions = [GroupPosition(group, offset, is_share_group=False) for group, offset in offsets.items()]
         for group in await share.list_other_groups():
             state = await self._shares.of(topic, partition, group).describe()
             if state.first_offset >= 0:  # otherwise it was just deleted
                 positions.append(GroupPosition(group, state.first_offset, is_share_group=True))
         return positions
 
-    async def _load_commits(self) -> CommitsByTopic:
-        """Load the committed offsets of all consumer groups."""
-        summaries = await self._group_list.read()
-        groups = [ListedGroup.from_summary(name, summary) for name, summary in summaries.items()]
-        names = [group.name for group in groups if group.type != "share"]
+    async def _load_consumer_groups(self) -> ConsumerGroups:
+        """Load the members and the commits of all consumer groups."""
+        summaries = await self._groups.group_list.read()
+        all_groups = [ListedGroup.from_summary(name, summary) for name, summary in summaries.items()]
+        groups = [group for group in all_groups if group.type != "share"]
+        # Members first: otherwise a group would be missed whose last member commits and leaves between the two reads.
+        groups_with_members = await self._load_groups([group.name for group in groups if group.state != EMPTY])
+        commits = await self._load_commits([group.name for group in groups])
+        return ConsumerGroups(groups_with_members, commits)
+
+    async def _load_groups(self, names: list[str]) -> dict[str, Group]:
+        """Load these groups. Redis sends only those that have changed since this process last loaded them."""
+        groups = {}
+        for chunk in split_into_chunks(names, AT_ONCE):
+            results = await gather_results(self._groups.get(name) for name in chunk)
+            for name, result in zip(chunk, results, strict=True):
+                if isinstance(result, KafkaError) and result.code is ErrorCode.UNSUPPORTED_VERSION:
+                    continue  # only a later version can read its members. That must not stop the deletion in all queues
+                group = value_or_raise(result)
+                if group is not None:
+                    groups[name] = group
+        return groups
+
+    async def _load_commits(self, names: list[str]) -> CommitsByTopic:
+        """Load the committed offsets of these groups."""
         commits: CommitsByTopic = {}
         for chunk in split_into_chunks(names, AT_ONCE):
             results = await gather_results(self._offsets.load_entries(name) for name in chunk)

@@ -19,9 +19,12 @@ from redbroker.engine.health.pressure import Pressure
 from redbroker.engine.log.log import Append, Read
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
+from redbroker.machines.classic_types import Leave, LeaveGroup
+from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.wire.records import Record, build_batch, iter_records, read_header
 from tests.engine.shares.members import SETTINGS, Member, put
 from tests.support.engines import either_engine
+from tests.support.members import Member as ClassicMember
 from tests.support.repetitions import in_long
 from tests.support.transactions import TransactionalProducer
 
@@ -198,6 +201,33 @@ async def test_a_consumer_group_holds_all_partitions_of_its_topics_and_no_others
     await engine.offsets.commit("audit", [commit])
     await delete(engine, topic)
     assert await stored(engine, topic) == expected
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("engine", ["memory"], indirect=True)
+@pytest.mark.parametrize("protocol", ["classic", "consumer"])
+@pytest.mark.parametrize(("subscribed", "expected"), [("jobs", [0, 1]), ("other", [])])
+async def test_a_group_without_a_commit_holds_jobs_back_while_a_member_subscribes(
+    engine: Engine, protocol: str, subscribed: str, expected: list[int]
+) -> None:
+    topic = await engine.topics.create("jobs", 1)
+    await engine.topics.create("other", 1)
+    member = ClassicMember(engine.groups, "audit", "ann", topics=(subscribed,))
+    if protocol == "classic":
+        await member.enter()
+    else:
+        await engine.groups.step("audit", ConsumerHeartbeat("ann", 0, rebalance_timeout_ms=9_000, topics=(subscribed,)))
+    await put(engine, topic, 0, 1)
+    await finish(engine, topic, but=set())
+    await delete(engine, topic)
+    assert await stored(engine, topic) == expected
+
+    if protocol == "classic":
+        await engine.groups.handle("audit", LeaveGroup((Leave(member.member_id),)))
+    else:
+        await engine.groups.step("audit", ConsumerHeartbeat("ann", -1))
+    await delete(engine, topic, SENT_MS + 11)
+    assert await stored(engine, topic) == []
 
 
 async def test_the_report_of_a_queue_names_the_groups_that_hold_jobs_back(engine: Engine) -> None:
