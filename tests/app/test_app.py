@@ -85,6 +85,7 @@ async def test_a_rebalance_loses_repeats_and_reorders_no_records(valkey: Server)
 SERVICE = """
 import asyncio, sys
 from redbroker.app.app import RedBroker
+from redbroker.base.stop_signals import stop_signalled
 
 app = RedBroker(sys.argv[1])
 work = app.topic("work", value=str, partitions=1)
@@ -92,6 +93,7 @@ work = app.topic("work", value=str, partitions=1)
 @work.subscribe(group="workers")
 async def handle(text: str) -> None:
     print("began", text, flush=True)
+    await asyncio.to_thread(stop_signalled.wait)
     await asyncio.sleep(0.3)
     print("ended", text, flush=True)
 

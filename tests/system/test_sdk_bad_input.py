@@ -29,6 +29,7 @@ from redbroker.client.types import ConsumerRecord
 from tests.support.apps import instance_of
 from tests.support.errors import raises_code
 from tests.support.servers import Server
+from tests.support.storages import impatient
 from tests.support.waiting import until
 from tests.support.warm_python import WARM
 
@@ -399,8 +400,7 @@ async def test_a_service_stops_in_time_while_a_handler_thread_hangs(valkey: Serv
 
 async def test_a_commit_without_a_reply_raises_a_commit_error(silent: Server) -> None:
     """An app whose commits wait for Redis continues when Redis is back."""
-    settings: dict[str, Any] = {"storage_timeout_ms": 300}
-    app = RedBroker(silent.url, **settings)
+    app = RedBroker(silent.url)
     seen = []
 
     @app.topic("work", value=int, partitions=1).subscribe(group="g", default_api_timeout_ms=500)
@@ -410,11 +410,12 @@ async def test_a_commit_without_a_reply_raises_a_commit_error(silent: Server) ->
     async with app:
         await app.send("work", 0)
         await until(lambda: seen == [0])
-        silent.stop()
-        await asyncio.sleep(2)
-        with raises_code(ErrorCode.REQUEST_TIMED_OUT, match="default_api_timeout_ms"):
-            await instance_of(app).handlers[0].consumer.commit({WORK: 1})
-        silent.cont()
+        with impatient(app.connection.engine.storage, 300):
+            silent.stop()
+            await asyncio.sleep(2)
+            with raises_code(ErrorCode.REQUEST_TIMED_OUT, match="default_api_timeout_ms"):
+                await instance_of(app).handlers[0].consumer.commit({WORK: 1})
+            silent.cont()
         assert instance_of(app).failure is None
         await app.send("work", 1)
         await until(lambda: seen == [0, 1])
