@@ -236,11 +236,13 @@ def test_partitions_of_healthy_masters_move_while_another_master_hangs(pair: Pai
     for index in (near, far):  # connects the client to both workers, and the first one to the master that will hang
         send_one(index, "other")
     assert producer.flush(10) == 0
+    # The client asks the worker that it has used last, but it compares whole seconds, and breaks a tie at random.
+    time.sleep(1.5)
 
     master = pair.master("moved", lost)
     for server in (pair.cluster.replica_of(master), master):
         server.stop()
-    for index, topic in ((far, "other"), (served, "moved")):  # the client prefers the worker that it has used last
+    for index, topic in ((far, "other"), (served, "moved")):  # now it has used the second worker last
         send_one(index, topic)
         assert producer.flush(10) == 0
     wait_until(knows_new_epochs, what="the client has asked the second worker")
