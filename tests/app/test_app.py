@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import signal
 import subprocess
 import threading
@@ -295,3 +296,57 @@ async def test_an_app_only_sends_even_if_it_is_started_twice(valkey: Server) -> 
     first, second = await asyncio.gather(start(), start(), return_exceptions=True)
     assert first == 0
     assert isinstance(second, RuntimeError)
+
+
+async def test_an_app_shows_only_the_names_that_are_promised() -> None:
+    listed = (ROOT / "tests/interface/sdk.txt").read_text()
+    promised = set(re.findall(r"^RedBroker\.([a-z]\w*)\b(?!: undocumented)", listed, re.M))
+    app = RedBroker()
+    app.topic("orders").subscribe(group="billing")(print)
+    assert {name for name in dir(app) if name[0] != "_"} == promised
+    async with app.test():
+        assert {name for name in dir(app) if name[0] != "_"} == promised
+
+
+async def test_a_restart_keeps_nothing_of_the_run_before_it() -> None:
+    app = RedBroker()
+    numbers = [0, 1]
+    orders = app.topic("orders", value=int)
+    own = app.connection
+    orders.subscribe(group="billing")(lambda order: order / numbers.pop(0))
+    async with app.test() as t:
+        with pytest.raises(ZeroDivisionError):
+            await t.send("orders", 1)
+        await until(lambda: app.health()["failure"])
+        first = instance_of(app)
+    assert app.connection is own
+    assert app.health()["failure"] == "division by zero"
+    async with app.test() as t:
+        assert instance_of(app) is not first
+        assert (app.health()["healthy"], app.counts()) == (True, ({}, {}))
+        await t.send("orders", 1)
+        assert app.health()["subscriptions"][0]["handled"] == 1
+
+
+async def test_a_second_start_leaves_the_app_as_it_runs() -> None:
+    app = RedBroker()
+    orders = app.topic("orders", value=int)
+    async with app.test() as t:
+        for again in (app, app.test()):
+            with pytest.raises(RuntimeError, match="running already"):
+                await again.__aenter__()
+        async with app.lifespan():
+            assert (await orders.send(1)).timestamp_ms == t.clock.now_ms()
+        assert await t.sent("orders") == [1]
+
+
+async def test_topics_and_contexts_have_their_app() -> None:
+    app = RedBroker()
+    seen = []
+    orders = app.topic("orders", value=int)
+    mails = app.queue("mails")
+    orders.subscribe(group="billing")(lambda order, ctx: seen.append(ctx.app))
+    async with app.test() as t:
+        await t.send("orders", 1)
+    assert seen == [app] == [orders.app]
+    assert (app.topics["orders"], app.queues["mails"]) == (orders, mails)
