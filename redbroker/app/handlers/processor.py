@@ -18,7 +18,7 @@ from redbroker.app.calls.context import Context
 from redbroker.app.calls.handler import Handler
 from redbroker.app.handlers.commits import SubscriptionCommits
 from redbroker.app.handlers.event_group import EventGroup
-from redbroker.app.handlers.result_sender import ResultSender
+from redbroker.app.handlers.result_sender import PendingResult, ResultSender
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.retries import History, build_failure_headers, find_earlier_attempts, parse_history
 from redbroker.app.sending.copies import ByteSender, send_copy, send_to_dlq
@@ -132,12 +132,14 @@ class RecordProcessor:
         context._stored = record
         context._topic = subscription.topic.name
         result_topic = subscription.options["to"]
+        pending_result = None
         try:
             result = await handler.run(decoded.value, context, results)
             if result_topic is not None and result is not None:
                 partition = TopicPartition(record.topic, record.partition)
                 if results is None and not self._commits.counts_delivery(partition, record.offset):
-                    await self.result_sender.send(partition, result_topic, result, decoded.key)
+                    pending_result = PendingResult(partition)
+                    await self.result_sender.send(pending_result, result_topic, result, decoded.key)
                 else:
                     await self._confirm_session()
                     await context.send(result_topic, result, key=decoded.key)
@@ -150,6 +152,9 @@ class RecordProcessor:
             await self._retry(record, context.attempt, error)
             record_error(span, error)
             return
+        finally:
+            if pending_result is not None:
+                self.result_sender.end(pending_result)
         self._counts.handled += 1
 
     async def _decode(self, record: ConsumerRecord, span: Any) -> tuple[Handler, ConsumerRecord] | None:

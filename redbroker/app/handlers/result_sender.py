@@ -3,7 +3,8 @@
 So results share their round trips. Two rules keep this safe if results cannot be stored:
 
 * Handlers run ahead for at most `AHEAD_S`. Then each partition waits for its results, and continues without running
-  ahead while those of another partition are overdue.
+  ahead while those of another partition are overdue. A result that fails counts until its retry or dead letter is
+  stored.
 * The time limit of a result must not pass while it waits behind others. If it does, the result is sent again when those
   have ended. So its record does not fail, although the result may be stored twice.
 """
@@ -29,12 +30,13 @@ AHEAD_S = 0.1
 
 @dataclass(eq=False, slots=True)
 class PendingResult:
-    """A result that is on its way. `ended` is set when it and all earlier ones of its partition are stored or failed.
+    """The result of a record from `partition`. `ended` is set when this record and those before it are done.
 
     `resent_to` has the partitions of the topic `to` to which this result or one of those was sent again.
     """
 
-    sent_s: float
+    partition: TopicPartition
+    sent_s: float = 0.0
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     resent_to: frozenset[int] = frozenset()
 
@@ -63,8 +65,9 @@ class ResultSender:
         if newest is not None and self._is_overdue():
             await newest.ended.wait()
 
-    async def send(self, partition: TopicPartition, topic: str, value: Any, key: Any) -> None:
-        """Send the result of a record from `partition`, and return when it is stored. Raises as `Sender.send` does."""
+    async def send(self, result: PendingResult, topic: str, value: Any, key: Any) -> None:
+        """Send a result, and return when it is stored. Raises as `Sender.send` does. In each case, call `end` later."""
+        partition = result.partition
         await self.wait_if_overdue(partition)
         await self._confirm_session()
         previous = self._newest.get(partition)
@@ -72,16 +75,17 @@ class ResultSender:
         if self.start_next_handler is None or is_overdue_elsewhere:
             await self._sender.send(topic, value, key=key)
             return
-        result = PendingResult(sent_s=asyncio.get_running_loop().time())
+        result.sent_s = asyncio.get_running_loop().time()
         self._newest[partition] = result
         self._pending[result] = None
-        try:
-            await self._send_ahead(result, previous, topic, value, key)
-        finally:
-            result.ended.set()
-            del self._pending[result]
-            if self._newest.get(partition) is result:
-                del self._newest[partition]
+        await self._send_ahead(result, previous, topic, value, key)
+
+    def end(self, result: PendingResult) -> None:
+        """Let the records behind a result go on, because its record is done or cancelled."""
+        result.ended.set()
+        self._pending.pop(result, None)
+        if self._newest.get(result.partition) is result:
+            del self._newest[result.partition]
 
     def _is_overdue(self) -> bool:
         """Return whether a result has been on its way for longer than `AHEAD_S`."""

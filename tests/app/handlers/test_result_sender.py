@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from redbroker import RedBroker
-from redbroker.app.handlers.result_sender import AHEAD_S, ResultSender
+from redbroker.app.handlers.result_sender import AHEAD_S, PendingResult, ResultSender
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.connection import Connection
 from redbroker.client.errors import DeliveryError
@@ -27,11 +27,15 @@ TIMEOUT_S = 3
 
 
 class Billing:
-    """An app whose handler returns the value of its record. Its results are rejected until `is_rejecting` is false."""
+    """An app whose handler returns the value of its record. Its results are rejected until `is_rejecting` is false.
+
+    So are the records of other topics in `rejected_topics`.
+    """
 
     def __init__(self, url: str, monkeypatch: pytest.MonkeyPatch, *, returns_all: bool = True) -> None:
         self.charged: list[bytes] = []
         self.is_rejecting = True
+        self.rejected_topics = {"receipts"}
         self.app = RedBroker(url, delivery_timeout_ms=TIMEOUT_S * 1000, retry_backoff_max_ms=100, retry_backoff_ms=1)
         self.app.topic("receipts", value=bytes, partitions=1)
 
@@ -44,7 +48,7 @@ class Billing:
         append = PartitionQueue._append
 
         def reject_receipts(queue: PartitionQueue, entry: Append) -> asyncio.Future[Any]:
-            if queue.topic.name != "receipts" or not self.is_rejecting:
+            if queue.topic.name not in self.rejected_topics or not self.is_rejecting:
                 return append(queue, entry)
             reply = asyncio.get_running_loop().create_future()
             reply.set_result(KafkaError(ErrorCode.NOT_ENOUGH_REPLICAS, "A replica is missing."))
@@ -92,6 +96,23 @@ async def test_each_time_limit_fails_one_record_and_the_other_results_keep_their
     assert billing.charged == NUMBERS
 
 
+async def test_no_further_record_fails_while_a_dead_letter_cannot_be_stored(
+    valkey: Server, connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await orders(connection, *NUMBERS)
+    billing = Billing(valkey.url, monkeypatch)
+    billing.rejected_topics.add("orders.dlq")
+    async with billing.app, reader(connection, "receipts") as receipts:
+        await until(lambda: bool(billing.charged))
+        await asyncio.sleep(20 * TIMEOUT_S)
+        assert len(billing.charged) <= AHEAD_S / HANDLER_S + 2
+        billing.is_rejecting = False
+        await billing.wait_until_all_are_done()
+        assert billing.count("dead") == 1
+        assert await values(receipts, len(NUMBERS) - 1) == NUMBERS[1:]
+    assert billing.charged == NUMBERS
+
+
 async def test_a_result_that_has_overtaken_an_earlier_one_is_stored_again_after_it() -> None:
     attempts = []
     stored = []
@@ -107,6 +128,11 @@ async def test_a_result_that_has_overtaken_an_earlier_one_is_stored_again_after_
 
     results = ResultSender(cast(Any, LosingSender()), lambda: asyncio.sleep(0), resends=True)
     results.start_next_handler = lambda: None
-    names = ("first", "late", "elsewhere", "newest")
-    await asyncio.gather(*(results.send(FIRST, "receipts", name, key=None) for name in names))
+
+    async def send(value: str) -> None:
+        result = PendingResult(FIRST)
+        await results.send(result, "receipts", value, key=None)
+        results.end(result)
+
+    await asyncio.gather(*map(send, ("first", "late", "elsewhere", "newest")))
     assert stored == ["first", "elsewhere", "newest", "late", "newest"]
