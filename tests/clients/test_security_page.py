@@ -13,16 +13,18 @@ from pathlib import Path
 import pytest
 
 from tests.support.command import command
+from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server, free_port
 
 PAGE = Path(__file__).parents[2] / "docs" / "guides" / "security.md"
 
 
 @pytest.mark.needs("kcat", "openssl")
+@pytest.mark.parametrize("all_in_shell", quick_and_long(False, True))
 def test_ten_commands_lead_to_tls_a_login_and_permissions(
-    valkey: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    valkey: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, all_in_shell: bool
 ) -> None:
-    """The short commands of `redbroker` run in this process, because the start of each would take most of the time."""
+    """The quick case runs the short commands of `redbroker` in this process: their starts take most of the time."""
     start, send = re.findall(r"^```sh\n(.*?)^```", PAGE.read_text(), re.M | re.S)
     assert len(re.sub(r"<<END$.*?^END$", "", start + send, flags=re.M | re.S).splitlines()) <= 10
 
@@ -45,7 +47,7 @@ def test_ten_commands_lead_to_tls_a_login_and_permissions(
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     *before, worker = adapted(start).splitlines()
     exports = "\n".join(line for line in before if line.startswith("export"))
-    short_commands = [line for line in before if line.startswith("redbroker ")]
+    short_commands = [] if all_in_shell else [line for line in before if line.startswith("redbroker ")]
     prepared = run("\n".join(["set -e", *(line for line in before if line not in short_commands)]))
     assert prepared.returncode == 0, prepared.stderr
     monkeypatch.chdir(tmp_path)
@@ -66,7 +68,10 @@ def test_ten_commands_lead_to_tls_a_login_and_permissions(
             assert "The login failed" in run(f"sed -i '/password/s/=.*/=wrong/' kcat.conf\n{send}").stderr
         finally:
             process.terminate()
-    assert command("consume", "orders", "-o", "start").out == "hello\n"
+    if all_in_shell:
+        assert run(f"{exports}\nredbroker consume orders -o start").stdout == "hello\n"
+    else:
+        assert command("consume", "orders", "-o", "start").out == "hello\n"
 
 
 def test_the_other_commands_of_the_page_run(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:

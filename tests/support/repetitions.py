@@ -25,6 +25,11 @@ def in_long(*cases: Any) -> list[Any]:
     return marked
 
 
+def in_real_time(why: str, *values: Any) -> Any:
+    """Return one `long` case with a limit of wall time that a busy machine can exceed. It gets a second try."""
+    return pytest.param(*values, marks=[pytest.mark.long, pytest.mark.real_time(why)])
+
+
 def seeds(*, quick: int, total: int) -> list[Any]:
     """Return the seeds below `total`. All but the first `quick` ones are `long`."""
     return [*range(quick), *in_long(*range(quick, total))]

@@ -33,13 +33,13 @@ async def until(condition: Callable[[], Any], timeout_s: float = 30) -> None:
             await asyncio.sleep(STEP_S if step < QUICK_STEPS else LATER_STEP_S)
 
 
-async def at_best_within(limit_s: float, attempt: Callable[[], Awaitable[float]]) -> None:
-    """Repeat an attempt, which returns its seconds, until one is below the limit. Fail after `ATTEMPTS`.
+async def at_best_within(limit_s: float, attempt: Callable[[], Awaitable[float]], *, attempts: int = ATTEMPTS) -> None:
+    """Repeat an attempt, which returns its seconds, until one is below the limit. Fail after `attempts`.
 
     A busy machine delays some attempts. Code that waits for the wrong thing delays all of them.
     """
     took_s: list[float] = []
-    while len(took_s) < ATTEMPTS:
+    while len(took_s) < attempts:
         took_s.append(await attempt())
         if took_s[-1] < limit_s:
             return

@@ -22,8 +22,9 @@ from redbroker.client import blocking
 from redbroker.client.connection import Connection
 from tests.support.apps import host_of, instance_of
 from tests.support.programs import run_program
+from tests.support.repetitions import in_real_time
 from tests.support.servers import Server, free_port, wait_until
-from tests.support.waiting import at_best_within, until
+from tests.support.waiting import ATTEMPTS, at_best_within, until
 from tests.support.warm_python import WARM
 
 ROOT = Path(__file__).parents[3]
@@ -108,7 +109,8 @@ print(errors)
     assert printed == "[]\n"
 
 
-def test_no_call_is_lost_while_the_app_stops_and_starts(valkey: Server) -> None:
+@pytest.mark.parametrize("quick_runs_min", [1, in_real_time("measures each run", 3)])
+def test_no_call_is_lost_while_the_app_stops_and_starts(valkey: Server, quick_runs_min: int) -> None:
     app = RedBroker(valkey.url)
     ended = threading.Event()
     orders = app.topic("orders", value=int, partitions=2)
@@ -159,7 +161,9 @@ def test_no_call_is_lost_while_the_app_stops_and_starts(valkey: Server) -> None:
             call.result(20)
     host_of(app).calls.thread.close()
     assert errors == []
-    assert min(runs_s) < 5, "a busy machine delays some runs; calls that keep the app from stopping delay all"
+    # A busy machine delays some runs. Calls that keep the app from stopping delay all.
+    quick_runs_s = [run_s for run_s in runs_s if run_s < 5]
+    assert len(quick_runs_s) >= quick_runs_min, runs_s
     assert {*sent} == {*range(-1, 40)}
     assert asyncio.run(stored()) == len(sent)
 
@@ -274,22 +278,30 @@ async def time_failures(call: Callable[[], Any], count: int = 10) -> float:
         return max(await asyncio.gather(*calls))
 
 
-async def test_calls_fail_soon_while_redis_is_away_and_work_when_it_is_back() -> None:
-    port = free_port()
-    app = RedBroker(f"redis://127.0.0.1:{port}")
-    mails = app.queue("mails", value=str)
-    send = functools.partial(mails.blocking.send, "ann")
-    await at_best_within(app_loop.PATIENCE_S + 2, lambda: time_failures(send))
-    with Server(port=port):
-        sent = await asyncio.to_thread(send)
-        assert sent.id
-    host_of(app).calls.thread.close()
+@pytest.mark.parametrize("attempts", [ATTEMPTS, in_real_time("measures the first calls of one app", 1)])
+async def test_calls_fail_soon_while_redis_is_away_and_work_when_it_is_back(attempts: int) -> None:
+    async def time_first_calls() -> float:
+        port = free_port()
+        app = RedBroker(f"redis://127.0.0.1:{port}")
+        mails = app.queue("mails", value=str)
+        send = functools.partial(mails.blocking.send, "ann")
+        took_s = await time_failures(send)
+        with Server(port=port):
+            sent = await asyncio.to_thread(send)
+            assert sent.id
+        host_of(app).calls.thread.close()
+        return took_s
+
+    await at_best_within(app_loop.PATIENCE_S + 2, time_first_calls, attempts=attempts)
 
 
-async def test_how_long_a_call_waits_for_redis_can_be_set() -> None:
-    app = RedBroker(f"redis://127.0.0.1:{free_port()}", max_block_ms=300)
-    send = functools.partial(app.blocking.send, "orders", "tea")
-    await at_best_within(2, lambda: time_failures(send))
+@pytest.mark.parametrize("attempts", [ATTEMPTS, in_real_time("measures the first calls of one app", 1)])
+async def test_how_long_a_call_waits_for_redis_can_be_set(attempts: int) -> None:
+    async def time_first_calls() -> float:
+        app = RedBroker(f"redis://127.0.0.1:{free_port()}", max_block_ms=300)
+        return await time_failures(lambda: app.blocking.send("orders", "tea"))
+
+    await at_best_within(2, time_first_calls, attempts=attempts)
 
 
 def test_an_app_with_the_connection_of_an_event_loop_sends_from_a_thread(valkey: Server) -> None:

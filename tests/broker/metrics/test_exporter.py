@@ -30,6 +30,7 @@ from redbroker.wire.records import Record, build_batch
 from tests.admin.reports import test_memory
 from tests.engine.shares.members import GROUP, SETTINGS, Member
 from tests.support.failures import paused
+from tests.support.repetitions import in_real_time
 from tests.support.replication_client import replication_client
 from tests.support.servers import Server
 from tests.support.storages import impatient
@@ -210,10 +211,16 @@ async def test_partitions_and_groups_that_exceed_the_limits_are_counted(valkey: 
 
 
 @pytest.mark.parametrize(
-    ("metrics_timeout_ms", "storage_timeout_ms", "node_up"), [(500, 30_000, b"1"), (30_000, 100, b"0")]
+    ("metrics_timeout_ms", "storage_timeout_ms", "node_up", "limit_s"),
+    [
+        (500, 30_000, b"1", 15),
+        (30_000, 100, b"0", 15),
+        in_real_time("measures a scrape", 500, 10_000, b"1", 2),
+        in_real_time("measures a scrape", 500, 100, b"0", 2),
+    ],
 )
 async def test_a_scrape_returns_the_last_known_metrics_while_redis_hangs(
-    metrics_timeout_ms: int, storage_timeout_ms: int, node_up: bytes
+    metrics_timeout_ms: int, storage_timeout_ms: int, node_up: bytes, limit_s: float
 ) -> None:
     """The scrape ends before the read from Redis, or after it has failed. Only then, the master is known to be down."""
     with Server() as own:
@@ -227,7 +234,7 @@ async def test_a_scrape_returns_the_last_known_metrics_while_redis_hangs(
             with paused(own), impatient(served[0].engine.storage, storage_timeout_ms):
                 began = time.perf_counter()
                 text = await served[0].exporter.render()
-                assert time.perf_counter() - began < 15, "it does not wait for the longer timeout"
+                assert time.perf_counter() - began < limit_s, "it does not wait for the longer timeout"
             assert b"redbroker_redis_up 0" in text
             assert b'redbroker_partition_end_offset{topic="orders",partition="0"} 2' in text
             assert re.search(rb"redbroker_redis_node_up\{.*\} (.)", text)[1] == node_up  # type: ignore[index]

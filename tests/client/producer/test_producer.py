@@ -27,7 +27,7 @@ from redbroker.wire.partitioner import choose_partition
 from redbroker.wire.records import Record, iter_records, read_header
 from tests.support.engines import read_partition
 from tests.support.failures import paused
-from tests.support.repetitions import in_long
+from tests.support.repetitions import in_long, in_real_time
 from tests.support.servers import Server, wait_until
 from tests.support.storages import impatient
 from tests.support.waiting import until
@@ -497,10 +497,17 @@ async def test_a_producer_pauses_while_redis_fills_up(small: Server) -> None:
 
 
 @pytest.mark.parametrize("fault", ["hangs", "killed"])
-async def test_while_redis_is_unreachable_records_fail_at_their_timeouts(fault: str) -> None:
+@pytest.mark.parametrize(("storage_timeout_ms", "limit_s"), [(15_000, 12), in_real_time("measures timeouts", 5_000, 4)])
+async def test_while_redis_is_unreachable_records_fail_at_their_timeouts(
+    fault: str, storage_timeout_ms: int, limit_s: float
+) -> None:
     with Server("--appendonly", "yes", "--appendfsync", "always") as server:
         async with Producer(
-            server.unix_url, delivery_timeout_ms=600, max_block_ms=300, buffer_bytes=2_000, storage_timeout_ms=15_000
+            server.unix_url,
+            delivery_timeout_ms=600,
+            max_block_ms=300,
+            buffer_bytes=2_000,
+            storage_timeout_ms=storage_timeout_ms,
         ) as producer:
             await until_sent(producer, b"first")  # on a busy machine, this can take longer than 0.6 s
             earlier = len(await stored(producer, "t")) - 1
@@ -514,7 +521,7 @@ async def test_while_redis_is_unreachable_records_fail_at_their_timeouts(fault: 
             with pytest.raises(DeliveryError, match=r"Not stored within delivery_timeout_ms \(600\)") as failed:
                 await late[0]
             assert ("is unreachable" in failed.value.message) == (fault == "killed")
-            assert time.monotonic() - began_s < 12, "it must not wait for storage_timeout_ms"
+            assert time.monotonic() - began_s < limit_s, "it must not wait for storage_timeout_ms"
             (server.cont if fault == "hangs" else server.restart)()
             attempts = await until_sent(producer, b"last")
             values = [record.value for record in await stored(producer, "t")][earlier:]

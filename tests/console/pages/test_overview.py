@@ -43,8 +43,9 @@ from tests.support.background import running
 from tests.support.command import command
 from tests.support.console import Site, as_alice, running_console
 from tests.support.failures import paused
+from tests.support.repetitions import in_real_time
 from tests.support.servers import Server, wait_until
-from tests.support.waiting import at_best_within, until
+from tests.support.waiting import ATTEMPTS, at_best_within, until
 from tests.support.warm_python import WARM
 
 KEYS = MetaKeys("rb")
@@ -257,17 +258,21 @@ def test_lost_data_are_a_problem_while_they_are_lost() -> None:
     assert (problem.level, problem.fix) == ("bad", "redbroker tier recover")
 
 
-def test_the_page_opens_while_redis_hangs_and_names_the_server() -> None:
-    async def open_page() -> float:
-        began_s = time.monotonic()
-        assert f"Redis at {server.address} does not reply" in site.text("/")
-        return time.monotonic() - began_s
-
+def time_first_load_during_a_hang() -> float:
+    """Let the Redis of a new console hang, and return the seconds of the first load. Later loads know of the hang."""
     with Server() as server, running_console(server.url) as site:
         assert "does not reply" not in site.text("/")
         with paused(server):
-            asyncio.run(at_best_within(4, open_page))
+            began_s = time.monotonic()
+            assert f"Redis at {server.address} does not reply" in site.text("/")
+            took_s = time.monotonic() - began_s
         wait_until(lambda: "does not reply" not in site.text("/"))
+    return took_s
+
+
+@pytest.mark.parametrize("attempts", [ATTEMPTS, in_real_time("measures one load of the page", 1)])
+async def test_the_page_opens_while_redis_hangs_and_names_the_server(attempts: int) -> None:
+    await at_best_within(4, lambda: asyncio.to_thread(time_first_load_during_a_hang), attempts=attempts)
 
 
 def test_the_checks_of_doctor_appear_with_the_command_that_fixes_them(site: Site) -> None:

@@ -21,6 +21,7 @@ from redbroker.settings.config import Settings
 from tests.support.clusters import a_cluster, a_master, a_sentinel
 from tests.support.command import command
 from tests.support.quorum import Quorum, Voter
+from tests.support.repetitions import in_real_time
 from tests.support.servers import Server, wait_until
 from tests.support.waiting import stalls
 
@@ -127,7 +128,7 @@ async def lost(url: str, *writers: Writer) -> set[bytes]:
     return missing
 
 
-async def take_over(old: Settings, quorum: Quorum) -> None:
+async def take_over(old: Settings, quorum: Quorum, *, excuse_stalls: bool) -> None:
     """Clients change from the old URL to the voters, which take over. Then the master is killed."""
     async with Writer("old", old.storage_url) as before:
         await adopt(old, quorum.settings, copies_min=1)
@@ -139,19 +140,23 @@ async def take_over(old: Settings, quorum: Quorum) -> None:
             await asyncio.to_thread(master.kill)
             await writer.wait_for_more(100)
     assert await lost(quorum.url, before, writer) == set()
-    assert writer.longest_s < 2 + max(stalled_s, default=0)
+    excused_s = max(stalled_s, default=0) if excuse_stalls else 0
+    assert writer.longest_s < 2 + excused_s
 
 
-def test_voters_take_over_from_sentinel(voters: list[Voter]) -> None:
+@pytest.mark.parametrize("excuse_stalls", [True, in_real_time("measures a pause", False)])
+def test_voters_take_over_from_sentinel(voters: list[Voter], excuse_stalls: bool) -> None:
     with a_sentinel() as sentinels:
         quorum = Quorum([[sentinels.master, sentinels.replica]], voters, {})
-        asyncio.run(take_over(Settings(storage_url=sentinels.url), quorum))
+        asyncio.run(take_over(Settings(storage_url=sentinels.url), quorum, excuse_stalls=excuse_stalls))
         assert sentinels.sentinel.command("SENTINEL", "MASTERS") == []
 
 
-def test_voters_take_over_from_a_redis_cluster(voters: list[Voter]) -> None:
+@pytest.mark.parametrize("excuse_stalls", [True, in_real_time("measures a pause", False)])
+def test_voters_take_over_from_a_redis_cluster(voters: list[Voter], excuse_stalls: bool) -> None:
     with a_cluster(2, 1) as cluster:
-        asyncio.run(take_over(Settings(storage_url=cluster.url), Quorum([cluster.nodes], voters, {})))
+        quorum = Quorum([cluster.nodes], voters, {})
+        asyncio.run(take_over(Settings(storage_url=cluster.url), quorum, excuse_stalls=excuse_stalls))
         running = [node for node in cluster.nodes if node.process and node.process.poll() is None]
         assert len(running) == 3
         assert all(node.command("CONFIG", "GET", "cluster-replica-no-failover")[1] == b"yes" for node in running)

@@ -20,6 +20,7 @@ from redbroker.wire.records import Record, build_batch
 from tests.engine.redis.replicated import accepted, put, rejected, stopped
 from tests.support.clusters import a_master, in_step
 from tests.support.moving_address import MovingAddress
+from tests.support.repetitions import in_real_time
 from tests.support.servers import free_port
 from tests.support.waiting import until
 
@@ -130,7 +131,10 @@ async def test_a_replica_that_hangs_leaves_and_is_waited_for_when_it_is_back(mon
 
 
 @pytest.mark.parametrize("known", [True, False], ids=["it has left", "the process has never seen it"])
-async def test_a_replica_that_is_back_is_waited_for_at_once(monkeypatch: pytest.MonkeyPatch, known: bool) -> None:
+@pytest.mark.parametrize("writes", [None, in_real_time("the replica has a second to join", 10)])
+async def test_a_replica_that_is_back_is_waited_for_at_once(
+    monkeypatch: pytest.MonkeyPatch, known: bool, writes: int | None
+) -> None:
     """Otherwise a planned failover to it would lose what the other two copies still acknowledge."""
     monkeypatch.setattr(replicas_in_sync, "REJOIN_S", 600.0)
     with a_master(2) as (master, replica, _):
@@ -151,7 +155,12 @@ async def test_a_replica_that_is_back_is_waited_for_at_once(monkeypatch: pytest.
                 await accepted(engine)
                 return len(node.acked.in_sync.members) == 2
 
-            await until(joins_after_a_write)
+            if writes is None:
+                await until(joins_after_a_write)
+            else:
+                for _ in range(writes):
+                    await accepted(engine)
+                    await asyncio.sleep(0.1)
             replica.command("REPLICAOF", "NO", "ONE")
             assert await put(engine, timeout_ms=900) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
 
