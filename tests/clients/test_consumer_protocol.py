@@ -10,6 +10,7 @@ from tests.clients.conftest import QUICK, Cluster, two_workers
 from tests.clients.groups import a_scene, members_come_and_go
 from tests.support.clusters import Cluster as Nodes
 from tests.support.command import command
+from tests.support.repetitions import in_long
 
 HEARTBEAT_S = 0.5
 SETTLE_S = 0.5
@@ -82,8 +83,7 @@ def test_a_static_member_that_restarts_in_time_gets_its_partitions_back(consumer
         scene.finish(first, back)
 
 
-@pytest.mark.parametrize("strategy", ["range", "cooperative-sticky"])
-@pytest.mark.long
+@pytest.mark.parametrize("strategy", ["range", *in_long("cooperative-sticky")])
 def test_a_running_group_changes_to_the_consumer_protocol_and_back(
     consumer_cluster: Cluster, topic: str, strategy: str
 ) -> None:

@@ -34,7 +34,6 @@ def test_members_of_kafkajs_join_leave_crash_and_return(group_cluster: Cluster, 
     members_come_and_go(group_cluster, "kafkajs", topic, node_modules=found, session_timeout_ms=25_000)
 
 
-@pytest.mark.long
 def test_cooperative_members_keep_their_partitions_during_a_rebalance(cluster: Cluster, topic: str) -> None:
     with a_scene(cluster, "confluent-kafka", topic, strategy="cooperative-sticky", session_timeout_ms=45_000) as scene:
         first = scene.join()

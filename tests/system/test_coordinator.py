@@ -56,8 +56,9 @@ def longest_pause(times: list[float]) -> float:
     return max(later - earlier for earlier, later in pairwise(times))
 
 
-def test_a_killed_coordinator_costs_no_rebalance_and_no_record(monkeypatch: pytest.MonkeyPatch) -> None:
-    check_killed_coordinator(monkeypatch, "confluent-kafka", "classic")
+@pytest.mark.parametrize("protocol", ["classic", "consumer"])
+def test_a_killed_coordinator_costs_no_rebalance_and_no_record(monkeypatch: pytest.MonkeyPatch, protocol: str) -> None:
+    check_killed_coordinator(monkeypatch, "confluent-kafka", protocol)
 
 
 @pytest.mark.long

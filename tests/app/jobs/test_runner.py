@@ -45,12 +45,14 @@ class Service:
         self.queue: Queue[int] = self.app.queue("numbers", value=int, **({"partitions": 1, "lock": "1m"} | options))
         self.slow: dict[int, float] = {}
         self.began: list[tuple[int, int]] = []
+        self.last_began_s: dict[int, float] = {}
         self.ended: list[int] = []
         self.failing = set[int]()  # they fail once
 
         @self.queue.worker(concurrency=concurrency, drain_s=drain_s)
         async def handle(number: int, job: Job) -> None:
             self.began.append((number, job.attempt))
+            self.last_began_s[number] = time.time()
             await asyncio.sleep(self.slow.get(number, 0))
             if number in self.failing:
                 self.failing.remove(number)
@@ -469,8 +471,10 @@ async def test_jobs_of_killed_processes_run_again_after_their_lock(valkey: Serve
 
 async def test_if_a_process_is_killed_the_others_continue_in_all_partitions(valkey: Server) -> None:
     service = Service(valkey.url, partitions=4, lock="3s")
+    sent_s: dict[int, float] = {}
     async with service.app, worker_process(valkey.url, lock=3, partitions=4) as worker:
         for number in itertools.count(3000):  # the process runs 4 of them at once, which take a minute there
+            sent_s[number] = time.time()
             await service.queue.send(number)
             if len(worker.of("began")) == 4:
                 break
@@ -487,6 +491,9 @@ async def test_if_a_process_is_killed_the_others_continue_in_all_partitions(valk
         order = [number for number in service.ended if number < 8 or number in taken]
         assert set(order[:8]) == set(range(8)), "new jobs do not wait for the locks"
         assert {attempt for number, attempt in service.began if number in taken} == {2}
+        for number in taken:
+            earliest_lock_end_s = sent_s[number] + 3 - 0.001  # a lock counts whole milliseconds
+            assert service.last_began_s[number] >= earliest_lock_end_s, "no job runs again before its lock ends"
 
 
 @pytest.mark.system

@@ -146,7 +146,6 @@ def test_a_new_leader_of_the_voters_keeps_the_master(quorum: Quorum) -> None:
 
 
 @pytest.mark.parametrize("quorum", ["servers"], indirect=True, scope="module")
-@pytest.mark.long
 def test_a_group_and_its_transactions_continue_when_masters_are_killed(quorum: Quorum) -> None:
     """A Kafka client copies records through a worker. Each copy and its committed offset are one transaction."""
     quorum.wait_in_sync()
