@@ -240,11 +240,9 @@ class SubscriptionCommits:
         `closing` are the partitions that it is giving up. Their metadata loses the word "open", which shows the next
         member that this one has not died.
 
-        If the group has no committed offset for a partition, the offset where reading began is committed, too. With
-        `auto_offset_reset="latest"`, the next member would otherwise skip the records that arrived since.
-
-        The offset of a partition's first record is committed even while no record is done. If that record is deleted
-        before a restart, the next member then notices the gap and logs it. A queue keeps its jobs from that offset on.
+        If the group has no committed offset for a partition, the offset where reading began is committed, even if no
+        record has arrived or is done. The next member continues there, whatever `auto_offset_reset` is. If records were
+        deleted meanwhile, it notices the gap and logs it. A queue keeps its jobs from that offset on.
         """
         owned_before = dict(self.partitions)
         async with self._commit_lock:

@@ -229,11 +229,9 @@ class Commits:
     def get_first_positions(self) -> dict[TopicPartition, int]:
         """Return the offset at which reading began, for each partition that had no committed offset.
 
-        These offsets should be committed. Otherwise the next consumer would apply `auto_offset_reset` again, begin at a
-        later offset, and skip records. With `earliest` that cannot happen, so the result is empty.
+        These offsets should be committed. Otherwise the next consumer would apply `auto_offset_reset` again, and could
+        begin at a later offset without noticing: with `latest` after new records, with `earliest` after deleted ones.
         """
-        if self._config.auto_offset_reset == "earliest":
-            return {}
         return {
             partition: state.first_position
             for partition, state in self._partitions.items()

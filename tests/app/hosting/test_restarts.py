@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-from redbroker import RedBroker
+from redbroker import RedBroker, Retry
 from redbroker.app.hosting import restarts
 from redbroker.app.jobs.reporter import Reporter
 from redbroker.base.types import TopicPartition
@@ -152,6 +152,50 @@ async def test_a_first_record_that_is_deleted_before_the_next_start_is_logged(
     async with app:
         await until(lambda: len(calls) == 2)
     assert caplog.text.count("the records from its position 0 to 1 were deleted") == 1
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("options", [{}, {"auto_offset_reset": "latest"}, {"exactly_once": True}, {"dlq": "dead"}])
+async def test_a_group_that_began_on_an_empty_topic_logs_the_records_that_were_deleted_since(
+    connection: Connection, caplog: pytest.LogCaptureFixture, options: dict[str, Any]
+) -> None:
+    topic = await orders(connection)
+    app = RedBroker(connection)
+    seen = list[str]()
+    offsets = connection.engine.offsets
+
+    @app.topic("orders", value=str).subscribe(group="g", **options)
+    async def handle(value: str) -> None:
+        seen.append(value)
+
+    with mock.patch.object(offsets, "commit", wraps=offsets.commit) as commit:
+        async with app:
+            await asyncio.sleep(10)
+    assert commit.call_count == 1  # an idle service does not repeat it
+    await append(connection, topic, b"first", b"second")
+    await append(connection, topic, b"third")
+    await connection.engine.log.trim([(topic, 0, 2)])
+    async with app:
+        await until(lambda: "the records from its position 0 to 1 were deleted" in caplog.text)
+
+
+@pytest.mark.virtual_time
+async def test_a_waiting_retry_that_is_deleted_before_the_next_start_is_logged(
+    connection: Connection, caplog: pytest.LogCaptureFixture
+) -> None:
+    await orders(connection, b"fails")
+    app = RedBroker(connection)
+
+    @app.topic("orders", value=str).subscribe(group="g", retry=Retry(attempts=2, backoff_s=300), dlq="dead")
+    async def handle(value: str) -> None:
+        raise ConnectionError
+
+    async with app:
+        await until(lambda: instance_of(app).handlers[0].postponed)
+    retry_topic = connection.engine.topics.all()["orders.g.retry-1"]
+    await connection.engine.log.trim([(retry_topic, 0, 1)])
+    async with app:
+        await until(lambda: "the records from its position 0 to 0 were deleted" in caplog.text)
 
 
 @pytest.mark.virtual_time

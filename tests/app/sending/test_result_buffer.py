@@ -17,7 +17,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.client.connection import Connection
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
 from tests.support.apps import instance_of
-from tests.support.reading import FIRST, append, reader, values
+from tests.support.reading import FIRST, append, committed, reader, values
 from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.warm_python import WARM
@@ -190,7 +190,7 @@ async def test_no_offset_is_committed_for_a_partition_that_was_lost_meanwhile(va
     async with app:
         buffer = instance_of(app).handlers[0].buffer
         assert buffer is not None
-        await until(lambda: instance_of(app).handlers[0].consumer.assignment())
+        await until(lambda: committed(app.connection, "g"))  # the offset at which it begins
 
         async def lose() -> None:
             buffer.forget(FIRST)
@@ -198,7 +198,7 @@ async def test_no_offset_is_committed_for_a_partition_that_was_lost_meanwhile(va
         buffer.begin(ConsumerRecord("orders", 0, 0, 0, None, b"1")).add_delayed_job(DelayedJob(0, lose))
         with pytest.raises(KafkaError, match="was lost while delayed jobs were stored"):
             await buffer.commit({FIRST: OffsetAndMetadata(1)}, None)
-        assert await app.connection.engine.offsets.fetch("g") == {}
+        assert await committed(app.connection, "g") == {FIRST: 0}
 
 
 SERVICE = """
