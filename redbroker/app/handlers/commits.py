@@ -240,9 +240,10 @@ class SubscriptionCommits:
         `closing` are the partitions that it is giving up. Their metadata loses the word "open", which shows the next
         member that this one has not died.
 
-        If the group has no committed offset for a partition, the offset where reading began is committed, even if no
-        record has arrived or is done. The next member continues there, whatever `auto_offset_reset` is. If records were
-        deleted meanwhile, it notices the gap and logs it. A queue keeps its jobs from that offset on.
+        `auto_offset_reset` sets the position if the group has no commit, or if its offset is not in the log. That
+        position is committed as soon as all earlier records are done, even if no later record has arrived or is done.
+        The next member continues there, whatever `auto_offset_reset` is. If records were deleted meanwhile, it notices
+        the gap and logs it. A queue keeps its jobs from that offset on.
         """
         owned_before = dict(self.partitions)
         async with self._commit_lock:
@@ -260,16 +261,16 @@ class SubscriptionCommits:
     ) -> dict[TopicPartition, tuple[int, str]]:
         """Advance the owned partitions to `offsets`. Return offset and metadata of each one that needs a commit."""
         assigned = self._consumer.assignment()
-        # Where reading began, for partitions without a committed offset. These are committed even if no record has
-        # arrived, then with empty metadata.
-        positions = self._consumer.commits.get_first_positions()
-        first_positions = {partition: positions[partition] for partition in positions.keys() & assigned}
-        without_records = first_positions.keys() - self.partitions.keys()
-        changes = {partition: (first_positions[partition], "") for partition in without_records}
-        offsets = {**first_positions, **offsets}
+        apply_resets = self._consumer.commits.apply_resets
+        changes: dict[TopicPartition, tuple[int, str]] = {}
+        for partition in assigned - self.partitions.keys():  # no record has arrived, so the metadata is empty
+            position = apply_resets(partition, NO_OFFSET)
+            if position != NO_OFFSET:
+                changes[partition] = position, ""
         for partition in self.partitions.keys() & assigned:
             owned = self.partitions[partition]
-            owned.offset = max(owned.offset, offsets.get(partition, 0))
+            done_offset = max(owned.offset, offsets.get(partition, 0))
+            owned.offset = apply_resets(partition, done_offset)
             metadata = ""
             if self._counts_deliveries:
                 is_closing = partition in closing
@@ -297,7 +298,7 @@ class SubscriptionCommits:
             raise
         for partition, commit in commits.items():
             self._restart_positions.setdefault(partition, commit)
-            self._consumer.commits.forget_first_position(partition)
+            self._consumer.commits.forget_committed_resets(partition, commit.offset)
         for partition, owned in owned_before.items():
             owned.committed = changes[partition]
 
@@ -307,7 +308,7 @@ class SubscriptionCommits:
             self.partitions.pop(partition, None)
             if self.starting == partition:
                 self.starting = None
-            self._consumer.commits.forget_first_position(partition)
+            self._consumer.commits.forget_resets(partition)
             if self._buffer is not None:
                 self._buffer.forget(partition)
 

@@ -226,25 +226,35 @@ class Commits:
         """
         return await load_epoch_end_offset(self._engine(), partition, leader_epoch)
 
-    def get_first_positions(self) -> dict[TopicPartition, int]:
-        """Return the offset at which reading began, for each partition that had no committed offset.
+    def apply_resets(self, partition: TopicPartition, done_offset: int) -> int:
+        """Return the offset to commit if all polled records below `done_offset` are done. -1 stands for none, in both.
 
-        These offsets should be committed. Otherwise the next consumer would apply `auto_offset_reset` again, and could
-        begin at a later offset without noticing: with `latest` after new records, with `earliest` after deleted ones.
+        That is `done_offset`, or the position at which `auto_offset_reset` has put the partition after these records.
+        Without a commit of that position, the next consumer would apply `auto_offset_reset` again. It could begin at a
+        later offset: with `latest` after new records, with `earliest` after deleted ones.
         """
-        return {
-            partition: state.first_position
-            for partition, state in self._partitions.items()
-            if state.first_position >= 0
-        }
-
-    def forget_first_position(self, partition: TopicPartition) -> None:
-        """Leave a partition out of the results of `get_first_positions` from now on.
-
-        Call this when a later offset may be committed: a commit of the first position would then move the group back.
-        """
+        offset = done_offset
         if state := self._partitions.get(partition):
-            state.first_position = UNKNOWN
+            for polled_end_offset, position in state.resets.items():
+                if offset >= polled_end_offset:
+                    offset = max(offset, position)
+        return offset
+
+    def forget_committed_resets(self, partition: TopicPartition, committed_offset: int) -> None:
+        """Forget the resets of a partition that a commit of this offset has covered."""
+        state = self._partitions.get(partition)
+        if state is None:
+            return
+        for polled_end_offset, position in list(state.resets.items()):
+            # If no record was polled, a lower position was not passed: the partition went back during the commit.
+            was_passed = state.was_polled and position < committed_offset
+            if was_passed or position == committed_offset:
+                del state.resets[polled_end_offset]
+
+    def forget_resets(self, partition: TopicPartition) -> None:
+        """Forget all resets of a partition whose owner changes: their commit could move the group back."""
+        if state := self._partitions.get(partition):
+            state.resets.clear()
 
     async def wait_for_background(self) -> None:
         """Wait until all background commits have ended."""

@@ -536,6 +536,7 @@ class Consumer:
             raise KafkaError(ErrorCode.OFFSET_OUT_OF_RANGE, f"{offset} is not an offset. Fix: seek to 0 or more.")
         for state in self._prepare_seek((partition,)):
             state.seek(offset, leader_epoch)
+            state.polled_end_offset = offset
         self._wake()
 
     async def seek_to_beginning(self, *partitions: TopicPartition) -> None:

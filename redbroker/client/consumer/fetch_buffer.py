@@ -206,6 +206,7 @@ class FetchBuffer:
             state.position = self._end_offset
             state.record_epoch = self._end_epoch
         state.was_polled = True
+        state.polled_end_offset = self.records[self.index - 1].offset + 1
         self._in_progress.add(state)
 
     def finish_polled(self) -> None:

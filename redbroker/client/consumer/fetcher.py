@@ -183,7 +183,8 @@ class Fetcher:
             state.seek(state.default_offset, state.default_epoch)
         else:
             await self._apply_reset_policy(state, "there is no committed offset")
-        state.first_position = state.position
+        if state.has_position:
+            state.note_reset()
 
     def _wait_for_transaction(self, state: PartitionState) -> None:
         """Look up a partition's position again later, because an open transaction may change its committed offset.
@@ -225,8 +226,11 @@ class Fetcher:
         self._engine.topics.changed()  # makes the engine reload the topics soon
         return False
 
-    async def _apply_reset_policy(self, state: PartitionState, reason: str) -> None:
-        """Seek as `auto_offset_reset` defines. With `none`, the next poll raises an error that gives `reason`."""
+    async def _apply_reset_policy(self, state: PartitionState, reason: str) -> bool:
+        """Seek as `auto_offset_reset` defines, and return whether it did: not if the position changes meanwhile.
+
+        With `none`, it does not seek, and the next poll raises an error that gives `reason`.
+        """
         policy = self._config.auto_offset_reset
         ago_ms = self._config.reset_duration_ms
         if policy == "none":
@@ -237,31 +241,36 @@ class Fetcher:
                     f"{state.partition}: {reason}, and auto_offset_reset is none. Fix: seek to an offset.",
                 ),
             )
-        elif policy == "earliest" or state.from_beginning:
-            await self._seek_to(state, EARLIEST)
-        elif ago_ms is not None:
-            await self._seek_to_time(state, max(0, int(time.time() * 1000) - ago_ms))
-        else:
-            await self._seek_to(state, LATEST)
+            return False
+        if policy == "earliest" or state.from_beginning:
+            return await self._seek_to(state, EARLIEST)
+        if ago_ms is not None:
+            return await self._seek_to_time(state, max(0, int(time.time() * 1000) - ago_ms))
+        return await self._seek_to(state, LATEST)
 
     def _raise_at_poll(self, state: PartitionState, error: KafkaError) -> None:
         state.error = error
         self.arrived.set()
 
-    async def _seek_to(self, state: PartitionState, reset_to: int) -> None:
-        """Seek to the start (EARLIEST) or the end (LATEST) of the log, unless the position changes meanwhile."""
+    async def _seek_to(self, state: PartitionState, reset_to: int) -> bool:
+        """Seek to the start (EARLIEST) or the end (LATEST) of the log, and return True.
+
+        If the position changes during the look-up, keep it and return False.
+        """
         version = state.version
         bounds = await self._load_bounds(state)
-        if state.version == version:
-            committed = self._config.reads_committed
-            offset = bounds.log_start_offset if reset_to == EARLIEST else get_end_offset(bounds, committed=committed)
-            state.seek(offset, bounds.leader_epoch)
-            state.update_log(bounds, committed=committed)
+        if state.version != version:
+            return False
+        committed = self._config.reads_committed
+        offset = bounds.log_start_offset if reset_to == EARLIEST else get_end_offset(bounds, committed=committed)
+        state.seek(offset, bounds.leader_epoch)
+        state.update_log(bounds, committed=committed)
+        return True
 
-    async def _seek_to_time(self, state: PartitionState, time_ms: int) -> None:
-        """Seek to the first record at or after a time, or to the end if there is none.
+    async def _seek_to_time(self, state: PartitionState, time_ms: int) -> bool:
+        """Seek to the first record at or after a time, or to the end if there is none, and return True.
 
-        If the application seeks during the look-up, which changes `state.version`, its position is kept.
+        If the application seeks during the look-up, which changes `state.version`, keep its position and return False.
         """
         assert state.topic is not None
         version = state.version
@@ -269,12 +278,12 @@ class Fetcher:
         if isinstance(result, KafkaError):
             raise result
         if state.version != version:
-            return
+            return False
         if result is None:
-            await self._seek_to(state, LATEST)
-        else:
-            offset, _, leader_epoch = result
-            state.seek(offset, leader_epoch)
+            return await self._seek_to(state, LATEST)
+        offset, _, leader_epoch = result
+        state.seek(offset, leader_epoch)
+        return True
 
     async def _load_bounds(self, state: PartitionState) -> Bounds:
         """Return where the partition's log starts and ends. Raises KafkaError without waiting for a failover."""
@@ -412,6 +421,7 @@ class Fetcher:
         if state.position > bounds.high_watermark and state.record_epoch >= 0:
             await self._check_truncation(state)
             return
+        state.log_start_offset = bounds.log_start_offset
         if state.position < bounds.log_start_offset:
             reason = f"the records from its position {state.position} to {bounds.log_start_offset - 1} were deleted"
         elif state.position > bounds.high_watermark:
@@ -421,14 +431,28 @@ class Fetcher:
         await self._lose_position(state, reason)
 
     async def _lose_position(self, state: PartitionState, reason: str) -> None:
-        """Log why the position is invalid, and seek as `auto_offset_reset` defines."""
+        """Log why the position is invalid, seek as `auto_offset_reset` defines, and log where reading continues."""
         log.error(
             "%s: %s. auto_offset_reset (%s) decides where reading continues.",
             state.partition,
             reason,
             self._config.auto_offset_reset,
         )
-        await self._apply_reset_policy(state, reason)
+        lost_position = state.position
+        has_moved = await self._apply_reset_policy(state, reason)
+        if not has_moved:
+            return
+        state.note_reset()
+        if lost_position < state.log_start_offset < state.position:
+            log.error(
+                "%s: reading continues at offset %d. The records from %d to %d still exist, and are skipped.",
+                state.partition,
+                state.position,
+                state.log_start_offset,
+                state.position - 1,
+            )
+        else:
+            log.warning("%s: reading continues at offset %d.", state.partition, state.position)
 
     async def _check_truncation(self, state: PartitionState) -> None:
         """After a failover, check whether the log was truncated before the position (KIP-320), and handle that.
@@ -487,7 +511,8 @@ class Fetcher:
             )
             state.seek(end.end_offset, end.epoch)
             state.leader_epoch = end.leader_epoch
-            state.first_position = min(state.first_position, end.end_offset)
+            for polled_end_offset, position in state.resets.items():
+                state.resets[polled_end_offset] = min(position, end.end_offset)
             state.confirmed_offset = min(state.confirmed_offset, end.end_offset)
         else:
             await self._lose_position(state, "a failover truncated the log to an unknown offset")

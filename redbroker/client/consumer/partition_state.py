@@ -34,6 +34,8 @@ LATEST = -1
 """Kafka's numbers for the log start offset and the high watermark."""
 DEFAULT = 0
 """Reset to what `auto_offset_reset` says."""
+RESETS_MAX = 100
+"""Resets that a partition remembers until they are committed. A further one replaces the newest."""
 ACCESS_ERRORS = frozenset(
     {ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.GROUP_AUTHORIZATION_FAILED, ErrorCode.SASL_AUTHENTICATION_FAILED}
 )
@@ -81,12 +83,12 @@ class PartitionState:
         "error",
         "fetch_offset",
         "finished_offset",
-        "first_position",
         "from_beginning",
         "leader_epoch",
         "log_start_offset",
         "partition",
         "paused",
+        "polled_end_offset",
         "position",
         "progress_s",
         "read_version",
@@ -94,6 +96,7 @@ class PartitionState:
         "record_epoch",
         "reset_time_ms",
         "reset_to",
+        "resets",
         "retry_s",
         "set_aside",
         "topic",
@@ -111,6 +114,7 @@ class PartitionState:
         self.confirmed_offset = UNKNOWN  # the last offset that the group has stored for certain
         self.record_epoch = -1  # leader epoch of the position; -1 if it is unknown
         self.was_polled = False  # whether the caller has received a record
+        self.polled_end_offset = UNKNOWN  # after the last polled record, or where the caller has sought since
         self.leader_epoch = -1  # leader epoch of the log at the last read; the next read sends it
         self.log_start_offset = -1  # where readable records begin, at the last read
         self.end_offset = -1  # where they end
@@ -122,7 +126,7 @@ class PartitionState:
         self.from_beginning = False  # without a committed offset, overrides `auto_offset_reset`
         self.default_offset = UNKNOWN  # where to begin without a committed offset; overrides `auto_offset_reset`
         self.default_epoch = -1  # the leader epoch of `default_offset`
-        self.first_position = UNKNOWN  # the first position, if there was no committed offset
+        self.resets: dict[int, int] = {}  # positions that are not committed yet, oldest first: see `note_reset`
         self.reset_to: int | None = None  # EARLIEST, LATEST or DEFAULT
         self.reset_time_ms: int | None = None
         self.error: KafkaError | None = None  # raised when the caller polls this partition
@@ -188,6 +192,15 @@ class PartitionState:
         self.seek(UNKNOWN)
         self.reset_to = to
         self.reset_time_ms = time_ms
+
+    def note_reset(self) -> None:
+        """Remember the position in `resets`, because it comes from `auto_offset_reset` or a default, not from a commit.
+
+        Its key is the offset below which all records must be done before it is committed; UNKNOWN if none was polled.
+        """
+        if len(self.resets) >= RESETS_MAX:
+            self.resets.popitem()
+        self.resets[self.polled_end_offset] = self.position
 
     def clear_buffer(self) -> None:
         """Discard the records that were not polled. They are fetched again."""
