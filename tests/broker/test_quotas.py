@@ -284,7 +284,9 @@ async def test_workers_share_a_quota(sharing: list[DirectWorker]) -> None:
     await until(lambda: second.broker.quotas.active)
 
     def use(worker: DirectWorker) -> float:
-        worker.broker.quotas.use(PRODUCER_BYTES, 10_000, context(worker))
+        """Use all that the worker allows, so that the demand does not depend on the speed. Return its share."""
+        while not worker.broker.quotas.throttle_if_exceeded(PRODUCER_BYTES, context(worker)):
+            worker.broker.quotas.use(PRODUCER_BYTES, 10_000, context(worker))
         [balance] = worker.broker.quotas._balances.values()
         return balance.part / 1_000_000
 
