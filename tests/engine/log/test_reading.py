@@ -37,7 +37,8 @@ from tests.support.slow_storage import SlowStorage
 from tests.support.transactions import TransactionalProducer
 from tests.support.truncation import save_log, start_epoch, truncate_log
 
-SECONDS_MAX = 30
+APPENDS_MAX = 10_000
+"""A scenario that has not seen everything after so many appends gives up."""
 WORKERS = 3
 APPENDERS = 3
 READERS = 8
@@ -89,12 +90,12 @@ class Scenario:
     async def run(self, seconds: float) -> None:
         await self.logs[0].open_partitions(self.topic)
         readers = [Reader(self, worker) for worker in range(WORKERS) for _ in range(READERS)]
-        changes = self.start(*(self.append(self.logs[0]) for _ in range(APPENDERS)), self.fail_over(), self.truncate())
-        changes += self.start(self.restart_workers())
+        changes = self.start(*(self.append(self.logs[0]) for _ in range(APPENDERS)))
+        changes += self.start(self.fail_over(), self.truncate(readers), self.restart_workers())
         reads = self.start(*(reader.run() for reader in readers), *(self.search(number) for number in range(WORKERS)))
         done = set[asyncio.Task[None]]()
-        began_s = time.monotonic()
-        while not done and time.monotonic() - began_s < (seconds if self.has_seen_all else SECONDS_MAX):
+        end_s = time.monotonic() + seconds
+        while not done and (time.monotonic() < end_s or self.needs_more):
             done, _ = await asyncio.wait([*changes, *reads], timeout=0.5, return_when=asyncio.FIRST_COMPLETED)
         for broken in done:
             broken.result()
@@ -110,7 +111,11 @@ class Scenario:
     @property
     def has_seen_all(self) -> bool:
         """Whether everything has happened that this test is about. A busy machine needs longer."""
-        return self.counts["read"] > 100 and self.counts["truncated"] > 0 < self.counts["recent"]
+        return self.counts["read"] > 100 and all(self.counts[event] for event in ("truncated", "recent", "epochs"))
+
+    @property
+    def needs_more(self) -> bool:
+        return not self.has_seen_all and self.counts["appended"] < APPENDS_MAX
 
     def start(self, *work: Coroutine[Any, Any, None]) -> list[asyncio.Task[None]]:
         return [asyncio.ensure_future(each) for each in work]
@@ -145,19 +150,32 @@ class Scenario:
             await self.pause(0.003)
 
     async def fail_over(self) -> None:
+        # On a busy machine, each epoch would end before a reader gets its records from memory.
+        while self.changing and not self.counts["recent"]:
+            await self.pause(0.01)
         while self.changing:
             await start_epoch(self.storage, TopicPartition("orders", self.dice.choice(COMPLETE)))
             self.counts["epochs"] += 1
             await self.pause(0.1)
 
-    async def truncate(self) -> None:
+    async def truncate(self, readers: list[Reader]) -> None:
         while self.changing:
             partition = TopicPartition("orders", self.dice.choice(TRUNCATED))
             await save_log(self.storage, partition)
             await self.pause(0.1)
+            if not self.counts["truncated"]:
+                # On a busy machine, no reader gets a new record within the pause.
+                await self.wait_for_new_read(readers, partition.partition)
             await truncate_log(self.storage, partition)
             self.counts["truncations"] += 1
             await self.pause(0.1)
+
+    async def wait_for_new_read(self, readers: list[Reader], partition: int) -> None:
+        """Wait until a reader has a record that is not in the log yet."""
+        log = await self.entries(partition)
+        end_offset = max((entry.base + entry.count for entry in log), default=0)
+        while self.changing and all(reader.offset[partition] <= end_offset for reader in readers):
+            await self.pause(0.01)
 
     async def restart_workers(self) -> None:
         while self.changing:
