@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import itertools
+import math
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Iterable
@@ -35,10 +37,8 @@ IDS: dict[str, dict[str, Any]] = {
 PARTITIONS = 4
 SHORT_MS = 2_000
 """The time-out of transactions that shall end by it."""
-
-
-class TooLate(AssertionError):
-    """A write failed after so long that a short transaction may have timed out before it, as on a busy machine."""
+ATTEMPTS = 5
+"""How often a cell is played if it is too slow for this time-out."""
 
 
 class Stage:
@@ -51,6 +51,7 @@ class Stage:
         self.topic = f"topic-{self.run}"
         self.topic_id: Any = None
         self._numbers = itertools.count(1)
+        self._deadlines_s: dict[object, float] = {}  # by the task of a cell
 
     async def new_topic(self, name: str = "") -> str:
         """Create a topic, and return its name."""
@@ -69,35 +70,33 @@ class Stage:
 
     async def in_state(self, state: str, protocol: int = 1, topic: str = "") -> Producer:
         """Return a producer whose transactional id is in this state. Transactions contain one record."""
-        if state == "timed out":
-            for _ in range(2):
-                with contextlib.suppress(TooLate):
-                    return await self._in_state(state, protocol, topic)
-        return await self._in_state(state, protocol, topic)
-
-    async def _in_state(self, state: str, protocol: int, topic: str) -> Producer:
         producer = self.producer(protocol, topic)
         for _ in range(3):  # so that lower epochs exist
             await producer.init(timeout_ms=SHORT_MS if state == "timed out" else 60_000)
         if state == "resumed":
             await producer.init(resume=True)
+        if state == "timed out":
+            self._set_deadline()
         if state == "timed out" and protocol == 1:
             await producer.add()  # under load, the time might not suffice for a second request
         elif state not in ("Empty", "resumed"):
-            began_s = time.monotonic()
-            try:
-                await producer.write()
-            except AssertionError as error:
-                if time.monotonic() - began_s > SHORT_MS / 1000:
-                    raise TooLate(*error.args) from error
-                raise
+            await producer.write()
         if state in ("committed", "aborted"):
             await producer.end(state == "committed")
         elif state == "timed out":
             await producer.reaches("CompleteAbort")
+            self._set_deadline()  # the next transaction has the same time-out
         elif state == "fenced":
             await Producer(self.client, producer.name, producer.topic).init()
         return producer
+
+    def _set_deadline(self) -> None:
+        """Note the earliest time at which a short transaction that the current cell begins can time out."""
+        self._deadlines_s[asyncio.current_task()] = time.monotonic() + SHORT_MS / 1000
+
+    def pop_is_late(self) -> bool:
+        """Forget the deadline of the current cell, and return True if it has passed."""
+        return self._deadlines_s.pop(asyncio.current_task(), math.inf) < time.monotonic()
 
 
 def scene(name: str) -> Callable[[Callable[[Stage], Cells]], Scene]:
@@ -107,14 +106,33 @@ def scene(name: str) -> Callable[[Callable[[Stage], Cells]], Scene]:
         async def play(client: WireClient, limit: asyncio.Semaphore) -> Answers:
             stage = Stage(client)
             await stage.new_topic(stage.topic)
+
+            async def play_cell(name: str, cell: Awaitable[str]) -> str:
+                """Repeat the cell if a transaction may have timed out too early for it, as on a busy machine."""
+                for _ in range(ATTEMPTS - 1):
+                    cell_answer = await outcome(cell, name, limit)
+                    if not stage.pop_is_late():
+                        return cell_answer
+                    cell = pick_cell(cells(stage), name)
+                return await outcome(cell, name, limit)
+
             todo = cells(stage)
-            answers = [outcome(cell, name, limit) for name, cell in todo.items()]
+            answers = [play_cell(name, cell) for name, cell in todo.items()]
             return dict(zip(todo, await asyncio.gather(*answers), strict=True))
 
         SCENES[name] = play
         return play
 
     return register
+
+
+def pick_cell(cells: Cells, name: str) -> Awaitable[str]:
+    """Return one of the cells, and close the others, which have not begun."""
+    picked_cell = cells.pop(name)
+    for cell in cells.values():
+        assert inspect.iscoroutine(cell)
+        cell.close()
+    return picked_cell
 
 
 async def outcome(cell: Awaitable[str], name: str, limit: asyncio.Semaphore) -> str:
