@@ -30,6 +30,7 @@ def anyio_backend():
 def test_tests_share_a_server_and_not_their_keys(tmp_path: Path) -> None:
     (tmp_path / "test_suite.py").write_text(SUITE)
     options = ["-q", "-p", "redbroker.pytest_plugin", "-c", "/dev/null", "--rootdir", str(tmp_path), str(tmp_path)]
-    command = [sys.executable, "-m", "pytest", *options]
+    # To rewrite assertions, pytest would compile the modules of RedBroker again, because it has a plugin.
+    command = [sys.executable, "-m", "pytest", "--assert=plain", *options]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=60, cwd=Path(__file__).parents[1])
     assert "2 passed" in ran.stdout, ran.stdout + ran.stderr

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems s
 IS_FORK = "import sys; print('redbroker.engine' in sys.modules)"
 SHOWS = """
 import atexit, os, sys
+import redbroker  # as a fork has done: in `make coverage`, this opens a file
 atexit.register(print, "ended")
 print(__name__, sys.argv, os.getppid(), os.getsid(0) == os.getpid(), os.getcwd(), os.environ.get("GIVEN"), input())
 print(len(os.listdir("/proc/self/fd")), file=sys.stderr)
