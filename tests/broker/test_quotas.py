@@ -17,6 +17,7 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.broker.session import Session
 from redbroker.broker.state.connection_state import ConnectionState
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES, REQUEST_TIME, QuotaEntity, pack_quotas
+from tests.support.engines import ignore_memory_measurements
 from tests.support.waiting import until
 from tests.support.worker import DirectWorker, a_batch, only, records_of
 
@@ -77,6 +78,7 @@ async def test_the_longer_pause_counts_if_redis_is_nearly_full(
 ) -> None:
     await worker.topic()
     await limit(worker, producer_byte_rate=5_000)
+    ignore_memory_measurements(worker.engine, monkeypatch)
     worker.engine.pressure.short.set()
     for pressure_ms in (20_000, 10):
         monkeypatch.setattr(worker.engine.log, "get_throttle_ms", lambda *_, pause=pressure_ms: pause)

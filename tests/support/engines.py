@@ -42,3 +42,9 @@ async def records_in(engine: Engine, name: str) -> int:
     topic = engine.topics.all()[name]
     found = await engine.log.bounds([(topic, number) for number in range(topic.partitions)])
     return sum(each.high_watermark - each.log_start_offset for each in map(value_or_raise, found))
+
+
+def ignore_memory_measurements(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep the memory pressure that a test sets. Otherwise the next periodic measurement would replace it."""
+    monkeypatch.setattr(engine.pressure, "_update_levels", lambda *arguments: None)
+    monkeypatch.setattr(engine.pressure, "_update_excess", lambda *arguments: None)

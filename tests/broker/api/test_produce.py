@@ -23,6 +23,7 @@ from redbroker.engine.metadata.topic import Topic
 from redbroker.settings.config import Settings
 from redbroker.wire.records import iter_records, read_header, with_append_time, with_max_timestamp
 from redbroker.wire.schema import NULL_UUID
+from tests.support.engines import ignore_memory_measurements
 from tests.support.failures import paused
 from tests.support.repetitions import in_long
 from tests.support.servers import Server
@@ -417,9 +418,10 @@ async def test_requests_sent_without_waiting_keep_their_order_and_are_stored_onc
     ("level", "error", "pause"), [(0, 0, 0), (1, 0, 500), (2, ErrorCode.KAFKA_STORAGE_ERROR, 1000)]
 )
 async def test_if_redis_is_nearly_full_producers_are_throttled_and_then_rejected(
-    worker: DirectWorker, level: int, error: int, pause: int
+    worker: DirectWorker, monkeypatch: pytest.MonkeyPatch, level: int, error: int, pause: int
 ) -> None:
     topic = await worker.topic(retention_ms="-1")  # otherwise old records would be deleted because memory is short
+    ignore_memory_measurements(worker.engine, monkeypatch)
     pressure = worker.engine.pressure
     [address] = worker.engine.storage.slots()
     pressure.shares = {address: 0.85 + level * 0.05}

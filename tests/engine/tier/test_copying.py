@@ -14,6 +14,7 @@ from redbroker.engine.log.log import Read, ReadResult
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.tier import copying
 from redbroker.engine.tier.objects import LogObject
+from tests.support.engines import ignore_memory_measurements
 from tests.support.tiered import LOCAL_NOTHING, TIERED, copied_topic, copy, local_range, put, read_all, tiered_engine
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until
@@ -56,6 +57,7 @@ async def test_few_records_wait_for_more(valkey: Any, tmp_path: Path) -> None:
 async def test_records_leave_redis_early_while_it_fills_up(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     topic = await copied_topic(engine, 80, {**TIERED, "local.retention.ms": "-1"})
     assert (await local_range(engine, topic))[1] == 0
+    ignore_memory_measurements(engine, monkeypatch)
     engine.pressure.filling.set()
     await copy(engine, topic)
     assert (await local_range(engine, topic))[1] == 0, "another master fills up"
@@ -134,6 +136,7 @@ async def test_the_copying_loop_frees_a_redis_that_fills_up(engine: Engine, monk
     topic = await engine.topics.create("t", configs=LOCAL_NOTHING)
     await put(engine, topic, 60)
     monkeypatch.setattr(engine.pressure, "get_excess_bytes", lambda key: 10_000_000)
+    ignore_memory_measurements(engine, monkeypatch)
     engine.pressure.filling.set()
     assert engine.tier.copying is not None
 
