@@ -147,7 +147,9 @@ def test_the_output_is_the_same_as_over_redis(shop: Teams, line: str, form: str)
         text = re.sub(r'"(\w+_s|coordinator)":\s*("\S+?"|[\d.]+)|\b[\d.]+ (ms|s|m|min|h|d)\b|─', "", text)
         return " ".join(text.split())
 
-    first, second = (each("queue", *line.split(), "--format", form) for each in (shop.user("admin"), shop.redis))
+    words = ["queue", *line.split(), "--format", form]
+    first = shop.user("admin")(*words)
+    second = shop.redis(*words)
     assert "b.mails" in first.out + first.err
     assert [first.code, *map(without_ages, first[1:])] == [second.code, *map(without_ages, second[1:])]
 

@@ -379,7 +379,9 @@ def test_an_argument_has_the_same_effect_however_it_is_written(
     for duration in right_durations:
         assert ARGUMENTS[place](duration) == SECONDS, duration
     allowed = {"result": True, "before": "-1s", "after": "-1s"}.get(name)
-    for duration in (each for each in wrong_durations if each != allowed):
+    for duration in wrong_durations:
+        if duration == allowed:
+            continue
         with pytest.raises(KafkaError if is_stream else ValueError, match=rf"{name} ?= ?{re.escape(repr(duration))}"):
             ARGUMENTS[place](duration)
 

@@ -39,7 +39,7 @@ def test_a_worker_answers_as_kafka_does(beginnings: tuple[str, ...]) -> None:
     with Server() as storage, WorkerProcess(storage.unix_url, group_initial_rebalance_delay_ms="0") as worker:
         answers = asyncio.run(record(WireClient("127.0.0.1", worker.wait_ready()), *beginnings))
     scenes = [scene for scene in KAFKA if scene.startswith(beginnings)]
-    found = [f"{scene}: {each}" for scene in scenes for each in wrong(scene, answers[scene])]
+    found = [f"{scene}: {difference}" for scene in scenes for difference in wrong(scene, answers[scene])]
     assert not found, "\n" + "\n".join(found)
 
 

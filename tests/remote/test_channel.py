@@ -30,7 +30,7 @@ def test_each_response_keeps_its_bytes(examples: int) -> None:
             for size in [*parts, len(data)]:
                 CopyingProtocol(channel).data_received(data[:size])
                 data = data[size:]
-            return [bytes(each.result().auth_bytes) for each in responses]
+            return [bytes(response.result().auth_bytes) for response in responses]
 
         assert asyncio.run(receive()) == values
 

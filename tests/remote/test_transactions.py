@@ -77,7 +77,7 @@ async def test_each_record_has_one_result_in_order(url: str, count: int, monkeyp
             await asyncio.sleep(0.02)
         await until(lambda: count - 1 in results, 90)
         monkeypatch.undo()
-    assert await stored(url, sink.name) == [b"%d" % each for each in range(count)]
+    assert await stored(url, sink.name) == [b"%d" % number for number in range(count)]
 
 
 @pytest.mark.parametrize("lost", ["request", "response"])

@@ -163,7 +163,8 @@ def test_the_output_is_the_same_as_over_redis(shop: Teams, line: str, form: str)
         text = re.sub(r'"(lag_s|open_s|memory)":\s*[\d.]+|\b[\d.]+ (ms|s|min)\b', "", text)
         return " ".join(re.sub(r'"coordinator":\s*"\S+?"|coordinator \S+', "", text).split())  # of another listener
 
-    first, second = (each(line, "--format", form) for each in (shop.user("admin"), shop.redis))
+    first = shop.user("admin")(line, "--format", form)
+    second = shop.redis(line, "--format", form)
     assert first.out or first.err
     assert [first.code, *map(without_ages, first[1:])] == [second.code, *map(without_ages, second[1:])]
 

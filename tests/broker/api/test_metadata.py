@@ -78,10 +78,10 @@ async def test_all_topics_are_an_empty_list_in_v0_and_null_later(worker: DirectW
     await worker.topic("b")
     for version in VERSIONS:
         empty = await worker.send(API, version, topics=[])
-        assert {each.name for each in empty.topics} == ({"a", "b"} if version == 0 else set()), version
+        assert {topic.name for topic in empty.topics} == ({"a", "b"} if version == 0 else set()), version
         if version > 0:
             everything = await worker.send(API, version, topics=None)
-            assert {each.name for each in everything.topics} == {"a", "b"}, version
+            assert {topic.name for topic in everything.topics} == {"a", "b"}, version
 
 
 @pytest.mark.parametrize("version", quick_at_both_ends(VERSIONS))

@@ -100,7 +100,7 @@ async def test_an_empty_group_id_is_rejected(worker: DirectWorker) -> None:
         elif version < 8:
             assert response.error_code == ErrorCode.INVALID_GROUP_ID, version
         else:
-            assert [each.error_code for each in response.groups] == [ErrorCode.INVALID_GROUP_ID, 0], version
+            assert [group.error_code for group in response.groups] == [ErrorCode.INVALID_GROUP_ID, 0], version
 
 
 async def test_offsets_of_a_deleted_topic_are_omitted_if_the_version_has_topic_ids(worker: DirectWorker) -> None:

@@ -39,13 +39,15 @@ async def test_a_guesser_does_not_delay_other_users_and_other_addresses() -> Non
     async def attempt() -> float:
         checks = PasswordChecks(threads=1)
         began_s = time.monotonic()
-        guesses = [asyncio.create_task(checks.check(b"alice", b"%d" % each, wrong, "10.0.0.7")) for each in range(30)]
+        guesses = [
+            asyncio.create_task(checks.check(b"alice", b"%d" % number, wrong, "10.0.0.7")) for number in range(30)
+        ]
         await asyncio.sleep(0)
         assert await checks.check(b"bob", b"his", right, "10.0.0.7")
         assert await checks.check(b"alice", b"hers", right, "10.0.0.8")
         took_s = time.monotonic() - began_s
         assert await checks.check(b"alice", b"hers", unexpected, "10.0.0.8"), "a remembered password needs no check"
-        assert sum(each.done() for each in guesses) < 10
+        assert sum(guess.done() for guess in guesses) < 10
         for each in guesses:
             each.cancel()
         return took_s

@@ -84,7 +84,7 @@ def test_every_recorded_object_is_found(examples: int) -> None:
         for one, other in zip(chain.objects, chain.objects[1:], strict=False):
             assert one.last_offset + 1 == other.first_offset
             assert one.leader_epoch <= other.leader_epoch
-        if recorded and recorded[-1].leader_epoch == max(each.leader_epoch for each in mixed):
+        if recorded and recorded[-1].leader_epoch == max(entry.leader_epoch for entry in mixed):
             assert chain.start <= recorded[0].first_offset
             assert chain.end >= recorded[-1].last_offset + 1
             for each in recorded:  # its records are there, perhaps in another object of the same epoch
