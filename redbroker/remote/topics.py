@@ -70,10 +70,14 @@ class TopicConfigs(NamedTuple):
 
 
 class CachedTopic(NamedTuple):
-    """A topic, the leader of each partition, and when the process saw the topic first."""
+    """A topic, the leader of each partition, and when the process saw the topic first.
+
+    `replication_factor` is the number of replicas of the partition that has the fewest.
+    """
 
     topic: Topic
     leaders: Mapping[int, Leader]
+    replication_factor: int
     since_s: float
 
 
@@ -146,6 +150,16 @@ class RemoteTopics:
         """Return the leader epoch of a partition from the cache; -1 if it is unknown."""
         cached = self._cached_by_id.get(topic.id)
         return cached.leaders[partition].epoch if cached and partition in cached.leaders else -1
+
+    def get_replication_factor(self, topic: Topic) -> int:
+        """Return the replication factor of a topic from the cache.
+
+        It is 1 if it is unknown, and with workers, where Redis decides the copies of all topics.
+        """
+        cached = self._cached_by_id.get(topic.id)
+        if cached is None or self._brokers.are_workers:
+            return 1
+        return cached.replication_factor
 
     # --- reading ---------------------------------------------------------------------------------------------------
 
@@ -319,7 +333,9 @@ class RemoteTopics:
                 topic = previous  # callers detect a change by the identity of the object
             del self._cached_by_id[previous.id]
         self._topics[topic.name] = topic
-        self._cached_by_id[topic.id] = CachedTopic(topic, leaders, cached.since_s if cached else time.monotonic())
+        replication_factor = min((len(partition.replica_nodes) for partition in entry.partitions), default=1)
+        since_s = cached.since_s if cached else time.monotonic()
+        self._cached_by_id[topic.id] = CachedTopic(topic, leaders, replication_factor, since_s)
         if topic is not previous:
             self._notify_watchers()
 
@@ -357,8 +373,7 @@ class RemoteTopics:
             return bool(result.topic_authorized_operations & write_bit)
         if result.error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
             new_topic = {"name": name, "num_partitions": 1, "replication_factor": BROKER_DEFAULT}
-            response = await self._brokers.ask("create_topics", topics=[new_topic], validate_only=True)
-            [result] = response.topics
+            result = await self._validate(new_topic)
         return bool(result.error_code != ErrorCode.TOPIC_AUTHORIZATION_FAILED)
 
     async def auto_create(self, name: str) -> Topic | None:
@@ -379,10 +394,13 @@ class RemoteTopics:
             return topic
         return await self._wait_for_topic(name)  # Apache Kafka creates the topic only after its response
 
-    async def ensure(self, name: str, partitions: int | None = None, configs: Configs | None = None) -> Topic:
+    async def ensure(
+        self, name: str, partitions: int | None = None, configs: Configs | None = None, *, replicas_min: int = 1
+    ) -> Topic:
         """Return a topic.
 
-        If it does not exist, create it with these partitions and configs, and wait until it is visible.
+        If it does not exist, create it with these partitions and configs, and wait until it is visible. It gets the
+        default replication factor, or `replicas_min` if that is higher and the brokers accept it.
         """
         if topic := await self.find(name):
             return topic
@@ -392,6 +410,8 @@ class RemoteTopics:
             "replication_factor": BROKER_DEFAULT,
             "configs": [{"name": key, "value": value} for key, value in parse_topic_configs(configs or {}).items()],
         }
+        if replicas_min > 1:
+            new_topic["replication_factor"] = await self._choose_replication_factor(new_topic, replicas_min)
 
         async def create() -> None:
             response = await self._brokers.ask("create_topics", topics=[new_topic])
@@ -403,6 +423,21 @@ class RemoteTopics:
             create, lambda error: error.code is ErrorCode.THROTTLING_QUOTA_EXCEEDED, within_s=QUOTA_RETRY_S
         )
         return _require_topic(name, await self._wait_for_topic(name))
+
+    async def _choose_replication_factor(self, new_topic: Mapping[str, Any], replicas_min: int) -> int:
+        """Return `replicas_min` if the brokers' default is lower, and they accept it. Otherwise `BROKER_DEFAULT`."""
+        with_default = await self._validate(new_topic)
+        if not with_default.error_code and with_default.replication_factor >= replicas_min:
+            return BROKER_DEFAULT
+        with_minimum = await self._validate({**new_topic, "replication_factor": replicas_min})
+        is_rejected = with_minimum.error_code in (ErrorCode.INVALID_REPLICATION_FACTOR, ErrorCode.POLICY_VIOLATION)
+        return BROKER_DEFAULT if is_rejected else replicas_min
+
+    async def _validate(self, new_topic: Mapping[str, Any]) -> Any:
+        """Return the result that CreateTopics would have for this topic, without creating it."""
+        response = await self._brokers.ask("create_topics", topics=[new_topic], validate_only=True)
+        [result] = response.topics
+        return result
 
     async def configure(self, name: str, set: Configs) -> Topic:
         """Set these configs of a topic, wait until a broker reports them, and return the topic."""

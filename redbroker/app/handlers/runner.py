@@ -146,6 +146,9 @@ class SubscriptionRunner(Runner, RebalanceListener):
             **settings,
         )
         consumer.commits.restarts_after_truncation = True
+        # Retry topics are mostly idle. `uniform` would count their partitions as work; `range` divides each topic.
+        if any(subscription.has_work_in(name) for name in self._connection.engine.topics.all()):
+            consumer._default_assignor = "range"
         return consumer
 
     def _make_executor(self) -> KeyedExecutor[ConsumerRecord] | BatchExecutor[ConsumerRecord]:

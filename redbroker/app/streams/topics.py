@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from redbroker.app.retries import FAILURE_BYTES_MAX
 from redbroker.app.streams.leftovers import check_samples, check_topic_is_drained
 from redbroker.app.topics.creation import READABLE_BYTES
+from redbroker.app.topics.durability import ensure_as_durable
 from redbroker.app.topics.own_topics import (
     WORK_TOPIC_CONFIGS,
     add_missing_configs,
@@ -106,7 +107,9 @@ async def _create_topics(engine: Engine, topology: Topology, partition_counts: M
             source_topic = await topics.ensure(source.topic)
             max_bytes = max(source_topic.max_message_bytes + FAILURE_BYTES_MAX, READABLE_BYTES)
             configs = {**build_dead_letter_configs(source_topic), "max.message.bytes": max_bytes}
-            dlq_topic = await topics.ensure(source.dlq, source_topic.partitions, configs)
+            dlq_topic = await ensure_as_durable(
+                topics, source.dlq, source_topic.partitions, configs, sources=[source_topic]
+            )
             await add_missing_configs(topics, dlq_topic, configs)
     for node in topology.nodes:
         if node.topic is not None:

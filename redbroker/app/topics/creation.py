@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.app.retries import FAILURE_BYTES_MAX
 from redbroker.app.topics.declared import DeclaredTopic, Subscriber, TopicReader
+from redbroker.app.topics.durability import ensure_as_durable
 from redbroker.app.topics.own_topics import (
     WORK_TOPIC_CONFIGS,
     add_missing_configs,
@@ -39,11 +40,20 @@ READABLE_BYTES = int(ConsumerConfig.model_fields["batch_bytes_max"].default) + F
 
 
 class FailureTopic(NamedTuple):
-    """What a retry or dead-letter topic needs. `record_bytes` is the size of the largest record that it may get."""
+    """What a retry or dead-letter topic needs: `configs`, and what follows from the topics whose records it stores."""
 
-    partitions: int
-    record_bytes: int
+    sources: list[Topic]
     configs: Mapping[str, ConfigValue]
+
+    @property
+    def partitions(self) -> int:
+        return max(source.partitions for source in self.sources)
+
+    @property
+    def record_bytes(self) -> int:
+        """The size of the largest record that it may get."""
+        source_bytes = max(source.max_message_bytes for source in self.sources)
+        return min(BYTES_MAX, source_bytes + FAILURE_BYTES_MAX)
 
 
 class AppTopics:
@@ -127,7 +137,7 @@ class AppTopics:
     async def _create_for_readers(self, readers: list[TopicReader]) -> None:
         """Create the topics of subscriptions and queues, with their retry and dead-letter topics.
 
-        A retry or dead-letter topic has as many partitions as the largest topic whose records it stores.
+        A retry or dead-letter topic has as many partitions and copies as any topic whose records it stores.
         """
         failure_topics: dict[str, FailureTopic] = {}
         for reader in readers:
@@ -137,13 +147,9 @@ class AppTopics:
             if reader.dlq:
                 names.append(reader.dlq)
             for name in names:
-                partitions = source.partitions
-                record_bytes = min(BYTES_MAX, source.max_message_bytes + FAILURE_BYTES_MAX)
-                if shared := failure_topics.get(name):
-                    partitions = max(partitions, shared.partitions)
-                    record_bytes = max(record_bytes, shared.record_bytes)
+                other_sources = failure_topics[name].sources if name in failure_topics else []
                 configs = build_dead_letter_configs(source) if name == reader.dlq else WORK_TOPIC_CONFIGS
-                failure_topics[name] = FailureTopic(partitions, record_bytes, configs)
+                failure_topics[name] = FailureTopic([*other_sources, source], configs)
         for name, needs in failure_topics.items():
             await self._create_failure_topic(name, needs)
 
@@ -166,7 +172,7 @@ class AppTopics:
         if fallback_name is not None and (fallback_name in topics.all() or not await topics.may_write(name)):
             name = fallback_name
         configs = {**default_configs, **declared_configs}
-        topic = await topics.ensure(name, partitions, configs)
+        topic = await ensure_as_durable(topics, name, partitions, configs, sources=needs.sources)
         required_configs = {config: configs[config] for config in default_configs}
         topic = await add_missing_configs(topics, topic, required_configs)
         if topic.max_message_bytes < needs.record_bytes and topic.defaults is not HIDDEN_CONFIGS:

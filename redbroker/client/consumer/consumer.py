@@ -121,6 +121,7 @@ class Consumer:
         self._open_engine: ClientEngine | None = None  # None while the consumer is closed
         self._open_fetcher: Fetcher | None = None
         self.membership: Membership | None = None
+        self._default_assignor: str | None = None  # for `Membership`; a subscription sets it before it subscribes
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._stack = contextlib.AsyncExitStack()
 
@@ -249,6 +250,7 @@ class Consumer:
             assign=self._assignment.assign,
             revoke=self._assignment.revoke,
             lose=self._assignment.lose,
+            default_assignor=self._default_assignor,
         )
         self.commits.membership = self.membership
         if self.commits.restarts_after_truncation:

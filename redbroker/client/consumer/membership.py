@@ -52,7 +52,11 @@ Change = Callable[[frozenset[TopicPartition]], Awaitable[None]]
 
 
 class Membership:
-    """One member of one group. It awaits `assign`, `revoke` and `lose` with the partitions that change."""
+    """One member of one group. It awaits `assign`, `revoke` and `lose` with the partitions that change.
+
+    It asks for `default_assignor` if `group_remote_assignor` is not set. Unlike that setting, this is only a wish: if
+    the brokers lack that assignor, the member joins without it.
+    """
 
     def __init__(
         self,
@@ -64,6 +68,7 @@ class Membership:
         assign: Change,
         revoke: Change,
         lose: Change,
+        default_assignor: str | None = None,
     ) -> None:
         assert config.group_id is not None
         self.group = config.group_id
@@ -80,6 +85,7 @@ class Membership:
         self._assign = assign
         self._revoke = revoke
         self._lose = lose
+        self._assignor = config.group_remote_assignor or default_assignor
         self.member_id = str(uuid4())
         self.epoch = 0  # 0: not a member yet, so the next heartbeat joins
         self.owned: Partitions = NO_PARTITIONS  # what this member reads now
@@ -271,7 +277,7 @@ class Membership:
             session_timeout_ms=(config.session_timeout_ms or 0) if is_joining else 0,
             topics=self._topics if sends_all_fields else None,
             pattern=self._pattern if sends_all_fields else None,
-            assignor=config.group_remote_assignor if is_joining else None,
+            assignor=self._assignor if is_joining else None,
             owned=owned,
             client_id=config.client_id,
             client_host=socket.gethostname(),
@@ -343,6 +349,14 @@ class Membership:
                     self._session_s,
                 )
             await asyncio.sleep(RETRY_S)
+        elif error.code is ErrorCode.UNSUPPORTED_ASSIGNOR and self._assignor != self._config.group_remote_assignor:
+            log.warning(
+                "Group %r: the brokers lack the assignor %s, so some members may get only partitions of retry topics."
+                " Fix: add it to their config group.consumer.assignors.",
+                self.group,
+                self._assignor,
+            )
+            self._assignor = None
         else:
             await self._lose_partitions()
             self.fatal = error

@@ -133,6 +133,10 @@ class Topics(TopicCache, NotifiedFollower):
         """Return True: a process with direct access to Redis may write to any topic, and create it."""
         return True
 
+    def get_replication_factor(self, topic: Topic) -> int:
+        """Return 1: a topic has no factor of its own, because Redis decides the copies of all topics."""
+        return 1
+
     async def auto_create(self, name: str) -> Topic | None:
         """Return a topic for a producer of the SDK. Create a missing one, or return None if that is forbidden."""
         if self.forbids_creation:
@@ -261,6 +265,7 @@ class Topics(TopicCache, NotifiedFollower):
         partitions: int | None = None,
         configs: Mapping[str, ConfigValue | None] | None = None,
         *,
+        replicas_min: int = 1,
         creating: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
     ) -> Topic:
         """Return the topic with this name, and create it if there is none.
@@ -268,7 +273,8 @@ class Topics(TopicCache, NotifiedFollower):
         Several processes can do so at the same time. `partitions` and `configs` are remembered: if the topic is lost
         later, for example with the data of Redis, a call with only its name creates it in the same way.
 
-        `creating` returns a context manager that is entered around each attempt to create the topic.
+        `creating` returns a context manager that is entered around each attempt to create the topic. `replicas_min` has
+        no effect, because Redis decides the copies.
         """
         if partitions is not None or configs is not None:
             self._ensured[name] = partitions, configs

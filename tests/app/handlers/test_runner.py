@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import subprocess
 from typing import Any
 
@@ -17,6 +18,7 @@ from redbroker.client.clock import Clock
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.consumer import Consumer
 from redbroker.client.types import ConsumerRecord
+from redbroker.machines.assignors import ASSIGNORS
 from redbroker.wire.records import read_header
 from tests.support.apps import instance_of
 from tests.support.reading import FIRST, append, committed
@@ -482,3 +484,45 @@ async def test_a_retry_does_not_wait_for_a_clock_that_was_set_back(
         now_ms = Clock.now_ms
         monkeypatch.setattr(Clock, "now_ms", lambda clock: now_ms(clock) - 800_000)
         await until(lambda: len(attempts) == 2)
+
+
+def billing_service(connection: Connection, retry: Retry, **settings: Any) -> RedBroker:
+    app = RedBroker(connection)
+
+    @app.topic("orders", partitions=12).subscribe(group="billing", retry=retry, dlq="orders.dlq", **settings)
+    async def bill(order: bytes) -> None:
+        pass
+
+    return app
+
+
+def count_orders_partitions(consumer: Consumer) -> int:
+    return sum(partition.topic == "orders" for partition in consumer.assignment())
+
+
+@pytest.mark.parametrize("attempts", [5, 1], ids=["with-retries", "only-earlier-retry-topics"])
+async def test_retry_topics_do_not_count_as_the_work_of_a_member(connection: Connection, attempts: int) -> None:
+    async with billing_service(connection, Retry(attempts=5)):
+        pass
+    async with contextlib.AsyncExitStack() as running:
+        consumers = [await running.enter_async_context(Consumer("orders", storage=connection, group_id="billing"))]
+        for _ in range(3):
+            app = await running.enter_async_context(billing_service(connection, Retry(attempts=attempts)))
+            consumers.append(instance_of(app).handlers[0].consumer)
+        await until(lambda: [count_orders_partitions(consumer) for consumer in consumers] == [3, 3, 3, 3])
+
+
+async def test_a_service_with_retries_runs_on_brokers_that_lack_the_range_assignor(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.delitem(ASSIGNORS, "range")
+    async with billing_service(connection, Retry(attempts=2)) as app:
+        await until(lambda: count_orders_partitions(instance_of(app).handlers[0].consumer) == 12)
+    assert caplog.text.count("Fix: add it to their config group.consumer.assignors.") == 1
+
+
+async def test_an_assignor_that_the_user_has_chosen_stays(connection: Connection) -> None:
+    async with billing_service(connection, Retry(attempts=2), group_remote_assignor="uniform") as app:
+        await until(lambda: count_orders_partitions(instance_of(app).handlers[0].consumer) == 12)
+        group = await connection.engine.groups.get("billing")
+        assert group.assignor == "uniform"
