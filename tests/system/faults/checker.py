@@ -27,8 +27,8 @@ from log start to log end; everything else is compared with it.
 | committed-back | a committed offset went back | never |
 
 Logs that are written in transactions are read with read_committed. `transaction_checker.py` has the anomalies that only
-they can have, `queue_checker.py` those of share groups, and `handler_checker.py` those of handlers. In runs without
-faults, `group_checker.py` finds groups that stand still.
+they can have, `queue_checker.py` those of share groups, `handler_checker.py` those of handlers, and
+`promise_checker.py` those of whole services. In runs without faults, `group_checker.py` finds groups that stand still.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ from typing import Any
 from tests.system.faults.group_checker import GroupChecker
 from tests.system.faults.handler_checker import HandlerChecker
 from tests.system.faults.place import BURIED, TRANSACTION_TIMEOUT_S
+from tests.system.faults.promise_checker import PromiseChecker
 from tests.system.faults.queue_checker import QueueChecker
 from tests.system.faults.transaction_checker import TransactionChecker
 from tests.system.faults.verdict import Verdict
@@ -124,6 +125,7 @@ class Checker:
         self.transactions = TransactionChecker(self.verdict, policy.open_s)
         self.queue = QueueChecker(self.verdict)
         self.handlers = HandlerChecker(self.verdict)
+        self.promise = PromiseChecker(self.verdict)
         self.standing = GroupChecker(self.verdict) if policy.faultless else None
         for operation in operations:
             self.add(operation)
@@ -134,6 +136,7 @@ class Checker:
         self.transactions.add(op)
         self.queue.add(op)
         self.handlers.add(op)
+        self.promise.add(op)
         if self.standing:
             self.standing.add(op)
         match op["f"], op["type"]:
@@ -203,6 +206,7 @@ class Checker:
         self.transactions.check(self.final, self.committed)
         self.queue.check(self.final)
         self.handlers.check(self.final)
+        self.promise.check()
         if self.standing:
             self.standing.check()
         self.verdict.counts["stored"] = sum(len(log.records) for log in self.final.values())

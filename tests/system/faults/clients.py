@@ -37,6 +37,8 @@ KINDS = {
     "sdk-joins": "sdk_clients.sdk_joins",
     "tasks-writes": "sdk_handlers.tasks_writes",
     "sdk-handlers": "sdk_handlers.sdk_handlers",
+    "service-writes": "drawn_service.service_writes",
+    "service-runs": "drawn_service.service_runs",
     "confluent-transactions": "transactional_clients.confluent_transactions",
     "confluent-chains": "transactional_clients.confluent_chains",
     "committed-reads": "kafka_clients.confluent_reads",
