@@ -26,6 +26,10 @@ class Proxy:
     hold_s: float
     url: str = ""
     round_trips: int = 0
+    connections: int = 0
+    """How many connections clients have opened."""
+    serving: int = 0
+    """The number of the connection whose command `rewrite` gets, from 1."""
     held: list[tuple[asyncio.StreamWriter, bytes]] = field(default_factory=list)
     timer: asyncio.TimerHandle | None = None
 
@@ -52,9 +56,12 @@ async def proxy_to(server: Server, rewrite: Rewrite = lambda _: None, hold_s: fl
 
     async def requests(reader: asyncio.StreamReader, upstream: asyncio.StreamWriter) -> None:
         parser = hiredis.Reader()
+        proxy.connections += 1
+        number = proxy.connections
         with contextlib.closing(upstream), contextlib.suppress(OSError):
             while data := await reader.read(1 << 18):
                 parser.feed(data)
+                proxy.serving = number
                 commands = iter(parser.gets, False)
                 upstream.write(b"".join(hiredis.pack_command(tuple(rewrite(each) or each)) for each in commands))
 

@@ -51,7 +51,7 @@ REJECTIONS = {
 
 def parse_rejection_reason(reply: str) -> str | None:
     """Return the key in `REJECTIONS` for an error of Redis or a reply to CLUSTER INFO; None if it shows none."""
-    error_code = reply.partition(" ")[0]
+    error_code = reply.removeprefix("ERR ").partition(" ")[0]  # a proxy may put "ERR" before the code
     if error_code == "MISCONF":
         return "snapshot" if " RDB " in reply else "append-only-file"
     if "cluster_state:fail" in reply:

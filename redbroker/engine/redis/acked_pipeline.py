@@ -32,12 +32,14 @@ from typing import Any
 import hiredis
 
 from redbroker.base.background import cancel_and_wait
+from redbroker.base.errors import ErrorCode
 from redbroker.engine.redis.command import Command, ControlCommand
 from redbroker.engine.redis.connection import Connection
 from redbroker.engine.redis.pipeline import Pipeline, Router
+from redbroker.engine.redis.probes import is_refusal
 from redbroker.engine.redis.replicas import Names, count_acked, non_replicas
 from redbroker.engine.redis.replicas_in_sync import ReplicasInSync
-from redbroker.engine.redis.reply_errors import TRANSIENT, code_of
+from redbroker.engine.redis.reply_errors import ENABLE_FIX, TRANSIENT, code_of, is_unknown, translate
 from redbroker.engine.redis.resp import Payload, encode
 from redbroker.engine.storage import Address, parse_info
 
@@ -303,7 +305,9 @@ class AckedPipeline(Pipeline):
         if self._unacked:
             scripts = [*self._unacked, *scripts]
             self._unacked = []
-        if not isinstance(self._wait_count, int):
+        if is_refusal(self._wait_count):
+            self._fail_without_wait(scripts, error_message=str(self._wait_count))
+        elif not isinstance(self._wait_count, int):
             # An error: the node is no longer a master, and the next master may not have these writes.
             for script in scripts:
                 if not script.done():
@@ -322,6 +326,19 @@ class AckedPipeline(Pipeline):
             self._start_verification()
         if self._next_group or self._unacked:
             self._send_group_soon()
+
+    def _fail_without_wait(self, scripts: list[AckedCommand], error_message: str) -> None:
+        """Fail scripts that have run, because Redis has rejected the WAIT that counts their replicas."""
+        _, reason = translate(error_message)
+        message = (
+            "The master has the write, but acks=all cannot count its replicas, because Redis does not run WAIT."
+            f" {reason.rstrip('.')}. Fix: {ENABLE_FIX}. With the setting replicas=0, acks=all means one copy."
+        )
+        for script in scripts:
+            script.may_have_run = True
+            script.fail(ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, message)
+        if is_unknown(error_message):
+            self.renew_connection(reason)
 
     def _end_acked(self, scripts: list[AckedCommand], clients: Sequence[Sequence[bytes]]) -> None:
         """Decide for each script, after a WAIT, whether it ends now or keeps waiting for replicas.
@@ -460,7 +477,8 @@ class AckedPipeline(Pipeline):
         earlier scripts in the same slot that still wait for replicas. It would then reject a later batch of the same
         producer as out of order. So these earlier scripts are sent again first.
         """
-        if isinstance(command, AckedCommand) and code_of(str(error)) in REDIRECTING_ERRORS:
+        may_go_elsewhere = code_of(str(error)) in REDIRECTING_ERRORS or is_unknown(str(error))
+        if isinstance(command, AckedCommand) and may_go_elsewhere:
             for scripts in (self._unverified, self._unacked, self.executed):
                 same_slot = [script for script in scripts if script.slot == command.slot]
                 repeatable = [script for script in same_slot if not script.once and not script.done()]
@@ -488,7 +506,7 @@ class AckedPipeline(Pipeline):
         acknowledgements.
         """
         executed = [*self._unverified, *self._unacked, *self.executed]
-        commands = [*executed, *connection.pending, *self._next_group]
+        commands = self._list_unanswered(connection)
         self._unverified.clear()
         self._unacked.clear()
         self.executed.clear()
@@ -497,6 +515,10 @@ class AckedPipeline(Pipeline):
             if script.once and not script.done():
                 script.set_result((script.reply, 0))
         return commands
+
+    def _list_unanswered(self, connection: Connection) -> Iterable[Command]:
+        """Return all commands without a result, oldest first: also those that wait for replicas, or are not sent."""
+        return [*self._unverified, *self._unacked, *self.executed, *connection.pending, *self._next_group]
 
     def _has_commands(self) -> bool:
         return super()._has_commands() or bool(self._next_group)

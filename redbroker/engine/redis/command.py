@@ -7,8 +7,11 @@ from collections.abc import Iterable
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine.redis.resp import Payload, ScriptPrefix, encode
+from redbroker.engine.redis.resp import CRLF, Payload, ScriptPrefix, encode
 from redbroker.engine.storage import Argument, PendingReply
+
+INSPECTING_COMMANDS = frozenset({b"CLUSTER", b"CONFIG", b"HSCAN", b"INFO", b"MEMORY", b"ROLE", b"SCAN", b"WAIT"})
+"""Commands that look at the server. Managed services forbid some of them, each in its own words."""
 
 
 class Command(PendingReply):
@@ -51,6 +54,13 @@ class Command(PendingReply):
         make them all request metadata at once, which adds load.
         """
         self.fail(ErrorCode.REQUEST_TIMED_OUT, "Too many commands wait for Redis (storage_pending_max).")
+
+    @property
+    def inspects_server(self) -> bool:
+        """Whether this is one of `INSPECTING_COMMANDS`, whose callers expect that it may be forbidden."""
+        head = self.payload if isinstance(self.payload, bytes) else bytes(self.payload[0])
+        _argument_count, _name_length, name, _ = head.split(CRLF, 3)
+        return name in INSPECTING_COMMANDS
 
     @property
     def ordered_by(self) -> bytes | None:

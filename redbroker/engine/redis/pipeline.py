@@ -41,6 +41,8 @@ from redbroker.settings.config import Settings
 CHECK_S = 0.05
 RECONNECT_FIRST_S = 0.02
 RECONNECT_LONGEST_S = 1.0
+RENEW_GAP_S = 1.0
+"""The least time between two connections that are closed because of error replies."""
 
 log = logging.getLogger(__name__)
 
@@ -114,6 +116,7 @@ class Pipeline(Owner):
         self._next_expiry_s = float("inf")  # the earliest retry deadline of a queued command
         self._hangs_since_s: float | None = None  # None unless the node has been silent for too long
         self._closed_since_s = self._loop.time()
+        self._next_renewal_s = 0.0
         self._fail_fast_s = min(self._timeout_s / 10, self._retry_s)
         # After a node has recovered from a hang: the longer timeout of reads, and until when it applies.
         self._slow_node_timeout_s = 0.0
@@ -191,6 +194,28 @@ class Pipeline(Owner):
     def rejected(self, command: Command, error: hiredis.ReplyError) -> None:
         """Pass a command whose reply is an error to the router, which sends it again or fails it."""
         self._router.handle_rejection(self, command, error)
+
+    def renew_connection(self, reason: str) -> None:
+        """Replace the connection by a new one, when the commands that were sent so far have their replies.
+
+        Behind a proxy, an open connection can lead to a server that has failed, while a new one works. The connection
+        stays if a command that must not run twice is waiting then, because its result would be lost.
+        """
+        connection = self.connection
+        if connection is None or self._loop.time() < self._next_renewal_s:
+            return
+
+        def close_if_safe(_: object) -> None:
+            if connection is not self.connection or self._loop.time() < self._next_renewal_s:
+                return
+            waiting = [command for command in self._list_unanswered(connection) if not command.done()]
+            if any(command.once and not isinstance(command, ControlCommand) for command in waiting):
+                return
+            self._next_renewal_s = self._loop.time() + RENEW_GAP_S
+            connection.abort(ConnectionError(f"this process has closed it, to try a new one. {reason}"))
+
+        if ping := self.send_control("PING"):
+            ping.add_done_callback(close_if_safe)
 
     def flush(self) -> None:
         """Write the submitted commands now."""
@@ -289,6 +314,10 @@ class Pipeline(Owner):
 
     def _take_unanswered(self, connection: Connection) -> Iterable[Command]:
         """Return the commands that are left without a result when a connection ends, oldest first."""
+        return self._list_unanswered(connection)
+
+    def _list_unanswered(self, connection: Connection) -> Iterable[Command]:
+        """Return the commands that wait for a reply on a connection, oldest first."""
         return connection.pending
 
     def _has_timed_out(self, command: Command) -> bool:

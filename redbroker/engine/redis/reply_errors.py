@@ -22,6 +22,15 @@ TOO_OLD = "TOO_OLD"
 # A permission is missing halfway through a script. What it had written remains.
 SCRIPT_STOPPED = ("ERR ACL failure in script", "ERR The user executing the script")
 
+# The codes of a server that a proxy may pass on behind its own "ERR", as in "ERR READONLY You can't write …".
+SERVER_CODES = TRANSIENT | {"OOM", "MISCONF", "NOREPLICAS", "NOSCRIPT"}
+
+# Words in errors that the same command gets again, on any connection: it is forbidden, or it or its script is wrong.
+LASTING_ERROR = re.compile(
+    "^(NOPERM|NOAUTH|WRONGPASS|WRONGTYPE|CROSSSLOT|FENCED)|unknown (sub)?command|wrong number of arguments|syntax error"
+    "|user_script|user_function| script: "
+)
+
 CODES = {
     "OOM": ErrorCode.KAFKA_STORAGE_ERROR,
     "MISCONF": ErrorCode.KAFKA_STORAGE_ERROR,
@@ -40,12 +49,26 @@ ENABLE_FIX = "enable it in Redis (rename-command) or its proxy, or use a service
 def code_of(error_message: str) -> str:
     """Return the code of a Redis error, which is its first word.
 
+    A proxy may put "ERR" before the code of its server. That is left out.
+
     One error has no code of its own: with cluster-allow-reads-when-down, a cluster that is down stops a script at its
     first write. That counts as CLUSTERDOWN.
     """
     if "while the cluster is down" in error_message:
         return "CLUSTERDOWN"
+    server_code = error_message.removeprefix("ERR ").partition(" ")[0].lstrip("-")
+    if server_code in SERVER_CODES:
+        return server_code
     return error_message.partition(" ")[0]
+
+
+def is_unknown(error_message: str) -> bool:
+    """Return whether an error has no known meaning, such as one in a proxy's own words.
+
+    The command may have run or not, and it may succeed on another connection.
+    """
+    is_known = code_of(error_message).lstrip("-") in CODES or error_message.startswith(SCRIPT_STOPPED)
+    return not is_known and not LASTING_ERROR.search(error_message)
 
 
 def translate(error_message: str) -> tuple[ErrorCode, str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from redbroker.base.errors import ErrorCode
-from redbroker.engine.redis.reply_errors import translate
+from redbroker.engine.redis.reply_errors import is_unknown, translate
 
 
 @pytest.mark.parametrize(
@@ -16,6 +16,8 @@ from redbroker.engine.redis.reply_errors import translate
         ("NOREPLICAS Not enough good replicas to write.", ErrorCode.NOT_ENOUGH_REPLICAS),
         ("NOPERM this user has no permissions", ErrorCode.CLUSTER_AUTHORIZATION_FAILED),
         ("READONLY You can't write against a read only replica.", ErrorCode.NOT_LEADER_OR_FOLLOWER),
+        ("ERR READONLY You can't write against a read only instance.", ErrorCode.NOT_LEADER_OR_FOLLOWER),
+        ("ERR OOM command not allowed", ErrorCode.KAFKA_STORAGE_ERROR),
         ("CLUSTERDOWN Hash slot not served", ErrorCode.NOT_LEADER_OR_FOLLOWER),
         (
             "ERR Can not execute a write command 'hset' while the cluster is down and readonly",
@@ -28,6 +30,25 @@ from redbroker.engine.redis.reply_errors import translate
 )
 def test_the_first_word_selects_the_kafka_code(text: str, code: ErrorCode) -> None:
     assert translate(text)[0] is code
+
+
+@pytest.mark.parametrize(
+    ("text", "unknown"),
+    [
+        ("ERR backend is switching", True),
+        ("PROXY upstream timed out", True),
+        ("ERR READONLY You can't write", False),
+        ("ERR unknown command 'XADD'", False),
+        ("WRONGTYPE Operation against a key holding the wrong kind of value", False),
+        ("CROSSSLOT Keys in request don't hash to the same slot", False),
+        ("ERR user_script:1: attempt to perform arithmetic on a table value", False),
+        ("ERR The user executing the script can't access a key", False),
+        ("UNKNOWN_TOPIC_ID stale worker", False),
+        ("FENCED the copy list is of epoch 2, term 1", False),
+    ],
+)
+def test_an_error_is_unknown_unless_it_has_a_code_or_would_come_again(text: str, unknown: bool) -> None:
+    assert is_unknown(text) is unknown
 
 
 def test_the_position_in_the_script_is_removed_from_errors() -> None:

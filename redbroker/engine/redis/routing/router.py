@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 
 import hiredis
@@ -14,7 +15,7 @@ from redbroker.engine.redis.command import Command
 from redbroker.engine.redis.connection import Connection, open_connection
 from redbroker.engine.redis.in_sync_pipeline import InSyncPipeline
 from redbroker.engine.redis.pipeline import Pipeline
-from redbroker.engine.redis.reply_errors import TOO_OLD, TRANSIENT, UNSETTLED, code_of, translate
+from redbroker.engine.redis.reply_errors import TOO_OLD, TRANSIENT, UNSETTLED, code_of, is_unknown, translate
 from redbroker.engine.redis.routing.epochs import EpochConfirmer
 from redbroker.engine.redis.routing.masters import Masters
 from redbroker.engine.redis.routing.node import Node
@@ -30,6 +31,8 @@ from redbroker.settings.config import Settings
 
 RETRY_DELAY_S = 0.01
 RETRY_DELAY_DOUBLINGS_MAX = 4
+UNKNOWN_ERROR_SHARE = 0.8
+"""For this part of `storage_timeout_ms`, an unknown error is retried. So the caller gets that error, not a timeout."""
 REJECTED_WRITES = {"OOM", "MISCONF", "NOREPLICAS"}
 """Errors of a master whose memory or disk is full, or that lacks replicas. An operator must act."""
 COUNTED_ERRORS = TRANSIENT | REJECTED_WRITES | {"MOVED", "ASK", "NOSCRIPT", "READONLY"}
@@ -117,10 +120,32 @@ class CommandRouter:
             self.routes.retry(pipeline, command, RETRY_DELAY_S)
         elif code in TRANSIENT:
             self.masters.refresh_soon()
-            doublings = min(command.attempts, RETRY_DELAY_DOUBLINGS_MAX)
-            self.routes.retry(pipeline, command, RETRY_DELAY_S * 2**doublings)
+            self._retry_with_backoff(pipeline, command)
+        elif is_unknown(error_message) and not command.inspects_server:
+            self._handle_unknown_error(pipeline, command, error_message)
         else:
             self._fail(pipeline, command, code, error_message)
+
+    def _retry_with_backoff(self, pipeline: Pipeline, command: Command) -> None:
+        doublings = min(command.attempts, RETRY_DELAY_DOUBLINGS_MAX)
+        self.routes.retry(pipeline, command, RETRY_DELAY_S * 2**doublings)
+
+    def _handle_unknown_error(self, pipeline: Pipeline, command: Command, error_message: str) -> None:
+        """Open a new connection, and send the command again while it has time. Otherwise fail it with its error.
+
+        The command may have run, as after a lost connection. So one that must not run twice fails at once.
+        """
+        kafka_code, message = translate(error_message)
+        self.masters.refresh_soon()
+        pipeline.renew_connection(message)
+        command.may_have_run = True
+        timeout_s = self.settings.storage_timeout_ms / 1000
+        age_s = asyncio.get_running_loop().time() - command.created_s
+        if command.once or age_s >= UNKNOWN_ERROR_SHARE * timeout_s:
+            command.fail(kafka_code, message)
+            return
+        command.retry_until_s = command.created_s + timeout_s
+        self._retry_with_backoff(pipeline, command)
 
     def _fail(self, pipeline: Pipeline, command: Command, code: str, error_message: str) -> None:
         """End a command with an error that no retry can fix, and note what the error shows about the server."""
