@@ -489,8 +489,10 @@ class RedBroker(StreamSources, EarlierAttributes):
         """Return the state of the app for a probe, as a dictionary. It sends no request.
 
         healthy        whether the app runs, and no part of it has failed, is stuck, or has its commits rejected
+        progressing    whether the app runs, and no part of it has failed or has `stalls`. A restart may not help
         failure        the message of the error that has stopped a part of the app, or None
-        subscriptions  a dictionary for each subscription, with its state, lag and counts
+        sending        the `stalls` of the records that the app sends
+        subscriptions  a dictionary for each subscription, with its state, lag, counts, `stalls` and `reruns`
         queues         a dictionary for each queue whose jobs this process runs
         streams        the state of the streams, or None
         schema_waits   why records wait for the schema registry, by topic

@@ -20,17 +20,18 @@ class _LastLine:
 
 
 class RateLimitedLog:
-    """Logs the first event of a key at once, and then at most one every `INTERVAL_S`, with the number left out."""
+    """Logs the first event of a key at once, and then at most one every `interval_s`, with the number left out."""
 
-    def __init__(self, log: logging.Logger) -> None:
+    def __init__(self, log: logging.Logger, *, interval_s: float | None = None) -> None:
         self._log = log
+        self._interval_s = INTERVAL_S if interval_s is None else interval_s
         self._last_lines: dict[Hashable, _LastLine] = {}
 
     def add(self, key: Hashable, level: int, message: str, *arguments: object) -> None:
-        """Log an event. If one with the same key was logged within `INTERVAL_S`, only count it for the next line."""
+        """Log an event. If one with the same key was logged within the interval, only count it for the next line."""
         now_s = time.monotonic()
         last_line = self._last_lines.get(key)
-        if last_line is not None and now_s - last_line.logged_s < INTERVAL_S:
+        if last_line is not None and now_s - last_line.logged_s < self._interval_s:
             last_line.omitted_count += 1
             return
         if len(self._last_lines) >= KEYS_MAX:

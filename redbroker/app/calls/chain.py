@@ -9,6 +9,7 @@ Streams call their functions for columns of records, and have only a span around
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -38,6 +39,7 @@ class Counts:
     dead: int = 0
     skipped: int = 0
     unhandled: int = 0
+    interrupted: int = 0
 
 
 class Chain:
@@ -86,11 +88,15 @@ class Chain:
             # Without a tracer provider, nothing is recorded. A span is then only needed to pass on a trace from the
             # headers, or to keep the function out of a trace that is current in the calling task.
             needs_span = api is not None and (batch or record.headers or api.context.get_current() or has_provider(api))
-            if not needs_span:
-                return await work(subject, None)
-            open_span = open_batch_span(batch, self._group) if batch else processing(record, self._group)
-            with open_span as span:
-                return await work(subject, span)
+            try:
+                if not needs_span:
+                    return await work(subject, None)
+                open_span = open_batch_span(batch, self._group) if batch else processing(record, self._group)
+                with open_span as span:
+                    return await work(subject, span)
+            except asyncio.CancelledError:
+                self.counts.interrupted += 1
+                raise
 
     def create_handler(
         self,

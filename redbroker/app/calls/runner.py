@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections import Counter
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any
 
 from redbroker.app.calls.supervisor import Supervisor
 from redbroker.app.calls.threads import Threads
 from redbroker.base.background import await_shielded
+from redbroker.base.progress import DueStep, RerunCause
+
+ENDED_UNASKED = "An internal task has ended or was cancelled, although the app does not stop."
 
 
 class Runner(ABC):
@@ -17,6 +21,11 @@ class Runner(ABC):
 
     `member` is the runner's consumer, if it has one. The runner enters it as a context manager for as long as it runs.
     """
+
+    name = "The app"
+    """Begins its log lines, as in "Queue mails"."""
+    lag_keys = ("lag_records", "lag_s")
+    """The keys of `health` that have the number and the age of what waits."""
 
     def __init__(self, member: AbstractAsyncContextManager[Any] | None = None) -> None:
         self._member = nullcontext() if member is None else member
@@ -27,7 +36,8 @@ class Runner(ABC):
     async def run(self) -> None:
         """Work until cancelled or until a task fails. Then finish the work that has begun, and leave the group.
 
-        Raises the failure or the cancellation that has stopped the runner.
+        Raises the failure or the cancellation that has stopped the runner. It never ends in another way: if one of its
+        tasks returns or is cancelled, it raises RuntimeError.
 
         If the runner is already stopping after a failure, a cancellation waits for that instead of interrupting it.
         Otherwise finished work would be repeated, and the group would keep the member until its session expires.
@@ -35,7 +45,11 @@ class Runner(ABC):
         run_task = asyncio.create_task(self._run())
         try:
             await await_shielded(run_task)
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as cancelled:
+            task = asyncio.current_task()
+            if task is not None and not task.cancelling():  # it comes from inside, such as from the drain
+                self._supervisor.raise_if_failed()
+                raise RuntimeError(ENDED_UNASKED) from cancelled
             if not self.is_stopping:
                 run_task.cancel()
             await asyncio.wait({run_task})
@@ -51,6 +65,7 @@ class Runner(ABC):
             try:
                 await self._supervisor.ended.wait()
                 self._supervisor.raise_if_failed()
+                raise RuntimeError(ENDED_UNASKED)
             finally:
                 self.is_stopping = True
                 await self._drain()
@@ -71,6 +86,14 @@ class Runner(ABC):
     @abstractmethod
     def health(self) -> dict[str, Any]:
         """Return the state for `RedBroker.health`, without a request to Redis."""
+
+    def list_due_steps(self) -> list[DueStep]:
+        """Return the steps that should advance now, without a request to Redis."""
+        return []
+
+    def count_reruns(self) -> Counter[RerunCause]:
+        """Return how often work of this runner may have to run again, by cause."""
+        return Counter()
 
     # --- for tests without a server ------------------------------------------------------------------------------
 

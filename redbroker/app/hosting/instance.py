@@ -19,10 +19,12 @@ from redbroker.app.declarations.typed_topic import DRAIN_S
 from redbroker.app.handlers.orphaned_retries import warn_of_orphaned_retries
 from redbroker.app.handlers.runner import SubscriptionRunner
 from redbroker.app.hosting.restarts import RestartableRunner
+from redbroker.app.hosting.stalls import StallWatch
 from redbroker.app.jobs.own_process import OwnProcesses
 from redbroker.app.jobs.runner import QueueRunner
 from redbroker.app.outbox.relay import Relay
 from redbroker.app.topics.creation import AppTopics
+from redbroker.base.background import cancel_and_wait
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import format_error
 from redbroker.base.errors import KafkaError
@@ -82,6 +84,7 @@ class Instance:
         self._stack: contextlib.AsyncExitStack | None = None
         self.supervisor = Supervisor()
         self._restartable_runners: list[RestartableRunner] = []
+        self._sending_watch = StallWatch("The app", lambda: self.producer._list_due_steps())
         self.restarts_failed_runners = False  # otherwise the caller watches the supervisor
         self.on_prepared: Callable[[], object] = lambda: None  # topics and groups exist, and no hook has run
         self.on_work: Callable[[], object] = lambda: None  # hooks have run, and no runner has begun
@@ -159,6 +162,7 @@ class Instance:
             self.producer = await Producer(self.connection, **producer_settings).__aenter__()
             stack.callback(setattr, sender, "instance", None)
             stack.push_async_callback(self._finish_sending)
+            stack.push_async_callback(cancel_and_wait, asyncio.create_task(self._sending_watch.run()))
             queues = [queue.options for queue in declared.queues.values()]
             self.topics = AppTopics(self.connection.engine, declared.topics, declared.subscriptions, queues)
             sender.instance = self
@@ -177,11 +181,18 @@ class Instance:
 
     def health(self) -> dict[str, Any]:
         """Return the result of `app.health()`: whether all is well, and the state of each runner."""
-        states = {runner: runner.health() for runner in self.runners}
+        states = {}
+        for restartable in self._restartable_runners:
+            runner = restartable.runner
+            states[runner] = runner.health() if isinstance(runner, Relay) else restartable.health()
         is_working = self._sender.instance is self and self.failure is None
+        send_stalls = [stall._asdict() for stall in self._sending_watch.stalls]
+        is_stalled = bool(send_stalls) or any(state.get("stalls") for state in states.values())
         health = {
             "healthy": is_working and all(state["state"] not in ("stuck", "rejected") for state in states.values()),
-            "failure": None if self.failure is None else str(self.failure),
+            "progressing": is_working and not is_stalled,
+            "failure": None if self.failure is None else str(self.failure) or type(self.failure).__name__,
+            "sending": {"stalls": send_stalls},
             "subscriptions": [states[runner] for runner in self.handlers],
             "queues": [states[runner] for runner in self.jobs],
             "streams": None if self.streams is None else states[self.streams],
@@ -260,6 +271,7 @@ class Instance:
         for restartable in self._restartable_runners:
             work = restartable.run() if self.restarts_failed_runners else restartable.runner.run()
             self._supervise(work, f"{restartable.runner.failure_message} until the app restarts")
+            self._supervise(restartable.watch.run(), "Stalls are not reported until the app restarts")
         for queue in declared.queues.values():
             if queue.schedules:
                 self._supervise(queue.keep_schedules(), f"{queue.options.failure_message} until the app restarts")

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable
+from typing import Any
 
 from redbroker.app.calls.handler import LATE_CALLS_MAX
 from redbroker.app.calls.runner import Runner
 from redbroker.app.calls.threads import Threads
+from redbroker.app.hosting.stalls import OBSERVE_S, StallWatch
 from redbroker.base.backoff import Backoff
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import format_error
+from redbroker.base.progress import RERUN_CAUSES, DueStep, RerunCause
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
 
@@ -23,12 +27,43 @@ JOINING = ("joining", "rebalancing")
 
 
 class RestartableRunner:
-    """Holds the current `runner`, and the `failure` of an earlier one until the current one works."""
+    """Holds the current `runner`, and the `failure` of an earlier one until the current one works.
+
+    `watch` and the counts of reruns continue across restarts.
+    """
 
     def __init__(self, make_runner: Callable[[], Runner]) -> None:
         self._make_runner = make_runner
         self.runner = make_runner()
         self.failure: Exception | None = None
+        self.watch = StallWatch(self.runner.name, self._list_due_steps)
+        self._earlier_reruns = Counter[RerunCause]()
+
+    def health(self) -> dict[str, Any]:
+        """Return the health of the runner, with its stalls and reruns.
+
+        While it is stalled or has failed, its lag is unknown, and is never reported as 0.
+        """
+        health = self.runner.health()
+        stalls = self.watch.stalls
+        if stalls or self.failure is not None:
+            count_key, age_key = self.runner.lag_keys
+            stalled_s = stalls[0].seconds if stalls else OBSERVE_S
+            health[count_key] = max(health[count_key], 1)
+            health[age_key] = max(health[age_key], stalled_s)
+        reruns = self._earlier_reruns + self.runner.count_reruns()
+        health["stalls"] = [stall._asdict() for stall in stalls]
+        health["reruns"] = {cause: reruns[cause] for cause in RERUN_CAUSES}
+        return health
+
+    def _list_due_steps(self) -> list[DueStep]:
+        """Return the due steps of the runner. After a failure, running again is one of them."""
+        due_steps = self.runner.list_due_steps()
+        if self.failure is not None:  # without its message, which can contain the values of a record
+            due_steps.append(DueStep("run", partition=None, reason=f"it has failed with {type(self.failure).__name__}"))
+        elif self.runner.is_stopping:
+            due_steps.append(DueStep("run", partition=None, reason="it stops after a failure"))
+        return due_steps
 
     async def run(self) -> None:
         """Run the runner until cancelled. If it fails, log that, and replace it by a new one after a backoff.
@@ -61,6 +96,8 @@ class RestartableRunner:
             finally:
                 watching.cancel()
             await asyncio.sleep(delay_s)
+            self._earlier_reruns += self.runner.count_reruns()
+            self._earlier_reruns["restart"] += 1
             self.runner = self._make_runner()
 
     async def _clear_failure_when_working(self) -> None:

@@ -16,6 +16,7 @@ from uuid import UUID, uuid4
 from redbroker.base.backoff import Backoff
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.progress import DueStep
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.machines.reconciliation import LEAVE
 from redbroker.machines.share_group import JOIN, ShareHeartbeat
@@ -62,11 +63,20 @@ class ShareMembership:
         """All partitions of the topics, as soon as the group has accepted this member."""
         self._epoch = JOIN
         self._wakeup = Wakeup()
+        self._is_heartbeat_due = False
+        self._heartbeat_count = 0  # of those that have succeeded
+        self._last_error: KafkaError | None = None
 
     @property
     def has_joined(self) -> bool:
         """Whether the group has accepted this member."""
         return self._epoch != JOIN
+
+    def list_due_steps(self) -> list[DueStep]:
+        """Return the step `join` from the beginning of a heartbeat until one has succeeded."""
+        if not self._is_heartbeat_due:
+            return []
+        return [DueStep("join", partition=None, marker=self._heartbeat_count, reason=self._last_error)]
 
     async def run(self) -> None:
         """Join the group and send heartbeats, until cancelled. If the group removes this member, join again.
@@ -77,10 +87,12 @@ class ShareMembership:
         unwatch = self._engine.topics.watch(self._wakeup.wake)
         try:
             while True:
+                self._is_heartbeat_due = True
                 try:
                     wait_for_next_heartbeat = await self._send_heartbeat()
                     backoff.failures = 0
                 except KafkaError as error:
+                    self._last_error = error
                     if error.code is ErrorCode.GROUP_ID_NOT_FOUND:
                         raise KafkaError(
                             error.code,
@@ -95,6 +107,9 @@ class ShareMembership:
                         log.warning("Group %r: a heartbeat failed, and is repeated: %s", self.group, error)
                     await backoff.sleep()
                     continue
+                self._is_heartbeat_due = False
+                self._heartbeat_count += 1
+                self._last_error = None
                 await self._wakeup.wait(wait_for_next_heartbeat())
         finally:
             unwatch()

@@ -32,6 +32,7 @@ from redbroker.app.jobs.stores import get_queue_store
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.base.progress import DueStep
 from redbroker.base.timeouts import timeout
 from redbroker.engine.interface import require_redis
 
@@ -55,6 +56,8 @@ ALREADY_DUE = 0
 class QueueRunner(Runner):
     """Runs the worker of one queue until it is cancelled or fails."""
 
+    lag_keys = ("waiting", "oldest_waiting_s")
+
     def __init__(
         self,
         queue: QueueOptions,
@@ -71,6 +74,7 @@ class QueueRunner(Runner):
         if annotation_problem := worker.check_annotation(queue.value_type):
             log.error("Queue %r: %s", queue.name, annotation_problem)
         self.queue = queue
+        self.name = f"Queue {queue.name}"
         self._engine = engine
         self._clock = clock
         self._jobs = HeldJobs()
@@ -164,6 +168,10 @@ class QueueRunner(Runner):
             "dead": counts.dead,
             "functions": self.reporter.describe_functions(),
         }
+
+    def list_due_steps(self) -> list[DueStep]:
+        """Return the heartbeats, reads and acknowledgements that should succeed now."""
+        return self._membership.list_due_steps()
 
     async def run(self) -> None:
         """Run jobs until cancelled, then drain. In a test, first wait until the queue has a job or a schedule."""

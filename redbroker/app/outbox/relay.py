@@ -98,6 +98,8 @@ class Relay(Runner):
         self._stopped = asyncio.Event()
         self._settle_lock = asyncio.Lock()
 
+    name = "The outbox"
+
     @property
     def failure_message(self) -> str:
         return "The relay of the outbox failed and sends no more events"

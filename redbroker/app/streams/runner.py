@@ -25,6 +25,7 @@ from redbroker.app.streams.topics import has_earlier_version
 from redbroker.base.background import TaskSet, cancel_and_wait
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.base.progress import STALLED_S, DueStep, RerunCause
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.clock import Clock
@@ -88,6 +89,7 @@ class StreamRunner(Runner, RebalanceListener):
         create_topics: Callable[[], Awaitable[None]],
     ) -> None:
         self.application_id = application_id
+        self.name = f"The streams of {application_id}"
         self._connection = connection
         self._clock = clock
         self._topology = topology
@@ -125,6 +127,7 @@ class StreamRunner(Runner, RebalanceListener):
         self._blocked = asyncio.Event()  # a task has records, and waits for others
         self._running: dict[TaskName, asyncio.Task[None]] = {}
         self._loading: dict[TopicPartition, asyncio.Task[None]] = {}  # partitions that wait for a schema
+        self._task_errors: dict[TaskName, KafkaError] = {}  # why tasks begin again, until they are open
         self._problem: str | None = None  # why tasks cannot commit, and the way out
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:
@@ -177,6 +180,29 @@ class StreamRunner(Runner, RebalanceListener):
                 name: {"entries": size.entries, "bytes": size.nbytes} for name, size in self.sizes.by_store.items()
             },
         }
+
+    def list_due_steps(self) -> list[DueStep]:
+        """Return the due steps of the consumer and of each task, whose name stands in place of a partition."""
+        due_steps = self.consumer._list_due_steps()
+        busy_limit_s = max(STALLED_S, self.consumer.config.stuck_after_ms / 1000)
+        for name in self._running:
+            subtopology_name, partition = name
+            task_name = f"{subtopology_name}:{partition}"
+            task = self.tasks.get(name)
+            if task is None:
+                due_steps.append(DueStep("run", task_name, reason=self._task_errors.get(name)))
+                continue
+            due_steps += task.commits.list_due_steps(task_name)
+            if task.is_busy:
+                reason = task.commits.error or "a function of the task has not returned"
+                due_steps.append(DueStep("handle", task_name, task.commits.number, reason, busy_limit_s))
+        return due_steps
+
+    def count_reruns(self) -> Counter[RerunCause]:
+        """Return how often tasks had to go back to their last commit, by cause."""
+        reruns = self.consumer.commits.reruns.copy()
+        del reruns["failed_commit"]  # the commits of the group only show the lag
+        return reruns
 
     async def is_settled(self) -> bool:
         """Return whether all partitions are assigned to this process, and all their records are processed.
@@ -393,6 +419,7 @@ class StreamRunner(Runner, RebalanceListener):
             try:
                 await self._recreate_missing_topics()
                 await self._open_task(task)
+                self._task_errors.pop(name, None)
                 resume_topic = partial(self._resume, partition)
                 notify_blocked = self._blocked.set
                 await task.run(resume_topic, notify_blocked)
@@ -400,6 +427,9 @@ class StreamRunner(Runner, RebalanceListener):
                 if not error.retriable and error.code not in LOST:
                     raise
                 log.warning("Task %s:%d begins again after its last commit: %s", *name, error)
+                self._task_errors[name] = error
+                if name in self.tasks:  # otherwise it has processed nothing
+                    self.consumer.commits.reruns["restart"] += 1
             self.tasks.pop(name, None)
             self._pause_task(subtopology, partition)
             await task.abandon()
@@ -518,8 +548,9 @@ class StreamRunner(Runner, RebalanceListener):
                 for_earlier_version = await has_earlier_version(self._engine, self.application_id)
         closing = TaskSet()
         for task in tasks:
-            closing.start(task.close(for_earlier_version=for_earlier_version)).add_done_callback(_log_close_error)
+            closing.start(task.close(for_earlier_version=for_earlier_version)).add_done_callback(self._note_closed)
         await closing.wait(self.consumer.config.close_timeout_ms / 1000)
+        self.consumer.commits.reruns["interrupted"] += len(closing)
         closing.cancel()
         await asyncio.gather(*(task.abandon() for task in tasks))
         await self._commit_offsets(tasks)
@@ -528,6 +559,15 @@ class StreamRunner(Runner, RebalanceListener):
         """Stop and abandon the tasks of these partitions without a last commit: other processes own them already."""
         tasks = await self._stop_tasks(partitions)
         await asyncio.gather(*(task.abandon() for task in tasks))
+
+    def _note_closed(self, closing: asyncio.Task[None]) -> None:
+        """Count and log the exception of `closing`, the asyncio task that ran `Task.close`, if it has one.
+
+        This is a done callback, so that it also sees an error that occurs after `on_revoked` has stopped waiting.
+        """
+        if not closing.cancelled() and (error := closing.exception()):
+            self.consumer.commits.reruns["interrupted"] += 1
+            log.info("A task was not closed, so its next owner repeats some work: %s", error)
 
     def _find_tasks(self, partitions: Iterable[TopicPartition]) -> list[tuple[Subtopology, int]]:
         """Return the (subtopology, partition) of each task that reads one of these partitions, sorted."""
@@ -556,12 +596,3 @@ def _describe_problem(error: KafkaError, application_id: str) -> str:
         f"The streams of {application_id} cannot store their results: {error.message.rstrip('.')}. They wait, and then"
         f" continue by themselves, so a restart does not help. Fix: {fix}."
     )
-
-
-def _log_close_error(closing: asyncio.Task[None]) -> None:
-    """Log the exception of `closing`, the asyncio task that ran `Task.close`, if it has one.
-
-    This is a done callback, so that it also logs an error that occurs after `on_revoked` has stopped waiting.
-    """
-    if not closing.cancelled() and (error := closing.exception()):
-        log.info("A task was not closed, so its next owner repeats some work: %s", error)

@@ -11,11 +11,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.progress import DueStep, RerunCause
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.log_offsets import load_epoch_end_offset
@@ -73,6 +75,10 @@ class Commits:
         """The last background commit, if it has not begun and no other commit was requested since."""
         self.lock = asyncio.Lock()
         """Held during each commit, also that of a transaction."""
+        self.reruns = Counter[RerunCause]()
+        """The events of this consumer after which records may be handled again, by cause."""
+        self.last_error: KafkaError | None = None
+        """Why the last attempt at a commit or transaction has failed; None if it has succeeded."""
         self.in_transaction = False
         """Whether a transaction will commit the offsets. No other commit may begin."""
         self.restarts_after_truncation = False
@@ -143,13 +149,31 @@ class Commits:
                     if waiting_offsets is pending:  # it begins now, so `commit_nowait` must not change its offsets
                         self._waiting_commit = None
                 await self._commit(pending)
+        except KafkaError as error:
+            self.note_failure("failed_commit", error)
+            raise
         except TimeoutError:
+            self.reruns["failed_commit"] += 1
             setting = "default_api_timeout_ms" if timeout_ms is None else "timeout_ms"
             raise KafkaError(
                 ErrorCode.REQUEST_TIMED_OUT,
                 f"Group {self._group!r}: the commit timed out after {limit_ms:.0f} ms ({setting}), because"
                 f" {self._engine().server} did not respond. The offsets may be committed or not. Fix: commit again.",
             ) from None
+
+    def note_failure(self, cause: RerunCause, error: KafkaError) -> None:
+        """Count a commit or transaction that has failed, and remember why."""
+        self.reruns[cause] += 1
+        self.last_error = error
+
+    def list_due_steps(self, done_offsets: Mapping[TopicPartition, int]) -> list[DueStep]:
+        """Return the step `commit` for each partition whose records are done up to an offset that is not committed."""
+        due_steps = []
+        for partition, offset in done_offsets.items():
+            state = self._partitions.get(partition)
+            if state is not None and offset > state.confirmed_offset:
+                due_steps.append(DueStep("commit", str(partition), state.confirmed_offset, self.last_error))
+        return due_steps
 
     async def committed(self, partitions: Sequence[TopicPartition]) -> dict[TopicPartition, OffsetAndMetadata | None]:
         """Return the committed offset of each partition; None if there is none."""
@@ -276,6 +300,7 @@ class Commits:
 
     def note_confirmed(self, offsets: Mapping[TopicPartition, OffsetAndMetadata]) -> None:
         """Remember that a transaction has stored these offsets."""
+        self.last_error = None
         for partition, offset in offsets.items():
             if state := self._partitions.get(partition):
                 state.confirmed_offset = offset.offset
@@ -301,6 +326,7 @@ class Commits:
                     state.partition,
                     confirmed_offset,
                 )
+                self.reruns["lost_commit"] += 1
                 state.rebalancing = True
                 self.membership.reassign(state.partition)
 
@@ -363,6 +389,7 @@ class Commits:
                     instance_id=self._config.group_instance_id,
                 )
             except KafkaError as error:
+                self.last_error = error
                 if attempt == RETRIES_MAX:
                     raise
                 if error.code is ErrorCode.STALE_MEMBER_EPOCH and membership is not None:
@@ -377,6 +404,7 @@ class Commits:
             for partition_error in errors:
                 if partition_error is not None:
                     raise partition_error
+            self.last_error = None
             self._mark_committed(pending)
             return
 

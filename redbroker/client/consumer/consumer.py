@@ -23,6 +23,7 @@ import anyio
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.durations import Duration, parse_wait_s
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.progress import DueStep
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection, configure_client
@@ -149,7 +150,12 @@ class Consumer:
         self._assignment.topics = engine.topics
         keep_freed_memory(self.config.prefetch_bytes)
         self._open_fetcher = Fetcher(
-            engine, self.config, self._partitions, self.commits.fetch_start_offsets, self._buffer.discard
+            engine,
+            self.config,
+            self._partitions,
+            self.commits.fetch_start_offsets,
+            self._buffer.discard,
+            reruns=self.commits.reruns,
         )
         self._start_task("fetch", self._open_fetcher.run())
         if self.config.enable_auto_commit and self.config.group_id:
@@ -250,6 +256,7 @@ class Consumer:
             assign=self._assignment.assign,
             revoke=self._assignment.revoke,
             lose=self._assignment.lose,
+            reruns=self.commits.reruns,
             default_assignor=self._default_assignor,
         )
         self.commits.membership = self.membership
@@ -499,6 +506,7 @@ class Consumer:
         """Return the offset of the next record that a poll returns from this partition. Waits until it is known.
 
         Raises `KafkaError` if the partition is not assigned, and with REQUEST_TIMED_OUT after `default_api_timeout_ms`.
+        Raises RuntimeError if the consumer is closed meanwhile.
         """
         [state] = self._assignment.get((partition,))
         limit_ms = self.config.default_api_timeout_ms
@@ -508,6 +516,9 @@ class Consumer:
                     if state.error is not None:
                         raise state.error
                     await asyncio.sleep(0.005)
+                    if self._open_engine is None:
+                        raise RuntimeError(CLOSED)
+                    [state] = self._assignment.get((partition,))  # a rebalance may have removed or replaced it
         except TimeoutError:
             raise KafkaError(
                 ErrorCode.REQUEST_TIMED_OUT,
@@ -662,6 +673,15 @@ class Consumer:
         if self._open_fetcher is None:
             raise RuntimeError(CLOSED)
         return self._open_fetcher
+
+    def _list_due_steps(self) -> list[DueStep]:
+        """Return the heartbeats and reads that should succeed now."""
+        due_steps = []
+        if self.membership is not None:
+            due_steps += self.membership.list_due_steps()
+        if self._open_fetcher is not None:
+            due_steps += self._open_fetcher.list_due_steps()
+        return due_steps
 
     def _wake(self) -> None:
         """Let the fetcher and waiting polls check for changes."""

@@ -15,11 +15,13 @@ import logging
 import math
 import random
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from redbroker.base.background import run_all
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.progress import DueStep, RerunCause
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.client.consumer.partition_state import (
@@ -59,6 +61,7 @@ class Fetcher:
     """Fills the buffers of `partitions`.
 
     fetch_committed   returns the committed offsets
+    reruns            counts the truncations of logs
     discard           discards the decoded records of a partition
     in_group          whether a group assigns the partitions. It also handles topics that are deleted and created again
     arrived           an event that is set when the caller may find new records or an error
@@ -71,12 +74,15 @@ class Fetcher:
         partitions: dict[TopicPartition, PartitionState],
         fetch_committed: FetchCommitted,
         discard: Callable[[PartitionState], None],
+        *,
+        reruns: Counter[RerunCause],
     ) -> None:
         self._engine = engine
         self._config = config
         self._partitions = partitions
         self._fetch_committed = fetch_committed
         self._discard = discard
+        self._reruns = reruns
         self._fetches = engine.log.create_fetches()
         self.in_group = False
         self.reassign: Callable[[TopicPartition], None] | None = None
@@ -97,6 +103,8 @@ class Fetcher:
                 await self._read()
             except KafkaError as error:
                 self.last_error = error
+                for state in self._partitions.values():
+                    state.read_error = error
                 log.debug("A fetch failed and is retried: %s", error)
                 await asyncio.sleep(RETRY_S * random.uniform(0.5, 1.5))
 
@@ -104,6 +112,20 @@ class Fetcher:
     def partition_bytes(self) -> int:
         """Buffer size of each partition: its share of `prefetch_bytes`."""
         return max(2, self._config.prefetch_bytes // max(1, len(self._partitions)))
+
+    def list_due_steps(self) -> list[DueStep]:
+        """Return the step `read` for each partition that is not paused, and whose records the caller has polled.
+
+        Such a partition is read at least every `WAIT_S`. While others fill the whole buffer, no read is due.
+        """
+        states = self._partitions.values()
+        if sum(state.buffered_bytes for state in states) >= self._config.prefetch_bytes:
+            return []
+        return [
+            DueStep("read", str(state.partition), state.read_count, state.read_error)
+            for state in states
+            if state.fetchable and not state.buffered_bytes
+        ]
 
     def on_taken(self, state: PartitionState, bytes_before: int) -> None:
         """Wake the fetcher if a poll has just taken so many batches of a partition that it should be read again.
@@ -209,6 +231,7 @@ class Fetcher:
         if error is not None and error.code in ACCESS_ERRORS:
             self._raise_at_poll(state, error)
         self.last_error = error or self.last_error
+        state.read_error = error or state.read_error
         state.retry_s = time.monotonic() + RETRY_S
 
     def _resolve_topic(self, state: PartitionState) -> bool:
@@ -330,10 +353,13 @@ class Fetcher:
                 changed = True
             elif result.batches:
                 state.update_log(result, committed=committed)
+                state.note_read()
                 _buffer_batches(state, result)
                 changed = True
             else:
                 state.update_log(result, committed=committed)
+                if state.fetch_offset >= state.end_offset:  # otherwise records are missing, as from a slow bucket
+                    state.note_read()
                 empty_reads.append((read, result))
         if changed:
             self.last_error = None
@@ -378,6 +404,7 @@ class Fetcher:
     async def _handle_error(self, state: PartitionState, error: KafkaError) -> None:
         """React to the error of a read: correct the position or epoch, pass the error to the caller, or retry."""
         self.last_error = error
+        state.read_error = error
         if error.code is ErrorCode.FENCED_LEADER_EPOCH:
             await self._check_truncation(state)
         elif error.code is ErrorCode.UNKNOWN_LEADER_EPOCH:
@@ -479,6 +506,7 @@ class Fetcher:
             return
         state.leader_epoch = end.leader_epoch
         if is_truncated:
+            self._reruns["truncation"] += 1
             await self._handle_truncation(state, end)
 
     async def _handle_truncation(self, state: PartitionState, end: EpochEnd) -> None:

@@ -67,12 +67,13 @@ def compute_health(
     else:
         status = "standby"
     group_error = (membership.fatal or membership.last_error) if membership else None
+    read_error = next((state.read_error for state in partitions if state.read_error), None)
     return Health(
         state=status,
         lag_records=sum(state.lag for state in partitions),
         lag_s=compute_lag_s(partitions, buffer, now_ms=int(time.time() * 1000)),
         assignment=frozenset(state.partition for state in partitions),
-        last_error=group_error or fetch_error,
+        last_error=group_error or fetch_error or read_error,
     )
 
 

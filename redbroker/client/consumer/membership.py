@@ -16,12 +16,14 @@ import logging
 import math
 import random
 import socket
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING
 from uuid import UUID, uuid4
 
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.progress import DueStep, RerunCause
 from redbroker.base.types import TopicPartition
 from redbroker.client.config import warn_once
 from redbroker.client.consumer.wakeup import Wakeup
@@ -68,6 +70,7 @@ class Membership:
         assign: Change,
         revoke: Change,
         lose: Change,
+        reruns: Counter[RerunCause],
         default_assignor: str | None = None,
     ) -> None:
         assert config.group_id is not None
@@ -85,6 +88,7 @@ class Membership:
         self._assign = assign
         self._revoke = revoke
         self._lose = lose
+        self._reruns = reruns
         self._assignor = config.group_remote_assignor or default_assignor
         self.member_id = str(uuid4())
         self.epoch = 0  # 0: not a member yet, so the next heartbeat joins
@@ -132,6 +136,14 @@ class Membership:
     def is_session_overdue(self) -> bool:
         """Whether the session may have expired: the group has responded to no heartbeat for that long."""
         return self._confirmed_s > 0 and asyncio.get_running_loop().time() - self._confirmed_s > self._session_s
+
+    def list_due_steps(self) -> list[DueStep]:
+        """Return the step `join` while heartbeats fail, or while this member waits for partitions of others."""
+        if self.epoch <= 0 or self.last_error is not None or self.is_session_overdue:
+            return [DueStep("join", partition=None, marker=self._confirmed_s, reason=self.last_error)]
+        if not self.reconciled and self.owned <= self.target:
+            return [DueStep("join", partition=None, reason="other members still own partitions of this one")]
+        return []
 
     async def run(self) -> None:
         """Send heartbeats until cancelled, or until an error ends the membership and is stored in `fatal`.
@@ -414,6 +426,7 @@ class Membership:
         self._to_reassign.clear()
         self._owned_reported = True
         if lost:
+            self._reruns["lost_partition"] += len(lost)
             await self._apply_change(self._lose, self._resolve_names(lost))
 
     async def _apply_change(self, change: Change, partitions: frozenset[TopicPartition]) -> None:

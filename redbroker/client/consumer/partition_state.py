@@ -91,6 +91,8 @@ class PartitionState:
         "polled_end_offset",
         "position",
         "progress_s",
+        "read_count",
+        "read_error",
         "read_version",
         "rebalancing",
         "record_epoch",
@@ -130,6 +132,8 @@ class PartitionState:
         self.reset_to: int | None = None  # EARLIEST, LATEST or DEFAULT
         self.reset_time_ms: int | None = None
         self.error: KafkaError | None = None  # raised when the caller polls this partition
+        self.read_count = 0  # reads that have returned batches, or have shown that there are none
+        self.read_error: KafkaError | None = None  # the last error since such a read
         self.retry_s = 0.0  # do not read before
         self.progress_s = time.monotonic()  # when records were polled last, or the partition was resumed
         self.version = 0  # grows with each change of the position: results of earlier reads are discarded
@@ -169,6 +173,11 @@ class PartitionState:
         self.end_offset = get_end_offset(log, committed=committed)
         self.leader_epoch = log.leader_epoch
         self.read_version = self.version
+
+    def note_read(self) -> None:
+        """Note that reading has made progress: batches have arrived, or the partition has no new ones."""
+        self.read_count += 1
+        self.read_error = None
 
     def seek(self, offset: int, epoch: int = -1) -> None:
         """Continue at `offset`, and discard the fetched records and any error. `epoch` is its leader epoch, or -1."""

@@ -114,8 +114,10 @@ class MemberTransactions:
                 await self._store(session, records, build_group_offsets())
                 return
             except Aborted as error:
+                self._consumer_commits.note_failure("aborted_transaction", error)
                 log.info("Group %r: a transaction is repeated: %s", self._group, error)
             except KafkaError as error:
+                self._consumer_commits.note_failure("failed_commit", error)
                 undecided = session.undecided
                 if not undecided and error.code is not ErrorCode.REQUEST_TIMED_OUT:
                     raise

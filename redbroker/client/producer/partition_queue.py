@@ -36,6 +36,7 @@ from weakref import WeakValueDictionary
 from redbroker.base.background import TaskSet
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.progress import STALLED_S, DueStep
 from redbroker.client.clock import Clock
 from redbroker.client.producer.batch import NO_SEQUENCE, Batch
 from redbroker.client.producer.buffer_pool import BufferPool
@@ -190,10 +191,16 @@ class PartitionQueue:
         self._may_have_sequence_gap = False  # a batch has failed, so the log may not expect the next sequence
         self._failure: KafkaError | None = None  # why batches are sent again
         self._last_error: KafkaError | None = None  # since the last batch was stored
+        self._stored_count = 0  # of batches
         self._backoff = Backoff(self._config.retry_backoff_ms / 1000, self._config.retry_backoff_max_ms / 1000)
         self._throttled = False
         self._has_expiry_timer = False
         self.update(topic)
+
+    def describe_due_step(self) -> DueStep:
+        """Return the step that is due while this queue has an incomplete batch."""
+        limit_s = STALLED_S + self._config.linger_ms / 1000
+        return DueStep("send", f"{self.topic.name}:{self.partition}", self._stored_count, self._last_error, limit_s)
 
     def update(self, topic: Topic) -> None:
         """Use the topic's present configs."""
@@ -426,6 +433,7 @@ class PartitionQueue:
             self._epoch_accepted = True
             self._backoff.failures = 0
             self._last_error = None
+            self._stored_count += 1
             if result.append_ms >= 0:
                 batch.stamp(result.append_ms)
             self._complete(batch, result.base_offset)

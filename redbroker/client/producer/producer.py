@@ -19,6 +19,7 @@ from uuid import uuid4
 
 from redbroker.base.durations import Duration, parse_wait_s
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.progress import DueStep
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection, configure_client
@@ -357,6 +358,11 @@ class Producer:
         return dict(self._state.sent), dict(self._state.failed)
 
     # --- inside ------------------------------------------------------------------------------------------------
+
+    def _list_due_steps(self) -> list[DueStep]:
+        """Return a step for each partition with records that are not stored yet, outside of transactions."""
+        queues = dict.fromkeys(self._state.incomplete.values())
+        return [queue.describe_due_step() for queue in queues]
 
     def _mark_topics_outdated(self) -> None:
         """Make the next send reload the partitions and configs of the topics.

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.background import await_shielded, cancel_and_wait
+from redbroker.base.progress import DueStep
 from redbroker.engine.streams.stored_task import Changes, StoredTask
 from redbroker.streams.outputs.delivery import Delivery
 
@@ -85,6 +86,14 @@ class Commits:
     def error(self) -> KafkaError | None:
         """The error because of which a commit, or the delivery of its outputs, is being retried; None if neither is."""
         return self._stored.error or self._delivery.error
+
+    def list_due_steps(self, task_name: str) -> list[DueStep]:
+        """Return the step `commit` while a commit runs, and `send` while outputs are not in their topics."""
+        if self._running is not None and not self._running.done():
+            return [DueStep("commit", task_name, self.number, self.error)]
+        if self.undelivered:
+            return [DueStep("send", task_name, self._delivery.delivered, self.error)]
+        return []
 
     @property
     def can_trim(self) -> bool:

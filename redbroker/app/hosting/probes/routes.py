@@ -24,6 +24,7 @@ from redbroker.app.hosting.probes.state import Watch
 from redbroker.base.background import await_shielded
 
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
+PUBLIC_KEYS = ("progressing", "sending", "subscriptions", "queues", "streams")
 SHARED_S = 0.5
 """Scrapes within this time get the same response, so that many of them cost the app no more than one."""
 
@@ -45,7 +46,7 @@ class Routes(Collector):
         if path == "/readyz":
             return Response(readiness_status, f"{state.name}\n".encode())
         if path == "/healthz":  # without the messages of failures, which can contain the values of a record
-            parts = {name: self._watch.health[name] for name in ("subscriptions", "queues", "streams")}
+            parts = {name: self._watch.health[name] for name in PUBLIC_KEYS}
             if outbox := self._watch.health.get("outbox"):
                 parts["outbox"] = {name: value for name, value in outbox.items() if name != "error"}
             return Response(readiness_status, json.dumps({"state": state.name, **parts}).encode(), "application/json")

@@ -1,0 +1,62 @@
+"""Watches the progress of one runner, and logs its stalled steps for as long as they last."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Iterable
+
+from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.progress import STEPS, DueStep, Stall, StallDetector, Step
+
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
+
+OBSERVE_S = 1.0
+WARN_AGAIN_S = 60.0
+
+
+class StallWatch:
+    """Keeps `stalls` up to date. `name` begins its log lines, as in "Queue mails"."""
+
+    def __init__(self, name: str, list_due_steps: Callable[[], Iterable[DueStep]]) -> None:
+        self._name = name
+        self._list_due_steps = list_due_steps
+        self._warned_s: dict[Step, float] = {}  # the time of the last warning, for the steps that are still stalled
+        self.stalls: list[Stall] = []
+
+    async def run(self) -> None:
+        """Observe the due steps every `OBSERVE_S`, until cancelled."""
+        now_s = asyncio.get_running_loop().time
+        detector = StallDetector()
+        while True:
+            began_s = now_s()
+            await asyncio.sleep(OBSERVE_S)
+            # While the event loop is blocked, responses wait unread. That time says nothing about a step.
+            elapsed_s = min(now_s() - began_s, 2 * OBSERVE_S)
+            self.stalls = detector.observe(self._list_due_steps(), elapsed_s)
+            for step in STEPS:
+                self._log_step(step, now_s())
+
+    def _log_step(self, step: Step, now_s: float) -> None:
+        """Warn of a stalled step at once and then every `WARN_AGAIN_S`, in one line for all partitions. Log its end."""
+        stalls = [stall for stall in self.stalls if stall.step == step]
+        if not stalls:
+            if self._warned_s.pop(step, None) is not None:
+                log.info("%s: the step %r is no longer stalled.", self._name, step)
+            return
+        if now_s - self._warned_s.get(step, -math.inf) < WARN_AGAIN_S:
+            return
+        self._warned_s[step] = now_s
+        oldest = stalls[0]
+        location = "" if oldest.partition is None else f" in {oldest.partition}"
+        if len(stalls) > 1:
+            location += f" (and {len(stalls) - 1} more)"
+        log.warning(
+            "%s: the step %r has made no progress for %.0f s%s. Reason: %s",
+            self._name,
+            step,
+            oldest.seconds,
+            location,
+            oldest.reason,
+        )
