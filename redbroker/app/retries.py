@@ -14,12 +14,14 @@ the state of its attempts:
     redbroker-origin            topic/partition/offset/timestamp in ms of the original record
     redbroker-cause             class and message of the exception
     redbroker-traceback         end of the traceback; in dead letters only
+
+With `keep_order`, a failed record gets the same headers, but waits in memory: see `handlers/ordered_executor.py`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.base.arguments import check_numbers, check_whole_number
@@ -31,8 +33,10 @@ __all__ = [
     "FAILURE_BYTES_MAX",
     "NEVER",
     "History",
+    "RetriedRecord",
     "Retry",
     "build_failure_headers",
+    "check_job_retry",
     "find_earlier_attempts",
     "parse_history",
     "parse_origin",
@@ -57,6 +61,8 @@ class Retry:
     backoff_max_s  the longest delay
     factor         by how much the delay grows with `exp`: 1 or more
     on             the exceptions that are retried. After others, the record goes to the dead-letter topic at once
+    keep_order     later records with the same key wait until the failed one is done or a dead letter. It waits in
+                   memory, not in a retry topic. Handlers with `batch` and queues reject this
 
     With `on=()`, no exception is retried. A job then runs again only if its process has died or it raises `TryAgain`.
     An argument that is out of range raises ValueError.
@@ -71,6 +77,7 @@ class Retry:
     backoff_max_s: float = 300.0
     factor: float = 2.0
     on: tuple[type[Exception], ...] = (Exception,)
+    keep_order: bool = False
 
     if TYPE_CHECKING:  # the arguments are any durations, and the fields are seconds
 
@@ -82,6 +89,7 @@ class Retry:
             backoff_max_s: Duration = ...,
             factor: float = ...,
             on: tuple[type[Exception], ...] = ...,
+            keep_order: bool = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -98,10 +106,18 @@ class Retry:
             raise ValueError(f"backoff_s = {self.backoff_s} is wrong: 0 to backoff_max_s, {self.backoff_max_s}.")
         if self.factor < 1:
             raise ValueError(f"factor = {self.factor} is wrong: 1 or more.")
+        if not isinstance(self.keep_order, bool):
+            raise TypeError(f"keep_order = {self.keep_order!r} is wrong: True or False.")
         try:
             isinstance(self, self.on)  # only to find out whether `isinstance` accepts `on`
         except TypeError:
             raise ValueError(f"on = {self.on!r} is wrong: a tuple of exceptions, as in on=(TimeoutError,).") from None
+
+    def __repr__(self) -> str:
+        """Show all fields, but `keep_order` only if it is set: queues, which reject it, show their `Retry`, too."""
+        names = [field.name for field in fields(self) if field.name != "keep_order" or self.keep_order]
+        arguments = ", ".join(f"{name}={getattr(self, name)!r}" for name in names)
+        return f"{type(self).__qualname__}({arguments})"
 
     def pause_s(self, attempt: int) -> float:
         """Return the delay in seconds between this failed attempt and the next one. The first attempt is 1."""
@@ -123,6 +139,23 @@ class Retry:
 
 NEVER = Retry(attempts=1)
 """One attempt, and no retry."""
+
+
+def check_job_retry(retry: object) -> None:
+    """Raise TypeError if `retry` of a queue or job function is no `Retry`, and ValueError if it has `keep_order`."""
+    if not isinstance(retry, Retry):
+        raise TypeError(f"retry = {retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
+    if retry.keep_order:
+        raise ValueError(
+            "Retry(keep_order=True) is not for jobs: they run in any order. Fix: remove keep_order, or send the work"
+            " to a topic with a key, and handle it with subscribe(retry=…)."
+        )
+
+
+class RetriedRecord(ConsumerRecord):
+    """A failed record that waits in memory. This process has set its headers, so the attempts in them are its own."""
+
+    __slots__ = ()
 
 
 class History(NamedTuple):
@@ -186,7 +219,8 @@ def parse_origin(record: ConsumerRecord) -> History:
 
 def find_earlier_attempts(record: ConsumerRecord, topic: str) -> History:
     """Return the attempts and the origin of a record that a subscription reads in `topic` or in a retry topic."""
-    return parse_origin(record) if record.topic == topic else parse_history(record)
+    is_first_attempt = record.topic == topic and type(record) is not RetriedRecord
+    return parse_origin(record) if is_first_attempt else parse_history(record)
 
 
 def build_failure_headers(

@@ -62,6 +62,8 @@ class BatchExecutor(Generic[R]):
         self.full_partitions: set[TopicPartition] = set()
         self.has_cancelled = self._batches.has_cancelled
         self.committable = self._batches.committable
+        self.list_running = self._batches.list_running
+        self.held_back = 0
         self.wait_for_failure = self._batches.wait_for_failure
 
     @property

@@ -47,6 +47,8 @@ class BatchProcessor(RecordProcessor):
         if len(records) == 1:  # `delivery_limit` applies only to a record that is alone
             await self.process(first)
             return
+        if self.key_guard.retry_keys or first.topic != subscription.topic.name:
+            await self.key_guard.wait_for_keys(records)
         if subscription.topic.has_schemas:
             await subscription.topic.load_schemas(records)
         await self._confirm_session()

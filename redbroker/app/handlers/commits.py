@@ -84,6 +84,7 @@ class SubscriptionCommits:
     counts_deliveries    whether deliveries are counted; they are useless without a dead-letter topic
     buffer               commits offsets together with the results of handlers, if they are handled exactly once
     batch                the most records in one call of the handler
+    ahead_records        how far handlers can be ahead of the committed offset while a failed record waits in memory
     restart_positions    gets the first commit of each partition, for the case that Redis loses all its commits
     """
 
@@ -96,6 +97,7 @@ class SubscriptionCommits:
         counts_deliveries: bool,
         buffer: ResultBuffer | None = None,
         batch: int = 1,
+        ahead_records: int = 0,
         restart_positions: dict[TopicPartition, OffsetAndMetadata] | None = None,
     ) -> None:
         self._consumer = consumer
@@ -103,7 +105,7 @@ class SubscriptionCommits:
         self._redelivery_lock = redelivery_lock
         self._counts_deliveries = counts_deliveries
         self._buffer = buffer
-        self._counted_offsets = max(COUNTED_OFFSETS, COUNTED_BATCHES * batch)
+        self._counted_offsets = max(COUNTED_OFFSETS, COUNTED_BATCHES * batch) + ahead_records
         self._restart_positions = {} if restart_positions is None else restart_positions
         self.partitions: dict[TopicPartition, OwnedPartition] = {}
         self._commit_lock = asyncio.Lock()
@@ -201,7 +203,7 @@ class SubscriptionCommits:
                 await self._commit_deliveries(partition)
             try:
                 yield may_deliver
-            except BaseException:  # a regular revocation or stop: this delivery does not count
+            except BaseException:  # a regular revocation or stop, or `RetryLater`: this delivery does not count
                 owned.deliveries[offset] = earlier_count
                 raise
             del owned.deliveries[offset]

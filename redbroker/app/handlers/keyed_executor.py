@@ -62,6 +62,11 @@ class OffsetTracker:
         return not self._in_flight
 
     @property
+    def uncommittable_count(self) -> int:
+        """The number of records from the oldest one that is not done, including later ones that are done."""
+        return len(self._in_flight)
+
+    @property
     def committable(self) -> int:
         """The offset to commit: everything below it is done. `NO_OFFSET` until the first record is done."""
         return self._committable
@@ -149,8 +154,8 @@ class KeyedExecutor(Generic[R]):
         self._on_room = on_room
         self._queues: dict[TopicPartition, KeyedQueue[R]] = {}
         self._scheduled_queues: deque[KeyedQueue[R]] = deque()  # may start a handler; each starts one in turn
-        # The queue, key and start time of each handler, oldest first. Plain tuples, because there is one per record.
-        self._running: dict[asyncio.Task[None], tuple[KeyedQueue[R], Hashable, float]] = {}
+        # The queue, key, start time and record of each handler, oldest first. Plain tuples: there is one per record.
+        self._running: dict[asyncio.Task[None], tuple[KeyedQueue[R], Hashable, float, R]] = {}
         self._released: set[asyncio.Task[None]] = set()
         self._cancelled: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
@@ -165,13 +170,22 @@ class KeyedExecutor(Generic[R]):
         """How long the longest-running handler has been running, in seconds; 0 if none runs."""
         if not self._running:
             return 0.0
-        _, _, started_s = next(iter(self._running.values()))
+        _, _, started_s, _ = next(iter(self._running.values()))
         return self._now_s() - started_s
 
     @property
     def is_idle(self) -> bool:
         """Whether no handler runs or is due."""
         return not self.in_flight
+
+    @property
+    def held_back(self) -> int:
+        """The number of records that wait because one with their key has failed. Only `OrderedExecutor` has some."""
+        return 0
+
+    def list_running(self) -> list[tuple[asyncio.Task[None], R]]:
+        """Return the task and the record of each handler that has not ended, the oldest first."""
+        return [(task, record) for task, (_, _, _, record) in self._running.items()]
 
     def has_cancelled(self, task: asyncio.Task[Any]) -> bool:
         """Return whether `remove` has cancelled this handler's task."""
@@ -206,7 +220,7 @@ class KeyedExecutor(Generic[R]):
         """
         task = asyncio.current_task()
         assert task is not None
-        queue, key, _ = self._running[task]
+        queue, key, _, _ = self._running[task]
         self._released.add(task)
         queue.released_count += 1
         self._free_key(queue, key)
@@ -246,7 +260,7 @@ class KeyedExecutor(Generic[R]):
                     await self._wait_for_change()
         for queue in removed.values():
             self.in_flight -= queue.drop_after(NO_OFFSET)
-        late_tasks = {task for task, (queue, _, _) in self._running.items() if queue in removed.values()}
+        late_tasks = {task for task, (queue, _, _, _) in self._running.items() if queue in removed.values()}
         self._cancelled |= late_tasks
         await cancel_and_wait(*late_tasks)
         for partition in removed:
@@ -269,6 +283,10 @@ class KeyedExecutor(Generic[R]):
         if queue.running_count:
             return True
         return bool(queue.startable_keys) and self.failure is None
+
+    def _has_room(self, queue: KeyedQueue[R]) -> bool:
+        """Return whether a full partition may be read again."""
+        return queue.in_flight <= self._in_flight_max // 2
 
     def _schedule(self, queue: KeyedQueue[R]) -> None:
         """Add a partition's queue to `_scheduled_queues`, where it waits to start its next handler.
@@ -301,7 +319,7 @@ class KeyedExecutor(Generic[R]):
             item = queue.items_by_key[key].popleft()
             queue.last_started_offset = max(queue.last_started_offset, item.offset)
             task = asyncio.get_running_loop().create_task(self._handle(item.record))
-            self._running[task] = queue, key, self._now_s()
+            self._running[task] = queue, key, self._now_s(), item.record
             queue.running_count += 1
             task.add_done_callback(functools.partial(self._on_handler_ended, queue, key, item))
             self._schedule(queue)
@@ -319,7 +337,7 @@ class KeyedExecutor(Generic[R]):
         queue.running_count -= 1
         queue.in_flight -= 1
         self.in_flight -= 1
-        if queue.in_flight <= self._in_flight_max // 2 and queue.partition in self.full_partitions:
+        if self.full_partitions and self._has_room(queue) and queue.partition in self.full_partitions:
             self.full_partitions.remove(queue.partition)
             self._on_room(queue.partition)
         if task in self._released:

@@ -6,6 +6,7 @@
 
 A record is done when its handler has returned, or when its copy is stored in a retry or dead-letter topic. If neither
 is configured, or the copy cannot be stored, `process` raises: the subscription stops and does not commit the record.
+With `keep_order`, there is no retry topic: `process` raises `RetryLater`, and the record is not done.
 """
 
 from __future__ import annotations
@@ -18,9 +19,11 @@ from redbroker.app.calls.context import Context
 from redbroker.app.calls.handler import Handler
 from redbroker.app.handlers.commits import SubscriptionCommits
 from redbroker.app.handlers.event_group import EventGroup
+from redbroker.app.handlers.key_guard import KeyGuard
+from redbroker.app.handlers.ordered_executor import RetryLater
 from redbroker.app.handlers.result_sender import PendingResult, ResultSender
 from redbroker.app.handlers.subscription import Subscription
-from redbroker.app.retries import History, build_failure_headers, find_earlier_attempts, parse_history
+from redbroker.app.retries import History, RetriedRecord, build_failure_headers, find_earlier_attempts, parse_history
 from redbroker.app.sending.copies import ByteSender, send_copy, send_to_dlq
 from redbroker.app.sending.result_buffer import ResultBuffer
 from redbroker.app.sending.sender import Sender
@@ -78,12 +81,16 @@ class RecordProcessor:
         """The offset at which a batch has stopped the subscription. The records before it are done."""
         survives_failures = subscription.dlq is not None or subscription.options["retry"].attempts > 1
         self.result_sender = ResultSender(sender, self._confirm_session, resends=survives_failures)
+        self.key_guard = KeyGuard(subscription.topic.name)
 
     async def process(self, record: ConsumerRecord) -> None:
         """Handle one record, and return when it is done. Raises if the subscription must stop."""
+        topic = self._subscription.topic
+        if self.key_guard.retry_keys or record.topic != topic.name:  # the check saves a call for most records
+            await self.key_guard.wait_for_keys([record])
         # Load schemas before the delivery is counted: an outage of the registry must not count against the record.
-        if self._subscription.topic.has_schemas:
-            await self._subscription.topic.load_schemas([record])
+        if topic.has_schemas:
+            await topic.load_schemas([record])
         partition = TopicPartition(record.topic, record.partition)
         await self.result_sender.wait_if_overdue(partition)
         await self._confirm_session()
@@ -149,8 +156,10 @@ class RecordProcessor:
             if self._buffer is not None:
                 self._buffer.begin(record)  # discards what the failed attempt has sent
             await self._confirm_session()
-            await self._retry(record, context.attempt, error)
+            retry_later = await self._retry(record, context.attempt, error)
             record_error(span, error)
+            if retry_later is not None:
+                raise retry_later from None
             return
         finally:
             if pending_result is not None:
@@ -210,19 +219,27 @@ class RecordProcessor:
         if membership is not None and membership.is_session_overdue:
             await membership.confirm_session()
 
-    async def _retry(self, record: ConsumerRecord, attempt: int, error: Exception) -> None:
-        """Send a failed record to the next retry topic, or to the dead-letter topic, or raise its error."""
+    async def _retry(self, record: ConsumerRecord, attempt: int, error: Exception) -> RetryLater | None:
+        """Send a failed record to the next retry topic, or to the dead-letter topic, or raise its error.
+
+        If it has another attempt with `keep_order`, send nothing, and return what the caller must raise for that.
+        """
         subscription = self._subscription
         retry = subscription.options["retry"]
         self._chain.note_failure(record, error)
+        retry_later = None
         if retry.again(attempt, error):
             due_ms = self._sender.clock.now_ms() + round(retry.pause_s(attempt) * 1000)
             history = find_earlier_attempts(record, subscription.topic.name)
             headers = build_failure_headers(record, error, subscription.group, due_ms, history)
-            topic = choose_retry_topic(
-                subscription.topic.name, subscription.group, attempt, self._sender.engine.topics.all()
-            )
-            await send_copy(self._sender_of(record), topic, record, headers, self._name(record))
+            if retry.keep_order:
+                retried_record = RetriedRecord(*record._replace(headers=headers))
+                retry_later = RetryLater(retried_record, retry.pause_s(attempt))
+            else:
+                topic = choose_retry_topic(
+                    subscription.topic.name, subscription.group, attempt, self._sender.engine.topics.all()
+                )
+                await send_copy(self._sender_of(record), topic, record, headers, self._name(record))
             self._counts.retried += 1
             log.info(
                 "%s: attempt %d of %d failed, the next one is in %s s: %s%s",
@@ -239,6 +256,7 @@ class RecordProcessor:
         else:
             log.warning("%s has failed for the last time, so its subscription stops at it.", self._name(record))
             raise error
+        return retry_later
 
     async def _handle_undecodable(self, record: ConsumerRecord, error: Exception) -> None:
         """Do what the option `undecodable` says: raise the error, make the record a dead letter, or skip it."""

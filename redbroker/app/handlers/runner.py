@@ -2,7 +2,7 @@
 
 Consumer.getmany ──► not due yet: pause the partition until then
                 └──► KeyedExecutor: in order per partition or key ──► RecordProcessor ──► done
-With `batch`, BatchExecutor and BatchProcessor replace these two.
+With `batch`, BatchExecutor and BatchProcessor replace these two. With `keep_order`, OrderedExecutor replaces the first.
 committed: per partition, the offset of the first record that is not done
 
 If a failover truncates a log or loses a commit, the member loses that partition and gets it again. So it forgets all
@@ -28,6 +28,7 @@ from redbroker.app.handlers.batch_processor import BatchProcessor
 from redbroker.app.handlers.commits import SubscriptionCommits
 from redbroker.app.handlers.finished_retries import FinishedRetries
 from redbroker.app.handlers.keyed_executor import KeyedExecutor
+from redbroker.app.handlers.ordered_executor import AHEAD_RECORDS_MAX, OrderedExecutor
 from redbroker.app.handlers.processor import RecordProcessor
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.retries import History, parse_history
@@ -99,6 +100,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
             transactions = MemberTransactions(self.consumer.config, self.consumer.commits, producer)
             self.buffer = ResultBuffer(sender, self.consumer, transactions, producer.config.buffer_bytes)
         batch_size = subscription.batch or 1
+        keeps_order = subscription.options["retry"].keep_order
+        self._orders_by_partition = subscription.options["parallel_by_key"] <= 1 and not keeps_order
         self.commits = SubscriptionCommits(
             self.consumer,
             self._committable_offsets,
@@ -106,6 +109,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             counts_deliveries=subscription.dlq is not None,
             buffer=self.buffer,
             batch=batch_size,
+            ahead_records=AHEAD_RECORDS_MAX if keeps_order else 0,
             restart_positions=restart_positions,
         )
         topic = subscription.topic.name
@@ -122,9 +126,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             subscription, self.consumer, commits=self.commits, sender=sender, chain=self._chain, buffer=self.buffer
         )
         self.executor = self._make_executor()
-        # Without idempotence, a repeated request could change the order of results that are sent concurrently.
-        if isinstance(self.executor, KeyedExecutor) and producer.config.enable_idempotence:
-            self.processor.result_sender.start_next_handler = self.executor.release
+        self._connect_executor(is_idempotent=producer.config.enable_idempotence)
         self._poll_records_max = max(self.consumer.config.max_poll_records, batch_size)
         self.counts = self._chain.counts
         self.threads = self._chain.threads
@@ -169,6 +171,17 @@ class SubscriptionRunner(Runner, RebalanceListener):
                 on_room=self._resume,
                 clock=self._clock,
             )
+        if subscription.options["retry"].keep_order:
+            return OrderedExecutor(
+                self.processor.process,
+                parallel=parallel,
+                in_flight_max=in_flight_max,
+                concurrency=concurrency,
+                last_sequential_offset=self.commits.last_unfinished_offset,
+                on_room=self._resume,
+                measure_results=(lambda _: 0) if self.buffer is None else self.buffer.measure_results,
+                clock=self._clock,
+            )
         return KeyedExecutor(
             self.processor.process,
             parallel=parallel,
@@ -177,6 +190,18 @@ class SubscriptionRunner(Runner, RebalanceListener):
             last_sequential_offset=self.commits.last_unfinished_offset,
             on_room=self._resume,
         )
+
+    def _connect_executor(self, *, is_idempotent: bool) -> None:
+        """Give the processor and the buffer what they need from the executor, which is created after them."""
+        self.processor.key_guard.list_running = self.executor.list_running
+        if isinstance(self.executor, OrderedExecutor):
+            # No handler runs ahead of a result: if that cannot be stored, its record is retried before the next one.
+            # And results behind a record that waits must not stop the polls, which serve all partitions.
+            if self.buffer is not None:
+                self.buffer.get_committable_offsets = self.executor.committable
+        # Without idempotence, a repeated request could change the order of results that are sent concurrently.
+        elif isinstance(self.executor, KeyedExecutor) and is_idempotent:
+            self.processor.result_sender.start_next_handler = self.executor.release
 
     @property
     def failure_message(self) -> str:
@@ -201,6 +226,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             "lag_s": consumer_health.lag_s,
             "partitions": len(consumer_health.assignment),
             "in_flight": self.executor.in_flight,
+            "held_back": self.executor.held_back,
             "oldest_s": self.executor.oldest_s,
             "handled": counts.handled,
             "retried": counts.retried,
@@ -336,9 +362,9 @@ class SubscriptionRunner(Runner, RebalanceListener):
                 await self._postpone(partition, record.offset, due_ms)
                 return
         key: Hashable
-        if self.subscription.options["parallel_by_key"] <= 1:
+        if self._orders_by_partition:
             key = partition
-        elif record.key is not None:
+        elif record.key is not None or self.subscription.options["parallel_by_key"] <= 1:
             key = (partition, record.key)
         else:  # records without a key have no order, so each gets a key of its own
             key = (partition, record.offset, None)

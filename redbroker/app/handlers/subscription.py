@@ -133,6 +133,11 @@ class Subscription:
         retry = self.options["retry"]
         if not isinstance(retry, Retry):
             raise TypeError(f"retry = {retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
+        if retry.keep_order and self.batch is not None:
+            raise ValueError(
+                "batch and Retry(keep_order=True) cannot be combined: when a record fails, the same call has handled"
+                " later records with its key. Fix: replace batch with parallel_by_key, or remove keep_order."
+            )
         if self.dlq == self.topic.name:
             raise ValueError(
                 f"dlq = {self.dlq!r} is wrong: it is the topic itself, so dead letters would be handled in a loop."
@@ -191,9 +196,11 @@ class Subscription:
 
     @property
     def retry_topics(self) -> list[str]:
-        """The names of the retry topics: one for each attempt except the last."""
-        attempts = self.options["retry"].attempts
-        return [choose_retry_topic(self.topic.name, self.group, attempt) for attempt in range(1, attempts)]
+        """The names of the retry topics: one for each attempt except the last, and none with `keep_order`."""
+        retry = self.options["retry"]
+        if retry.keep_order:
+            return []
+        return [choose_retry_topic(self.topic.name, self.group, attempt) for attempt in range(1, retry.attempts)]
 
     @property
     def fallback_retry_topics(self) -> dict[str, str]:

@@ -42,7 +42,7 @@ RESPONSE_S = 2.0
 SUBSCRIPTION_LABELS = ("topic", "group")
 COUNTERS = {
     "handled": "Records whose handler returned.",
-    "retried": "Records sent to a retry topic because their handler failed.",
+    "retried": "Failed attempts at records after which a retry follows.",
     "dead": "Records sent to the dead-letter topic.",
     "skipped": "Records skipped because they could not be decoded.",
     "unhandled": "Records of a type for which the group has no handler.",
@@ -52,6 +52,7 @@ GAUGES = {
     "lag_s": ("lag_seconds", "Age of the oldest record that is fetched and not yet polled."),
     "partitions": ("partitions", "Partitions assigned to this member."),
     "in_flight": ("in_flight_records", "Records whose handler runs or waits to start."),
+    "held_back": ("held_back_records", "Records in flight whose key is delayed by a retry with keep_order."),
     "oldest_s": ("oldest_handler_seconds", "Running time of the oldest handler."),
 }
 
@@ -200,6 +201,7 @@ def as_subscription(queue: Mapping[str, Any]) -> dict[str, Any]:
         "lag_records": queue["waiting"],
         "lag_s": queue["oldest_waiting_s"],
         "in_flight": queue["running"],
+        "held_back": 0,
         "oldest_s": queue["oldest_running_s"],
         "unhandled": 0,
     }

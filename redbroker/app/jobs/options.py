@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from redbroker.app.retries import Retry
+from redbroker.app.retries import Retry, check_job_retry
 from redbroker.app.topics.declared import DeclaredTopic
 from redbroker.engine.metadata.configs import DLQ, default_dlq_name
 from redbroker.engine.metadata.topic import check_topic_argument
@@ -36,8 +36,7 @@ class QueueOptions:
     value_type: Any
 
     def __post_init__(self) -> None:
-        if not isinstance(self.retry, Retry):
-            raise TypeError(f"retry = {self.retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
+        check_job_retry(self.retry)
         if self.dlq is not None:
             check_topic_argument("dlq", self.dlq)
         if self.dlq in self.topics:

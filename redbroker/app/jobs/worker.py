@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.app.calls.handler import Handler
 from redbroker.app.jobs.job import Job
-from redbroker.app.retries import ATTEMPTS_MAX, Retry
+from redbroker.app.retries import ATTEMPTS_MAX, Retry, check_job_retry
 from redbroker.app.values.value_types import check_value_type
 from redbroker.base.arguments import check_numbers
 
@@ -41,8 +41,7 @@ class Target:
     has_result: bool = False
 
     def __post_init__(self) -> None:
-        if not isinstance(self.retry, Retry):
-            raise TypeError(f"retry = {self.retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
+        check_job_retry(self.retry)
         if not isinstance(self.own_process, bool):
             raise TypeError(f"own_process = {self.own_process!r} is wrong: True or False. `concurrency` is the number.")
         # This raises TypeError if the function cannot be called.

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import math
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -154,6 +155,8 @@ class ResultBuffer:
         self._forgotten_count = 0  # calls of `forget`: shows `commit` whether a partition was lost during its wait
         self._space_freed = asyncio.Event()
         self.finished = asyncio.Event()
+        self.get_committable_offsets: Callable[[], Mapping[TopicPartition, int]] | None = None
+        """If it is set, `nbytes` leaves out the results from these offsets on, and the executor limits them."""
 
     def begin(self, record: ConsumerRecord, origin: ConsumerRecord | History | None = None) -> Results:
         """Return new, empty results for an attempt at a record. Those of an earlier attempt are closed and discarded.
@@ -183,12 +186,20 @@ class ResultBuffer:
         results_by_offset = self._results.get(TopicPartition(record.topic, record.partition), {})
         return results_by_offset.get(record.offset) or self.begin(record)
 
+    def measure_results(self, record: ConsumerRecord) -> int:
+        """Return the memory of the results of one record."""
+        results_by_offset = self._results.get(TopicPartition(record.topic, record.partition), {})
+        results = results_by_offset.get(record.offset)
+        return 0 if results is None else results.nbytes
+
     @property
     def nbytes(self) -> int:
-        """The memory of all results."""
+        """The memory of all results, or with `get_committable_offsets` of those that the next commit stores."""
+        end_offsets = None if self.get_committable_offsets is None else self.get_committable_offsets()
         total = 0
-        for results_by_offset in self._results.values():
-            total += sum(results.nbytes for results in results_by_offset.values())
+        for partition, results_by_offset in self._results.items():
+            end_offset = math.inf if end_offsets is None else end_offsets.get(partition, 0)
+            total += sum(results.nbytes for offset, results in results_by_offset.items() if offset < end_offset)
         return total
 
     async def wait_for_space(self) -> None:

@@ -68,6 +68,7 @@ async def test_records_are_counted_by_result() -> None:
             "lag_seconds": 0,
             "partitions": 2,
             "in_flight_records": 0,
+            "held_back_records": 0,
             "records_sent_total orders": 5,
             "records_sent_total orders.billing.retry-1": 1,
             "records_sent_total dead": 1,
