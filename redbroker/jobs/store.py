@@ -186,9 +186,13 @@ class Share(Protocol):
         """The topic, and the number of the partition."""
 
     async def acknowledge(
-        self, member_id: str, limits: ShareLimits, acknowledgements: Sequence[Acknowledgement], /
+        self, member_id: str, limits: ShareLimits, acknowledgements: Sequence[Acknowledgement], leader_epoch: int, /
     ) -> list[int]:
-        """Apply sorted acknowledgements, and return the indexes of those whose jobs the member has not locked."""
+        """Apply sorted acknowledgements, and return the indexes of those whose jobs the member has not locked.
+
+        `leader_epoch` is that of the jobs' records. With it, Redis tells them from new jobs that have their offsets
+        after a failover. The requests of `kafka://` have no field for it.
+        """
 
 
 OnDead = Callable[[Share, Sequence[AcquiredRange]], None]

@@ -189,7 +189,7 @@ class JobFetcher:
         """
         locked_count = 0
         errors = list[KafkaError]()
-        for locked_partition in self._locks.partitions.values():
+        for locked_partition in self._locks.partitions:
             locked_partition.begin_read()
         # Jobs whose function this process does not know are put back, and wait for another version of the app. They
         # must not block other jobs. So the limit of jobs in flight is raised, and `_prepare_read` prefers new jobs.
@@ -250,14 +250,15 @@ class JobFetcher:
         A job is suspect if its last lock has expired and this attempt can be its last: it may have killed its process.
         It goes to the front. If this process holds a suspect job already, it is returned to the queue instead.
         """
-        locked_partition = self._locks.partitions.get((topic.hex, partition))
-        if locked_partition is None:
-            locked_partition = self._locks.add_partition(topic, partition, self.reader.share(topic, partition))
+        share = self.reader.share(topic, partition)
+        locked_partition = None
         waiting = self._executor.jobs.waiting
         # `alone_from` is the lowest attempt number that can be a job's last. For job queues, it is never None.
         first_suspect_attempt = self._locks.limits.alone_from or 0
         now_s = self._now_s()
         for record, acquired in self._decoder.iter_locked_records(topic.name, partition, delivery):
+            if locked_partition is None or locked_partition.leader_epoch != record.leader_epoch:
+                locked_partition = self._locks.find_partition(share, record)
             job = locked_partition.add_job(record, acquired.attempts, now_s, expired=acquired.expired)
             if job is None:
                 continue

@@ -97,17 +97,26 @@ class LockedJob:
 class LockedPartition:
     """The jobs that this process has locked in one partition of a queue. `jobs` has them by offset.
 
+    Their records are all of one `leader_epoch`, because after a failover a new job can have the offset of a lost one.
+
     `on_lock_lost` is called if the lock of a job has ended, so that other processes can have it. It gets the name of
     the job, its task if it still runs, and the time when the lock was last renewed.
     """
 
     def __init__(
-        self, share: Share, member_id: str, limits: ShareLimits, clock: Clock, on_lock_lost: OnLockLost
+        self,
+        share: Share,
+        member_id: str,
+        limits: ShareLimits,
+        clock: Clock,
+        on_lock_lost: OnLockLost,
+        leader_epoch: int = -1,
     ) -> None:
         self.share = share
         self.jobs = dict[int, LockedJob]()
         topic, partition = share.topic_partition
         self._name = TopicPartition(topic.name, partition)
+        self.leader_epoch = leader_epoch
         self._member_id = member_id
         self._limits = limits
         self._clock = clock
@@ -165,6 +174,14 @@ class LockedPartition:
         if self._send_task is None:
             self._send_task = asyncio.get_running_loop().create_task(self._send_acknowledgements())
 
+    def drop_from(self, first_offset: int) -> None:
+        """Give up the jobs from an offset on, and their outcomes, because the log has lost them."""
+        for offset in [offset for offset in self._unacknowledged if offset >= first_offset]:
+            del self._unacknowledged[offset]
+        for offset in [offset for offset in self.jobs if offset >= first_offset]:
+            job = self.jobs.pop(offset)
+            self._on_lock_lost(job.name, job.task, self._renewed_s)
+
     async def flush(self) -> None:
         """Wait until all finished jobs are acknowledged."""
         if self._send_task is not None:
@@ -179,7 +196,7 @@ class LockedPartition:
         """Renew the locks of all jobs. Remove those whose lock is lost, and report them to `on_lock_lost`."""
         began_s = self._clock.now_s()
         renewals = merge_acknowledgements(dict.fromkeys(self.jobs, RENEWED))
-        failed_indexes = await self.share.acknowledge(self._member_id, self._limits, renewals)
+        failed_indexes = await self.share.acknowledge(self._member_id, self._limits, renewals, self.leader_epoch)
         # A range fails if any of its locks is lost. Renew its jobs one by one to find out which.
         single_renewals = []
         for index in failed_indexes:
@@ -187,7 +204,9 @@ class LockedPartition:
             offsets = range(failed_range.first_offset, failed_range.last_offset + 1)
             single_renewals += [Acknowledgement("renew", offset, offset) for offset in offsets if offset in self.jobs]
         if single_renewals:
-            lost_indexes = await self.share.acknowledge(self._member_id, self._limits, single_renewals)
+            lost_indexes = await self.share.acknowledge(
+                self._member_id, self._limits, single_renewals, self.leader_epoch
+            )
             for index in lost_indexes:
                 job = self.jobs.pop(single_renewals[index].first_offset, None)
                 if job is not None:
@@ -237,7 +256,7 @@ class LockedPartition:
 
     async def _acknowledge(self, acknowledgements: list[Acknowledgement], *, is_retry: bool) -> None:
         """Send acknowledgements in one call. If a lock had expired before, report that to `on_lock_lost`."""
-        lost_indexes = await self.share.acknowledge(self._member_id, self._limits, acknowledgements)
+        lost_indexes = await self.share.acknowledge(self._member_id, self._limits, acknowledgements, self.leader_epoch)
         # In a retry, jobs also seem to be lost if the first call has acknowledged them, and only its reply was lost.
         if not lost_indexes or is_retry:
             return

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.attempt import Attempt
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.client.clock import Clock
+    from redbroker.client.types import ConsumerRecord
     from redbroker.engine.interface import ClientEngine
-    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.shares.shares import ShareLimits
     from redbroker.jobs.store import Share
 
@@ -53,21 +53,44 @@ class JobLocks:
         self._cancel_task = cancel_task
         self._has_warned = False
         self.limits = limits
-        self.partitions: dict[tuple[bytes, int], LockedPartition] = {}
-        """The partitions in which this process has ever locked a job, by topic id and partition."""
+        # By topic id and partition, and then by the leader epoch of the jobs' records.
+        self._partitions: dict[tuple[bytes, int], dict[int, LockedPartition]] = {}
         self.has_locks = asyncio.Event()
         """Set it when jobs were locked. That starts the renewals."""
 
     @property
+    def partitions(self) -> list[LockedPartition]:
+        """The partitions in which this process has locked jobs, once for each leader epoch of their records."""
+        return [partition for by_epoch in self._partitions.values() for partition in by_epoch.values()]
+
+    @property
     def is_idle(self) -> bool:
         """Whether no job is locked, and all acknowledgements are stored."""
-        return all(partition.is_idle for partition in self.partitions.values())
+        return all(partition.is_idle for partition in self.partitions)
 
-    def add_partition(self, topic: Topic, partition: int, share: Share) -> LockedPartition:
-        """Begin to keep the locks of a partition, and return the object that has them."""
-        locked_partition = LockedPartition(share, self._member_id, self.limits, self._clock, self._handle_lost_lock)
-        self.partitions[topic.hex, partition] = locked_partition
-        return locked_partition
+    def find_partition(self, share: Share, record: ConsumerRecord) -> LockedPartition:
+        """Return the object that keeps the lock of a record that was just locked, and create it if necessary.
+
+        Leader epochs grow with the offsets. So the log has lost all jobs of earlier epochs from this record's offset
+        on. They are given up, because their outcome would finish the new jobs.
+        """
+        topic, partition = share.topic_partition
+        by_epoch = self._partitions.setdefault((topic.hex, partition), {})
+        for leader_epoch, other in list(by_epoch.items()):
+            if leader_epoch < record.leader_epoch:
+                other.drop_from(record.offset)
+                if other.is_idle:
+                    del by_epoch[leader_epoch]
+        if record.leader_epoch not in by_epoch:
+            by_epoch[record.leader_epoch] = LockedPartition(
+                share,
+                self._member_id,
+                self.limits,
+                self._clock,
+                self._handle_lost_lock,
+                record.leader_epoch,
+            )
+        return by_epoch[record.leader_epoch]
 
     async def renew_regularly(self) -> None:
         """Renew the locks of running and waiting jobs, until cancelled. After a KafkaError, try again sooner."""
@@ -77,7 +100,7 @@ class JobLocks:
             await self.has_locks.wait()
             renewals_per_lock = RENEWALS_PER_LOCK_AFTER_ERROR if has_failed else RENEWALS_PER_LOCK
             await self._clock.sleep(lock_s / renewals_per_lock)
-            busy_partitions = [partition for partition in self.partitions.values() if partition.jobs]
+            busy_partitions = [partition for partition in self.partitions if partition.jobs]
             if not busy_partitions:
                 self.has_locks.clear()
             for attempt in self._running_attempts:
@@ -93,12 +116,12 @@ class JobLocks:
 
     async def flush(self) -> None:
         """Wait until all finished jobs are acknowledged."""
-        for partition in self.partitions.values():
+        for partition in self.partitions:
             await partition.flush()
 
     async def close(self) -> None:
         """Forget all jobs, and stop sending acknowledgements. The remaining locks expire in Redis by themselves."""
-        for partition in self.partitions.values():
+        for partition in self.partitions:
             await partition.close()
 
     def _handle_lost_lock(self, job_name: str, task: asyncio.Task[None] | None, renewed_s: float) -> None:

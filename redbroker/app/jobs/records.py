@@ -51,7 +51,15 @@ class BatchDecoder:
                 last_offset = min(acquired.last_offset, end_offset - 1)
                 if isinstance(records, BrokenBatchError):
                     locked_records = [
-                        ConsumerRecord(topic, partition, offset, timestamp_ms=-1, key=None, value=records)
+                        ConsumerRecord(
+                            topic,
+                            partition,
+                            offset,
+                            timestamp_ms=-1,
+                            key=None,
+                            value=records,
+                            leader_epoch=batch.leader_epoch,
+                        )
                         for offset in range(first_offset, last_offset + 1)
                     ]
                 elif len(records) == end_offset - base_offset:  # the offsets have no gaps

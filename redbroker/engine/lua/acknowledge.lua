@@ -15,6 +15,9 @@
 -- A member can acknowledge records after their lock has ended, until another member acquires them. Records that
 -- retention has deleted are ignored.
 --
+-- `leader_epoch` is that of the member's records, or -1. It does not hold a record of a later epoch, which can have the
+-- same offset after a failover.
+--
 -- The result has the positions, counted from 1, of acknowledgements for records that the owner does not hold. They
 -- apply to the other records in their range. Then come the ranges to copy, as in acquire.lua.
 --
@@ -24,14 +27,15 @@
 -- A notification on `free` wakes members that wait, if records can be acquired again, or if there were `in_flight_max`
 -- records in flight before.
 --
--- KEYS     state shares held due free
+-- KEYS     state epochs shares held due free
 -- ARGV     topic_id group owner lock_ms:int attempts_max:int in_flight_max:int dead_letters:int strict:int
+-- ARGV     leader_epoch:int
 -- REST     type first last delay_ms
 -- RETURNS  position_or_range...
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic clock share_ranges allow_when_full
 
-local id, local_start, first_offset = unpack(redis.call('HMGET', state, 'id', 'start', 'first'))
+local id, local_start, first_offset, current_epoch = unpack(redis.call('HMGET', state, 'id', 'start', 'first', 'epoch'))
 if id ~= topic_id then return wrong_topic(id) end
 local log_start = tonumber(first_offset or local_start)
 local next_offset, in_flight, share_flags = share_of(shares, group)
@@ -61,6 +65,17 @@ local function find_first_unfinished()
   return next_offset or 0
 end
 
+-- Returns the first offset of an epoch after `leader_epoch`, or infinity if there is none.
+local function find_epoch_end()
+  if leader_epoch < 0 or leader_epoch == tonumber(current_epoch) then return math.huge end
+  local known = redis.call('ZRANGE', epochs, 0, -1, 'WITHSCORES')
+  for i = 1, #known, 2 do
+    if tonumber(known[i]) > leader_epoch then return tonumber(known[i + 1]) end
+  end
+  return math.huge
+end
+
+local epoch_end = find_epoch_end()
 local lookups_left = 5 * RANGES_MAX -- after these, no record counts as held: no client may block the server
 
 -- Makes the range that contains an offset the current one. Returns false if the owner does not hold this record.
@@ -96,7 +111,8 @@ for i = REST, #ARGV, 4 do
   local position = (i - REST) / 4 + 1
   local ack_type = ARGV[i]
   local offset = math.max(tonumber(ARGV[i + 1]), start)
-  local ack_last = tonumber(ARGV[i + 2])
+  local requested_last = tonumber(ARGV[i + 2])
+  local ack_last = math.min(requested_last, epoch_end - 1)
   local delay_ms = ARGV[i + 3]
   while offset <= ack_last do
     -- Skip the records that the owner does not hold, and report the acknowledgement once.
@@ -127,6 +143,7 @@ for i = REST, #ARGV, 4 do
     offset = part_last + 1
     first = part_last + 1
   end
+  if ack_last < requested_last and reply[#reply] ~= position then reply[#reply + 1] = position end
 end
 
 -- Ignored acknowledgements write, too: the caller then waits for the copies, which may lack what finished the records.

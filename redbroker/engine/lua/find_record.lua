@@ -16,7 +16,8 @@
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic share_ranges
 
-local stored_topic_id, local_start, first_offset = unpack(redis.call('HMGET', state, 'id', 'start', 'first'))
+local stored_topic_id, local_start, first_offset, log_end =
+  unpack(redis.call('HMGET', state, 'id', 'start', 'first', 'next'))
 if stored_topic_id ~= topic_id then return wrong_topic(stored_topic_id) end
 if offset < 0 then
   if string.match(redis.call('HGET', unique, id) or '', '^cancelled') then
@@ -35,6 +36,7 @@ if offset < 0 then
 end
 local log_start = tonumber(first_offset or local_start)
 if offset < log_start then return {'deleted', offset} end
+if offset >= tonumber(log_end) then return {'unknown', -1} end -- a failover has lost it
 local _, _, share_flags = share_of(shares, group)
 if has_cancelled(share_flags) and redis.call('ZSCORE', cancelled, string.format('%.0f', offset)) then
   return {'cancelled', offset}

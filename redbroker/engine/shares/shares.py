@@ -257,23 +257,30 @@ class SharePartition:
         )
 
     async def acknowledge(
-        self, member: str, limits: ShareLimits, acknowledgements: Sequence[Acknowledgement], *, strict: bool = False
+        self,
+        member: str,
+        limits: ShareLimits,
+        acknowledgements: Sequence[Acknowledgement],
+        leader_epoch: int = -1,
+        *,
+        strict: bool = False,
     ) -> list[int]:
         """Apply acknowledgements, sorted by offset. They are as durable as appends with acks=all.
 
         Return the indexes of the acknowledgements that failed, because the member does not have their records locked.
         With `strict`, the rules of Kafka apply (see acknowledge.lua): if one fails, none is applied, and only the first
-        such index is returned.
+        such index is returned. With the `leader_epoch` of the records, none applies to a record that has the same
+        offset since a failover.
 
         Records that become dead letters are passed to `Shares.on_dead`.
         """
         owner = f"={member}"
         if strict:
-            return await self._acknowledge(owner, limits, acknowledgements, strict=True)
+            return await self._acknowledge(owner, limits, acknowledgements, leader_epoch, strict=True)
         lost_indexes: list[int] = []
         for start in range(0, len(acknowledgements), ACKNOWLEDGEMENTS_PER_CALL_MAX):
             chunk = acknowledgements[start : start + ACKNOWLEDGEMENTS_PER_CALL_MAX]
-            lost_in_chunk = await self._acknowledge(owner, limits, chunk, strict=False)
+            lost_in_chunk = await self._acknowledge(owner, limits, chunk, leader_epoch, strict=False)
             lost_indexes += [start + index for index in lost_in_chunk]
         return lost_indexes
 
@@ -281,19 +288,25 @@ class SharePartition:
         """Finish records that were copied to the dead-letter topic."""
         for dead_range in copies:
             acceptance = Acknowledgement("accept", dead_range.first_offset, dead_range.last_offset)
-            await self._acknowledge(dead_range.owner, ShareLimits(), [acceptance], strict=False)
+            await self._acknowledge(dead_range.owner, ShareLimits(), [acceptance], leader_epoch=-1, strict=False)
 
     async def _acknowledge(
-        self, owner: str | bytes, limits: ShareLimits, acknowledgements: Sequence[Acknowledgement], *, strict: bool
+        self,
+        owner: str | bytes,
+        limits: ShareLimits,
+        acknowledgements: Sequence[Acknowledgement],
+        leader_epoch: int,
+        *,
+        strict: bool,
     ) -> list[int]:
         """Run acknowledge.lua once. Return the indexes of acknowledgements for records that `owner` does not hold."""
         keys = self.partition.keys
         topic = self.partition.topic
         args: list[Any] = [topic.hex, self.group, owner, limits.lock_ms, limits.attempts_max]
-        args += [limits.in_flight_max, int(limits.dead_letters), int(strict)]
+        args += [limits.in_flight_max, int(limits.dead_letters), int(strict), leader_epoch]
         for acknowledgement in acknowledgements:
             args += acknowledgement  # its four fields
-        script_keys = keys.state, keys.shares, self.keys.held, self.keys.due, self.keys.free
+        script_keys = keys.state, keys.epochs, keys.shares, self.keys.held, self.keys.due, self.keys.free
         reply = await self._shares.write(topic, "acknowledge", script_keys, args)
         # The reply has the positions of lost acknowledgements, counted from 1, and then the new dead letters.
         lost_indexes = [position - 1 for position in reply if isinstance(position, int)]

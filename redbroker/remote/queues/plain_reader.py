@@ -58,7 +58,7 @@ class PlainShare(NamedTuple):
     """A partition in which the member acknowledges jobs with ShareAcknowledge: a `Share`."""
 
     topic_partition: tuple[Topic, int]
-    acknowledge: Callable[[str, ShareLimits, Sequence[Acknowledgement]], Awaitable[list[int]]]
+    acknowledge: Callable[[str, ShareLimits, Sequence[Acknowledgement], int], Awaitable[list[int]]]
 
 
 class PlainReader:
@@ -182,6 +182,7 @@ class PlainReader:
         member_id: str,
         limits: ShareLimits,
         acknowledgements: Sequence[Acknowledgement],
+        leader_epoch: int = -1,
     ) -> list[int]:
         """Apply acknowledgements, and return the indexes of those with a job whose lock is lost.
 

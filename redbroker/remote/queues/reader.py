@@ -33,7 +33,7 @@ class WorkerShare(NamedTuple):
     topic_partition: tuple[Topic, int]
 
     async def acknowledge(
-        self, member_id: str, limits: ShareLimits, acknowledgements: Sequence[Acknowledgement]
+        self, member_id: str, limits: ShareLimits, acknowledgements: Sequence[Acknowledgement], leader_epoch: int = -1
     ) -> list[int]:
         """Send acknowledgements in chunks, and return the indexes of those whose jobs the member has not locked."""
         topic, partition = self.topic_partition

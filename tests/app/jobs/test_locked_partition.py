@@ -29,7 +29,9 @@ class LossyShare:
         self.calls: list[list[str]] = []
         self.stored = True
 
-    async def acknowledge(self, member: str, limits: ShareLimits, acknowledgements: Any) -> list[int]:
+    async def acknowledge(
+        self, member: str, limits: ShareLimits, acknowledgements: Any, leader_epoch: int
+    ) -> list[int]:
         first = not self.calls
         lost = await self._share.acknowledge(member, limits, acknowledgements) if self.stored or not first else []
         self.calls.append([each.type for each in acknowledgements])
