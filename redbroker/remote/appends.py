@@ -179,10 +179,12 @@ def with_engine_code(error: KafkaError) -> KafkaError:
 def _parse_append_result(result: Any) -> Appended | KafkaError:
     """Convert the result of one partition in a Produce response to `Appended`, or return its error.
 
-    Kafka's response has no leader epoch, and does not say whether the batch was a duplicate. So these fields are always
-    -1 and False.
+    Kafka's response has no leader epoch, so that is -1. It shows a duplicate only with DUPLICATE_SEQUENCE_NUMBER: the
+    batch is stored, but the broker has forgotten its offset.
     """
     if isinstance(result, KafkaError):
+        if result.code is ErrorCode.DUPLICATE_SEQUENCE_NUMBER:
+            return Appended(base_offset=-1, log_start_offset=-1, leader_epoch=-1, duplicate=True)
         return with_engine_code(result)
     return Appended(
         result.base_offset,

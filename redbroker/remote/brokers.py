@@ -21,6 +21,7 @@ import orjson
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.remote.channel import OWN_KEYS, load_api
 from redbroker.remote.connection import BrokerConnection
+from redbroker.remote.remedies import Remedy, choose_remedy
 from redbroker.remote.target import Address
 from redbroker.security.permissions import Permission
 
@@ -37,6 +38,8 @@ WAITING_MAX = 256
 """The most connections to one broker for requests that wait."""
 IDLE_S = 60.0
 """An extra connection that was not used for this long is closed."""
+OUTDATED_S = 10.0
+"""If a broker has named wrong leaders or coordinators for this long, another one is asked for them."""
 COORDINATORS_MAX = 10_000
 GROUP_KEY_TYPE = 0
 TRANSACTION_KEY_TYPE = 1
@@ -67,6 +70,8 @@ class Brokers:
         self._addresses = list(target.addresses)  # the first one gets the requests that any broker can answer
         self._connections: dict[tuple[Address, str], list[BrokerConnection]] = {}  # by broker and connection name
         self._coordinators: dict[tuple[int, str], Address] = {}
+        self._misdirected_since_s = -math.inf  # when requests began to reach wrong brokers
+        self._misdirected_s = -math.inf  # when one has done so last
         self._is_closed = False
 
     async def open(self) -> None:
@@ -154,8 +159,8 @@ class Brokers:
     async def use_coordinator(self, key_type: int, name: str) -> AsyncIterator[Address]:
         """Yield the address of the coordinator of the group or the transactional id `name`.
 
-        `key_type` is `GROUP_KEY_TYPE` or `TRANSACTION_KEY_TYPE`. The address is cached. If the block raises a retriable
-        error, the next call looks it up again.
+        `key_type` is `GROUP_KEY_TYPE` or `TRANSACTION_KEY_TYPE`. The address is cached. If the block raises an error
+        that asks for it, the next call looks it up again.
         """
         address = self._coordinators.get((key_type, name))
         if address is None:
@@ -171,9 +176,23 @@ class Brokers:
         try:
             yield address
         except KafkaError as error:
-            if error.retriable:
+            if choose_remedy(error) is Remedy.LOOK_UP:
                 self._coordinators.pop((key_type, name), None)
+                self.note_wrong_broker()
             raise
+
+    def note_wrong_broker(self) -> None:
+        """Note that a request has not reached its leader or coordinator. If that lasts, prefer another broker.
+
+        A broker that is cut off from the controller still responds, and names the former leaders for ever.
+        """
+        now_s = time.monotonic()
+        if now_s - self._misdirected_s > 2 * RESPONSE_S:  # the errors before this one have ended
+            self._misdirected_since_s = now_s
+        self._misdirected_s = now_s
+        if now_s - self._misdirected_since_s >= OUTDATED_S:
+            self._misdirected_since_s = now_s
+            self.avoid()
 
     def avoid(self, address: Address | None = None) -> None:
         """Move the preferred broker to the end of the list, so that requests for any broker go to the next one.

@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -15,6 +16,7 @@ from redbroker.engine.groups.group_list import ListedGroup
 from redbroker.engine.groups.pauses import Pauses
 from redbroker.machines.assigned_group import HeartbeatResponse
 from redbroker.remote.brokers import GROUP_KEY_TYPE, INT32_MAX, SERVER
+from redbroker.remote.remedies import BRIEF_WAIT_S, repeat
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -74,6 +76,10 @@ class RemoteGroups:
         It also notes the group's heartbeat interval and, when the member joins, its session timeout. Raises the error
         in the response; for a deleted group that is UNKNOWN_MEMBER_ID, so the member joins again.
         """
+        is_leaving = heartbeat.member_epoch < 0  # no later heartbeat would make up for this one
+        return await repeat(partial(self._send_heartbeat, name, heartbeat), within_s=BRIEF_WAIT_S if is_leaving else 0)
+
+    async def _send_heartbeat(self, name: str, heartbeat: ConsumerHeartbeat) -> HeartbeatResponse:
         check_group_id(name)
         is_joining = heartbeat.member_epoch == 0
         if is_joining or name not in self._cached_groups:

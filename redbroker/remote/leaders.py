@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.remote.outage import Outage
+from redbroker.remote.remedies import Remedy, choose_remedy
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -191,6 +192,8 @@ class Leaders:
         errors = {result.code: result for result in results if isinstance(result, KafkaError)}
         if errors.keys() - {ErrorCode.THROTTLING_QUOTA_EXCEEDED}:
             self.topics.changed()
+        if any(choose_remedy(error) is Remedy.LOOK_UP for error in errors.values()):
+            self.brokers.note_wrong_broker()
         if leader_error_codes := errors.keys() & LEADER_ERRORS:
             self._failed_s = time.monotonic()
             self._outage.note(errors[leader_error_codes.pop()])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.background import await_shielded
@@ -12,8 +12,9 @@ from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError
 from redbroker.engine.log.log import Append, Appended, Bounds, EpochEnd, Read, ReadResult
 from redbroker.remote.appends import Appends
-from redbroker.remote.fetches import BYTES_MAX, FETCH, RemoteFetches, make_fetch_part, parse_fetch_result
-from redbroker.remote.leaders import LEADER_ERRORS, PartitionApi
+from redbroker.remote.fetches import BYTES_MAX, FETCH, WRONG_EPOCH, RemoteFetches, make_fetch_part, parse_fetch_result
+from redbroker.remote.leaders import PartitionApi
+from redbroker.remote.remedies import FAILOVER_WAIT_S, is_temporary
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -35,8 +36,6 @@ CLIENT_REPLICA_ID = -1
 TIMEOUT_MS = 10_000
 ARRIVING_MS = 100
 """How long a read waits for records that are on their way from the bucket."""
-FAILOVER_WAIT_S = 15.0
-"""Without `fail_fast`, a request waits so long for a new leader."""
 
 
 class RemoteLog:
@@ -121,11 +120,16 @@ class RemoteLog:
 
     async def epoch_end(self, wants: PartitionLookups, *, fail_fast: bool = False) -> list[EpochEnd | KafkaError]:
         """Return the offset at which each (topic, partition, leader epoch) ends, with the partition's current epoch."""
-        parts = []
-        for topic, partition, epoch in wants:
-            current_epoch = self._leaders.topics.get_leader_epoch(topic, partition)
-            parts.append((topic, partition, {"leader_epoch": epoch, "current_leader_epoch": current_epoch}))
-        responses = await self._ask(EPOCH_END, parts, fail_fast=fail_fast, replica_id=CLIENT_REPLICA_ID)
+        parts = [(topic, partition, {"leader_epoch": epoch}) for topic, partition, epoch in wants]
+
+        def set_current_epochs() -> None:
+            for topic, partition, fields in parts:
+                fields["current_leader_epoch"] = self._leaders.topics.get_leader_epoch(topic, partition)
+
+        set_current_epochs()
+        responses = await self._ask(
+            EPOCH_END, parts, fail_fast=fail_fast, before_retry=set_current_epochs, replica_id=CLIENT_REPLICA_ID
+        )
         results: list[EpochEnd | KafkaError] = []
         for (_, _, fields), response in zip(parts, responses, strict=True):
             if isinstance(response, KafkaError):
@@ -156,11 +160,18 @@ class RemoteLog:
         )
 
     async def _ask(
-        self, partition_api: PartitionApi, parts: Sequence[Part], /, *, fail_fast: bool, **fields: Any
+        self,
+        partition_api: PartitionApi,
+        parts: Sequence[Part],
+        /,
+        *,
+        fail_fast: bool,
+        before_retry: Callable[[], None] = lambda: None,
+        **fields: Any,
     ) -> list[Any]:
         """Send a request to the leaders of `parts`, and return the struct or the error of each part.
 
-        Without `fail_fast`, it is repeated for up to `FAILOVER_WAIT_S` while a partition has no reachable leader.
+        Without `fail_fast`, it is repeated for up to `FAILOVER_WAIT_S` while a partition has a temporary error.
         """
         if fail_fast and len(parts) == 1:  # concurrent calls for single partitions share one request
             return [await self._ask_together(partition_api, parts[0], fields)]
@@ -168,10 +179,22 @@ class RemoteLog:
         backoff = Backoff(0.05, 1.0)
         while True:
             results = await self._leaders.ask(partition_api, parts, **fields)
-            lacks_leader = any(getattr(result, "code", None) in LEADER_ERRORS for result in results)
-            if time.monotonic() >= deadline_s or not lacks_leader:
+            outcomes = zip(parts, results, strict=True)
+            should_repeat = any(self._may_pass(partition_api, part, result) for part, result in outcomes)
+            if time.monotonic() >= deadline_s or not should_repeat:
                 return results
             await backoff.sleep()
+            before_retry()
+
+    def _may_pass(self, partition_api: PartitionApi, part: Part, result: Any) -> bool:
+        """Return whether the result of a partition is an error that the same request may not get again."""
+        if not isinstance(result, KafkaError) or not is_temporary(result):
+            return False
+        if partition_api is FETCH and result.code in WRONG_EPOCH:  # the caller has chosen the epoch, and must know
+            return False
+        topic, partition, _ = part
+        current_topic = self._leaders.topics.by_id(topic.id)
+        return current_topic is not None and partition < current_topic.partitions
 
     async def _ask_together(self, partition_api: PartitionApi, part: Part, fields: dict[str, Any]) -> Any:
         """Return the result for one partition, from a request that concurrent callers share.

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.errors import check_group_id
@@ -16,7 +15,7 @@ from redbroker.engine.groups.offsets import NO_COMMIT, UNSTABLE, Commit, Committ
 from redbroker.remote.appends import with_engine_code
 from redbroker.remote.brokers import GROUP_KEY_TYPE
 from redbroker.remote.leaders import PartitionApi
-from redbroker.remote.log import FAILOVER_WAIT_S
+from redbroker.remote.remedies import BRIEF_WAIT_S, FAILOVER_WAIT_S, repeat
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -46,6 +45,22 @@ class RemoteOffsets:
         member_id: str = "",
         epoch: int = -1,
         instance_id: str | None = None,
+    ) -> list[KafkaError | None]:
+        """Commit offsets as `commit_once` does, and repeat that after temporary errors, for `BRIEF_WAIT_S`.
+
+        The consumer repeats a commit a fixed number of times. With this wait, they outlast the failover of a broker.
+        """
+        commit = partial(self.commit_once, name, commits, member_id=member_id, epoch=epoch, instance_id=instance_id)
+        return await repeat(commit, within_s=BRIEF_WAIT_S)
+
+    async def commit_once(
+        self,
+        name: str,
+        commits: Sequence[Commit],
+        *,
+        member_id: str,
+        epoch: int,
+        instance_id: str | None,
         **transaction: Any,
     ) -> list[KafkaError | None]:
         """Commit offsets of the group `name`. Return None for each commit, or its OFFSET_METADATA_TOO_LARGE error.
@@ -115,7 +130,7 @@ class RemoteOffsets:
         """Return the committed offsets of the group `name` in these partitions, or in all that have one.
 
         A listed partition without an offset gets `NO_COMMIT`. With `stable`, one that an open transaction may change
-        gets `UNSTABLE`. Retriable errors are retried for `FAILOVER_WAIT_S`.
+        gets `UNSTABLE`. Temporary errors are retried for `FAILOVER_WAIT_S`.
         """
         check_group_id(name)
         # Apache Kafka applies the offsets of a transaction a moment after it has confirmed the commit. So even without
@@ -124,7 +139,7 @@ class RemoteOffsets:
         while True:
             waits_for_transactions = time.monotonic() < wait_end_s
             fetch_once = partial(self._fetch_once, name, partitions, stable=stable or waits_for_transactions)
-            offsets = await Backoff(0.05, 1.0).retry(fetch_once, within_s=FAILOVER_WAIT_S)
+            offsets = await repeat(fetch_once, within_s=FAILOVER_WAIT_S)
             has_unstable = any(committed is UNSTABLE for committed in offsets.values())
             if not (waits_for_transactions and has_unstable):
                 break

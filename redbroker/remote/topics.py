@@ -19,8 +19,9 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS, Topic, check_name
-from redbroker.remote.brokers import INT32_MAX
+from redbroker.remote.brokers import INT32_MAX, parse_error
 from redbroker.remote.outage import Outage
+from redbroker.remote.remedies import is_temporary
 from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.types import ConfigSource
 from redbroker.settings.kafka_configs.values import parse_topic_configs, resolve_topic_defaults
@@ -324,7 +325,11 @@ class RemoteTopics:
                 configs = TopicConfigs(cached.topic.configs, cached.topic.defaults)
         leaders = dict(cached.leaders) if cached else {}  # a broker may not know of new partitions yet
         for partition in entry.partitions:
-            leaders[partition.partition_index] = Leader(partition.leader_id, partition.leader_epoch)
+            known = leaders.get(partition.partition_index)
+            # A Kafka broker may not know of the last election yet. Workers have the epoch of Redis, which can go back.
+            is_outdated = known is not None and 0 <= partition.leader_epoch < known.epoch
+            if not is_outdated or self._brokers.are_workers:
+                leaders[partition.partition_index] = Leader(partition.leader_id, partition.leader_epoch)
         topic = Topic(entry.name, entry.topic_id, len(leaders), configs.overrides, defaults=configs.defaults)
         if previous is not None:
             if previous.id != topic.id:
@@ -374,6 +379,9 @@ class RemoteTopics:
         if result.error_code == ErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
             new_topic = {"name": name, "num_partitions": 1, "replication_factor": BROKER_DEFAULT}
             result = await self._validate(new_topic)
+        error = parse_error(result)
+        if error is not None and is_temporary(error):
+            raise error
         return bool(result.error_code != ErrorCode.TOPIC_AUTHORIZATION_FAILED)
 
     async def auto_create(self, name: str) -> Topic | None:

@@ -15,6 +15,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.transaction import TRANSACTION_OVER_ERRORS, ProducerEpoch
 from redbroker.remote.appends import with_engine_code
 from redbroker.remote.brokers import INT32_MAX, TRANSACTION_KEY_TYPE
+from redbroker.remote.remedies import BRIEF_WAIT_S, repeat
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -107,7 +108,7 @@ class RemoteTransactions:
         Retriable errors are retried for `MARKERS_S`, because the previous transaction may still be ending.
         """
         commit = partial(
-            self._offsets.commit,
+            self._offsets.commit_once,
             group,
             commits,
             member_id=member_id,
@@ -121,6 +122,14 @@ class RemoteTransactions:
 
     async def end(self, name: str, producer: ProducerEpoch, *, commit: bool) -> ProducerEpoch:
         """Commit or abort the transaction with EndTxn, and return the producer id and epoch for the next one.
+
+        An abort is repeated after temporary errors, for `BRIEF_WAIT_S`. The caller repeats a commit.
+        """
+        end_once = partial(self._end_once, name, producer, commit=commit)
+        return await repeat(end_once, within_s=0 if commit else BRIEF_WAIT_S)
+
+    async def _end_once(self, name: str, producer: ProducerEpoch, *, commit: bool) -> ProducerEpoch:
+        """Send one EndTxn, and return the producer id and epoch for the next transaction.
 
         After an error, the outcome is usually unknown. The request then stays in `_unanswered_ends`, so that it can be
         repeated to find out. It is only removed if the very first attempt was clearly rejected, and so had no effect.
@@ -168,7 +177,7 @@ class RemoteTransactions:
         """
         commit = self._unanswered_ends[producer]
         try:
-            next_producer = await self.end(name, producer, commit=commit)
+            next_producer = await self._end_once(name, producer, commit=commit)
             outcome = Outcome(committed=commit, next_producer=next_producer)
         except KafkaError as error:
             if error.code not in TRANSACTION_OVER_ERRORS:

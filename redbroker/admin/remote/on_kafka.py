@@ -12,7 +12,8 @@ from redbroker.admin.topics import load_all_bounds
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.groups.errors import check_group_id
-from redbroker.remote.brokers import GROUP_KEY_TYPE, raise_if_error
+from redbroker.remote.brokers import GROUP_KEY_TYPE, parse_error, raise_if_error
+from redbroker.remote.remedies import repeat
 from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.types import ConfigSource
 from redbroker.wire.consumer_protocol import read_assignment
@@ -31,6 +32,9 @@ DESCRIBE_APIS = {
     "streams": ("streams_group_describe", "group_ids"),
 }
 """The API that describes each type of group, and the field of its request for the names of the groups."""
+COORDINATOR_ERRORS = frozenset(
+    {ErrorCode.NOT_COORDINATOR, ErrorCode.COORDINATOR_NOT_AVAILABLE, ErrorCode.COORDINATOR_LOAD_IN_PROGRESS}
+)
 
 
 class _KafkaGroup(NamedTuple):
@@ -118,9 +122,21 @@ class OnKafka(ThroughEngine):
         return own_configs, defaults
 
     async def _change_group(self, api: str, name: str, /, **fields: Any) -> Any:
-        """Send a request that changes a group to its coordinator, once, and return the response."""
-        async with self.engine.brokers.use_coordinator(GROUP_KEY_TYPE, name) as coordinator:
-            return await self.connection.ask_once(api, to=coordinator, **fields)
+        """Send a request that changes a group to its coordinator, and return the response.
+
+        It is repeated while a broker responds that it is not the coordinator, or not ready. If it gets no response, the
+        change may be stored, so it is not.
+        """
+
+        async def ask() -> Any:
+            async with self.engine.brokers.use_coordinator(GROUP_KEY_TYPE, name) as coordinator:
+                response = await self.connection.ask_once(api, to=coordinator, **fields)
+                for error in _list_errors(response):
+                    if error.code in COORDINATOR_ERRORS:
+                        raise error
+                return response
+
+        return await Backoff(0.05, 1.0).retry(ask, lambda error: error.code in COORDINATOR_ERRORS, within_s=RETRY_S)
 
     async def _find_group(self, name: str) -> _KafkaGroup | None:
         """Try the API of each type of group until one knows this group. Return None if none does."""
@@ -159,7 +175,16 @@ class OnKafka(ThroughEngine):
                 response = await brokers.ask(api, to=coordinator, **fields)
                 return brokers.check(response.groups[0], (Permission.DESCRIBE_GROUP, name))
 
-        return await Backoff(0.05, 1.0).retry(ask, within_s=RETRY_S)
+        return await repeat(ask, within_s=RETRY_S)
+
+
+def _list_errors(response: Any) -> list[KafkaError]:
+    """Return the errors in a response to DeleteGroups, OffsetCommit or AlterShareGroupOffsets."""
+    results = [response] if hasattr(response, "error_code") else []
+    results += getattr(response, "results", ())
+    for topic in getattr(response, "topics", ()):
+        results += topic.partitions
+    return [error for error in map(parse_error, results) if error is not None]
 
 
 def _list_assigned_topics(group: _KafkaGroup) -> set[str]:

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 CONNECTION_NAMES = {"acknowledge": "job locks", "copied": "job locks"} | dict.fromkeys(CONSUMING_CALLS, "job polls")
 """The connection for each call that does not use "job calls". They are separate, because a quota pauses a whole one."""
 FULL_REQUEST_BYTES = 1 << 19
+WORKER_ERRORS = frozenset({ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.COORDINATOR_NOT_AVAILABLE})
 
 
 QueuedCall = tuple[dict[str, Any], asyncio.Future[Any]]
@@ -61,11 +62,15 @@ class QueueCalls:
             lacks_api = error.code is ErrorCode.UNSUPPORTED_VERSION  # as during an update
             if not (is_lost(error) or lacks_api):
                 raise
-            if self._worker == worker:
-                self._worker = None
-                self._failed_worker = worker
-            self.topics.changed()
+            self._avoid(worker)
             raise KafkaError(ErrorCode.NETWORK_EXCEPTION, error.message) from None
+
+    def _avoid(self, worker: Address | None) -> None:
+        """Let the next request go to another worker, unless this one was replaced already."""
+        if worker is not None and self._worker == worker:
+            self._worker = None
+            self._failed_worker = worker
+        self.topics.changed()
 
     async def call(self, queue: str, name: str, arguments: dict[str, Any]) -> Any:
         """Let a worker run the method `name` of `Calls` for a queue, and return its result. Raises KafkaError.
@@ -87,11 +92,16 @@ class QueueCalls:
         return get_call_format(name).result.validate_json(bytes(result.json))
 
     def _check_result(self, result: Any) -> Any:
-        """Return a response or the result of a call, or raise its error. An unknown topic reloads the topics."""
+        """Return a response or the result of a call, or raise its error. An unknown topic reloads the topics.
+
+        If the worker stops, or cannot reach Redis, the next request goes to another one.
+        """
         if isinstance(result, Exception):
             raise result
         if result.error_code == ErrorCode.UNKNOWN_TOPIC_ID:
             self.topics.changed()
+        elif result.error_code in WORKER_ERRORS:
+            self._avoid(self._worker)
         return raise_if_error(result)
 
     async def _send_queued_calls(self, connection_name: str) -> None:

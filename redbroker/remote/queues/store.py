@@ -18,6 +18,7 @@ from redbroker.jobs.store import Calls, OnDead, Reader, Wait
 from redbroker.remote.brokers import GROUP_KEY_TYPE
 from redbroker.remote.queues.plain_reader import PlainReader, load_group_offsets
 from redbroker.remote.queues.reader import WorkerReader
+from redbroker.remote.remedies import BRIEF_WAIT_S, repeat
 from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.types import ConfigSource
 
@@ -134,6 +135,11 @@ class RemoteStore:
 
     async def heartbeat(self, heartbeat: ShareHeartbeat) -> tuple[int, list[str], Wait]:
         """Send a heartbeat. Return the member's epoch, the ids of its topics if new, and the wait for the next one."""
+        is_leaving = heartbeat.member_epoch < 0  # no later heartbeat would make up for this one
+        return await repeat(partial(self._send_heartbeat, heartbeat), within_s=BRIEF_WAIT_S if is_leaving else 0)
+
+    async def _send_heartbeat(self, heartbeat: ShareHeartbeat) -> tuple[int, list[str], Wait]:
+        """Send one heartbeat. For a deleted group, raise UNKNOWN_MEMBER_ID, so that the member joins again."""
         async with self._brokers.use_coordinator(GROUP_KEY_TYPE, self.queue) as coordinator:
             response = await self._brokers.ask(
                 "share_group_heartbeat",
@@ -143,6 +149,8 @@ class RemoteStore:
                 member_epoch=heartbeat.member_epoch,
                 subscribed_topic_names=heartbeat.topics,
             )
+            if response.error_code == ErrorCode.GROUP_ID_NOT_FOUND and heartbeat.member_epoch > 0:
+                raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, "The group was deleted.")
             self._brokers.check(response, (Permission.READ_GROUP, self.queue))
         topic_ids = []
         if response.assignment:
