@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from random import Random
 from typing import Any
 
 from tests.simulation.network import Trouble
 from tests.simulation.processes import Process
 from tests.simulation.world import Client, Lines, World
+
+ClientFault = Callable[[Client], Awaitable[None]]
+RedisFault = Callable[[], Awaitable[None]]
 
 HELD_S = (0.05, 0.5, 2.0, 8.0)
 """A fault lasts for up to one of these times: below and above timeouts and locks."""
@@ -30,7 +34,7 @@ RESET_CHANCE = 0.3
 """That connections break before a master dies. Then clients repeat writes that only this master has."""
 WHILE_FULL_CHANCE = 0.05
 FULL_S = 3.0
-WITH_DELAYS = ("delayed-writes", "function-sends")
+WITH_DELAYS = ("delayed-writes", "function-sends", "service-writes", "service-runs")
 """A job of a sender whose clock is an hour ahead is due an hour later, long after the run."""
 
 
@@ -44,7 +48,15 @@ class Nemesis:
         self._dice = dice
         self._history = Lines(world, "nemesis")
         self.counts = Counter[str]()
-        self._of_clients = [
+        self._of_clients = self._list_client_faults()
+        self._of_redis = self._list_redis_faults()
+        if dice.random() < 0.5:  # with few kinds, a certain pair of them is frequent
+            self._of_clients = dice.sample(self._of_clients, 3)
+            self._of_redis = dice.sample(self._of_redis, 2)
+
+    def _list_client_faults(self) -> list[ClientFault]:
+        """Return the faults of one client. Those that are listed twice are drawn more often."""
+        return [
             self.kill,
             self.kill,
             self.pause,
@@ -56,7 +68,10 @@ class Nemesis:
             self.break_connections,
             self.jump_clock,
         ]
-        self._of_redis = [
+
+    def _list_redis_faults(self) -> list[RedisFault]:
+        """Return the faults of the storage."""
+        return [
             self.failover,
             self.failover,
             self.failover,
@@ -67,8 +82,6 @@ class Nemesis:
             self.jump_all_clocks,
             self.evict,
         ]
-        if dice.random() < 0.5:  # with few kinds, a certain pair of them is frequent
-            self._of_clients, self._of_redis = dice.sample(self._of_clients, 3), dice.sample(self._of_redis, 2)
 
     async def round(self) -> None:
         """Faults of clients, of Redis, or of both."""
@@ -190,13 +203,13 @@ class Nemesis:
         self._redis.stop_copying()
         await self._hold()
         if self._dice.random() < RESET_CHANCE:
-            self._network.reset()
+            self._network.reset(self._redis)
             await self._hold()
-        self._network.is_down = True
-        self._network.reset()
+        self._redis.is_down = True
+        self._network.reset(self._redis)
         await self._hold()
         self._redis.promote()
-        self._network.is_down = False
+        self._redis.is_down = False
         await self._hold()
         self._redis.replicate()
 

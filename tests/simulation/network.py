@@ -15,7 +15,7 @@ import hiredis
 
 from redbroker.engine.scripts import all_scripts
 from tests.simulation.processes import Machine, Process
-from tests.simulation.redis import MASTER, Redis
+from tests.simulation.redis import MASTER, REPLICA, Redis
 
 WAY_S = (0.0001, 0.002)
 """How long bytes need without a fault."""
@@ -44,17 +44,18 @@ class Trouble:
 class Network:
     """Redis with a process of its own, and all connections to it.
 
+    masters  by their host. `redis` is the one that the URL names
     digest   of the time and the first words of each command that Redis has run
     trace    if it is a list, it gets a line for each, with the reply
     """
 
-    def __init__(self, machine: Machine, dice: Random) -> None:
+    def __init__(self, machine: Machine, dice: Random, masters: dict[str, Redis]) -> None:
         self.dice = dice
         self.server = Process(machine, "redis")
-        self.redis = Redis()
+        self.masters = masters
+        self.redis = masters[MASTER]
         self.links: dict[Link, None] = {}
         self.troubles: defaultdict[str, Trouble] = defaultdict(Trouble)
-        self.is_down = False
         self.trace: list[str] | None = None
         self.on_acquire: Callable[[Process, bytes, list[Any]], None] = lambda *_: None
         self.digest = hashlib.sha256()
@@ -64,10 +65,11 @@ class Network:
     async def connect(self, process: Process, factory: Callable[[], Any], host: str) -> tuple[Link, Any]:
         """As `create_connection` of an event loop."""
         await asyncio.sleep(self.dice.uniform(*WAY_S))
-        if self.is_down or (host != MASTER and not self.redis.has_replica):
+        redis = self.masters[MASTER if host == REPLICA else host]
+        if redis.is_down or (host == REPLICA and not redis.has_replica):
             raise ConnectionRefusedError(111, "Connection refused")
         protocol = factory()
-        link = Link(self, process, protocol, host)
+        link = Link(self, process, protocol, redis, is_to_replica=host == REPLICA)
         protocol.connection_made(link)
         return link, protocol
 
@@ -81,22 +83,24 @@ class Network:
             command = b" ".join(SCRIPTS.get(each, each[:200]) for each in words)
             self.trace.append(f"{process.time():.5f} {process.name} {command!r:.1500} -> {reply!r:.500}\n")
 
-    def reset(self) -> None:
-        """Break all connections."""
+    def reset(self, redis: Redis) -> None:
+        """Break all connections to a master and its replica."""
         for link in list(self.links):
-            link.reset()
+            if link.redis is redis:
+                link.reset()
 
 
 class Link(asyncio.Transport):
     """One connection: the transport of its process, and a client of Redis."""
 
-    def __init__(self, network: Network, process: Process, protocol: Any, host: str) -> None:
+    def __init__(self, network: Network, process: Process, protocol: Any, redis: Redis, *, is_to_replica: bool) -> None:
         super().__init__({"socket": self})
         self.process = process
+        self.redis = redis
         self.written = 0
         self._network = network
         self._protocol = protocol
-        self._host = host
+        self._is_to_replica = is_to_replica
         self._reader = hiredis.Reader()
         self._commands: deque[list[bytes]] = deque()
         # of the last bytes in each direction
@@ -165,12 +169,12 @@ class Link(asyncio.Transport):
     def serve(self, *, timed_out: bool = False) -> None:
         """Run the commands that have arrived, up to a WAIT that must wait."""
         network = self._network
-        redis = self._network.redis
+        redis = self.redis
         while self._commands:
             words = self._commands[0]
             before = self.written
             if words[0] != b"WAIT":
-                reply = redis.answer(self, words) if self._host == MASTER else redis.answer_as_replica(words)
+                reply = redis.answer_as_replica(words) if self._is_to_replica else redis.answer(self, words)
             elif (reply := redis.confirmed(self)) < int(words[1]) and not timed_out:
                 later = network.server.call_later
                 self._waiting = self._waiting or later(int(words[2]) / 1000, lambda: self.serve(timed_out=True))
@@ -208,7 +212,7 @@ class Link(asyncio.Transport):
     def _end(self) -> None:
         self._commands.clear()
         self._network.links.pop(self, None)
-        self._network.redis.forget(self)
+        self.redis.forget(self)
 
     def _after(self, before_s: float, late_s: float) -> float:
         dice = self._network.dice

@@ -1,7 +1,7 @@
-"""A Redis master with one replica, behind an address that always leads to the master, as providers offer it.
+"""A Redis master. If it has a replica, its address always leads to the current master, as providers offer it.
 
-The data and the scripts are those of `app.test()`. This file adds what faults need: WAIT, failovers, a full memory, and
-the cache of scripts. `test_redis.py` compares these with a real server.
+The data and the scripts are those of `app.test()`. This file adds what faults need: WAIT, failovers, restarts, a full
+memory, and the cache of scripts. `test_redis.py` compares these with a real server.
 """
 
 from __future__ import annotations
@@ -58,14 +58,20 @@ class Redis(MemoryServer):
     acked          up to where the replica has confirmed the writes; None while it confirms all at once
     on_acked       is called when that changes
     keeps_scripts  if False, it forgets each script that it has run
+    is_down        if True, it refuses connections
+    saved_s        when `save` was last called
+    cluster        in a Redis Cluster, the reply to each subcommand of CLUSTER
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_replica: bool = True) -> None:
         super().__init__(lambda: time.time_ns() // 1_000_000)
         self.offset = 1
         self.used_share = 0.0
-        self.has_replica = True
+        self.has_replica = has_replica
         self.keeps_scripts = True
+        self.is_down = False
+        self.saved_s = 0.0
+        self.cluster: dict[bytes, Any] = {}
         self.acked: int | None = None
         self.on_acked: Callable[[], None] = lambda: None
         self.publish = self._publish
@@ -91,15 +97,24 @@ class Redis(MemoryServer):
     def stop_copying(self) -> None:
         """The replica gets no later write."""
         self.stop_confirming()
+        self.save()
+
+    def save(self) -> None:
+        """Keep a copy of the data, as a snapshot does, or an append-only file that is cut here."""
         self._copy = pickle.dumps((self._database._dict, getattr(self._database, "_expiry_heap", [])))
+        self.saved_s = time.monotonic()
+
+    def restart(self) -> None:
+        """Start again with the data that was last saved. The caller has closed all connections."""
+        self._database._dict, self._database._expiry_heap = pickle.loads(self._copy)
+        self._id = os.urandom(20).hex()
+        self.flush_scripts()
 
     def promote(self) -> None:
         """The replica is the master now, with the data that it has. The caller has closed all connections."""
-        self._database._dict, self._database._expiry_heap = pickle.loads(self._copy)
-        self._id = os.urandom(20).hex()
+        self.restart()
         self.has_replica = False
         self.acked = 0
-        self.flush_scripts()
 
     def replicate(self) -> None:
         """There is a replica, and it has everything."""
@@ -176,6 +191,8 @@ class Redis(MemoryServer):
                 return [b"sunsubscribe", channel, 0]
             case [b"CONFIG", b"GET", *names]:
                 return _configs(names)
+            case [b"CLUSTER", subcommand] if self.cluster:
+                return self.cluster[subcommand]
             case [b"CLIENT", b"SETNAME", _] | [b"PING"]:
                 return b"OK"
         return self._run_command_words(*words)
@@ -205,7 +222,8 @@ class Redis(MemoryServer):
 
     def _info(self, *lines: str) -> bytes:
         used = int(MAXMEMORY * self.used_share)
-        common = ("redis_version:7.2.0", "cluster_enabled:0", f"maxmemory:{MAXMEMORY}", f"used_memory:{used}")
+        cluster = f"cluster_enabled:{bool(self.cluster):d}"
+        common = ("redis_version:7.2.0", cluster, f"maxmemory:{MAXMEMORY}", f"used_memory:{used}")
         lines = (*lines, f"maxmemory_policy:{CONFIG[b'maxmemory-policy'].decode()}")
         return "\r\n".join([*lines, *common, f"run_id:{self._id}", f"master_replid:{self._id}", ""]).encode()
 

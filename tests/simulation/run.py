@@ -19,7 +19,7 @@ import asyncio
 import gc
 import logging
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
 from redbroker import Consumer, TopicPartition
@@ -29,7 +29,11 @@ from tests.simulation import job_clients
 from tests.simulation.job_clients import FUNCTIONS
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.repeatable import make_repeatable
+from tests.simulation.service_nemesis import ServiceNemesis
+from tests.simulation.setups import Layout, Setup
 from tests.simulation.world import URL, Client, Lines, World, function_of
+from tests.system.faults.drawn_options import name_service
+from tests.system.faults.drawn_service import describe_service
 from tests.system.faults.place import BURIED, COPIES, JOBS, ORDERS, PAYMENTS, RECEIPTS, TASKS
 from tests.system.faults.queue_clients import bounds_of
 from tests.system.faults.run import ALL, create, describe_jobs, epoch_ends, read_all
@@ -46,14 +50,24 @@ COLLECT_S = 20.0
 
 @dataclass(frozen=True)
 class Load:
-    """Clients that share a topic, which is the first one. `rate`: records per second of each writer."""
+    """Clients that share a topic, which is the first one. A service has none here: it creates its own.
+
+    rate   records per second of each writer
+    setup  the servers, see `setups.py`
+    """
 
     topics: dict[str, int]
     writers: tuple[str, ...]
     others: tuple[str, ...]
     rate: float
+    setup: Setup = "replica"
+
+    @property
+    def is_service(self) -> bool:
+        return not self.topics
 
 
+SERVICE = Load({}, ("service-writes",), ("service-runs", "service-runs"), 5)
 LOADS = {
     "groups": Load({ALL: 3}, ("sdk-writes", "engine-writes"), ("sdk-reads", "sdk-joins", "sdk-joins"), 4),
     "transactions": Load({PAYMENTS: 3, RECEIPTS: 3}, ("sdk-transactions",) * 2, ("sdk-chains", "sdk-chains"), 5),
@@ -63,6 +77,9 @@ LOADS = {
     ),
     "functions": Load({FUNCTIONS: 2}, ("function-sends", "function-operates"), ("function-runs", "function-runs"), 3),
     "streams": Load({ORDERS: 4, COPIES: 4}, ("orders-writes", "events-writes"), ("streams", "streams"), 4),
+    "service": SERVICE,
+    "service-single": replace(SERVICE, setup="single"),
+    "service-cluster": replace(SERVICE, setup="cluster"),
 }
 
 
@@ -99,15 +116,19 @@ def preload() -> None:
 def simulate(seed: int, faults_s: float = FAULTS_S, *, traces: bool = False) -> Outcome:
     """Run a seed. Call it once in a process, after `preload`."""
     make_repeatable(seed)
-    world = World(seed)
     name = load_of(seed)
+    load = LOADS[name]
+    topic = name_service(seed, "virtual") if load.is_service else next(iter(load.topics))
+    layout = Layout(load.setup, topic, Random(f"layout {seed}"))
+    world = World(seed, layout.masters)
     world.network.trace = trace = [] if traces else None
     logging.getLogger().handlers[:] = [world]
-    nemesis = Nemesis(world, Random(f"faults {seed}"))
+    dice = Random(f"faults {seed}")
+    nemesis = ServiceNemesis(world, dice, layout) if load.is_service else Nemesis(world, dice)
     began_s = world.machine.now_s
     collecting = world.main.create_task(collect_garbage())
     try:
-        world.machine.run(world.main.create_task(direct(world, nemesis, LOADS[name], faults_s)))
+        world.machine.run(world.main.create_task(direct(world, nemesis, load, topic, faults_s)))
     except Exception as error:
         world.verdict.add("never-ends" if isinstance(error, TimeoutError) else "run-failed", True, repr(error))
         logging.getLogger().handlers.clear()
@@ -129,14 +150,14 @@ async def collect_garbage() -> None:
         gc.freeze()
 
 
-async def direct(world: World, nemesis: Nemesis, load: Load, faults_s: float) -> None:
+async def direct(world: World, nemesis: Nemesis, load: Load, topic: str, faults_s: float) -> None:
     """All steps of a run. An anomaly that is found on the way ends it."""
     history = Lines(world, "nemesis")
-    topic = next(iter(load.topics))
     loop = world.main
-    await create(URL, load.topics, {})
+    if not load.is_service:
+        await create(URL, load.topics, {})
     for kind in (*load.writers, *load.others):
-        world.start(kind, topic, load.topics[topic], load.rate)
+        world.start(kind, topic, load.topics.get(topic, 0), load.rate)
     await asyncio.sleep(3)
     end_s = loop.time() + faults_s
     while loop.time() < end_s:
@@ -155,7 +176,7 @@ async def direct(world: World, nemesis: Nemesis, load: Load, faults_s: float) ->
         if not any(name.startswith(kind) and at > quiet_s for name, at in world.succeeded.items()):
             world.anomaly("no-work", kind)
     async with asyncio.timeout(END_S):
-        await describe(world, load)
+        await describe(world, load, topic)
     await stop(world, world.clients)
     history.add("ended", "ok")
     world.checker.check()
@@ -173,10 +194,12 @@ async def stop(world: World, clients: list[Client]) -> None:
         world.anomaly("never-ends", each.place.name)
 
 
-async def describe(world: World, load: Load) -> None:
+async def describe(world: World, load: Load, topic: str) -> None:
     """Write to the history what Redis has, and what is not done."""
     final = Lines(world, "final")
-    topic = next(iter(load.topics))
+    if load.is_service:
+        await describe_service(topic, URL, final)
+        return
     if topic == FUNCTIONS:
         await job_clients.describe_jobs(URL, final, world.jobs.ids())
         return

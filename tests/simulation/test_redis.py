@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import hiredis
 
+from redbroker.engine.storage import parse_info
 from tests.simulation.network import encoded
 from tests.simulation.redis import GROWING, WRITES, Redis
 from tests.support.clusters import a_master, in_step
@@ -114,3 +117,28 @@ def test_a_failover_loses_what_the_replica_lacks_and_the_scripts() -> None:
     assert simulated(redis, client, "XRANGE", "x", "-", "+") == [[b"1-1", [b"f", b"kept"]]]
     assert kind(simulated(redis, client, "EVALSHA", sha, "0")) == "NOSCRIPT"
     assert before not in simulated(redis, client, "INFO")
+
+
+def test_a_restart_returns_to_the_snapshot_with_a_new_replication_id_each_time() -> None:
+    def read_state(command: Callable[..., Any]) -> tuple[bytes, str]:
+        return command("GET", "s"), parse_info(command("INFO", "replication"))["master_replid"]
+
+    def go_back_twice(command: Callable[..., Any], save: Callable[[], Any], restart: Callable[[], Any]) -> Any:
+        command("SET", "s", "saved")
+        save()
+        states = [read_state(command)]
+        for _ in range(2):
+            command("SET", "s", "lost")
+            restart()
+            states.append(read_state(command))
+        return [value for value, _ in states], len({replication_id for _, replication_id in states})
+
+    redis = Redis(has_replica=False)
+    with Server("--appendonly", "no") as server:
+
+        def restart_server() -> None:
+            server.kill()
+            server.start()
+
+        real = go_back_twice(server.command, partial(server.command, "SAVE"), restart_server)
+    assert go_back_twice(partial(simulated, redis, Client()), redis.save, redis.restart) == real == ([b"saved"] * 3, 3)

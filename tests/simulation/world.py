@@ -19,12 +19,13 @@ from tests.simulation import job_clients
 from tests.simulation.job_checker import JobChecker
 from tests.simulation.network import Network
 from tests.simulation.processes import Machine, Process
-from tests.simulation.redis import MASTER, PORT
+from tests.simulation.redis import MASTER, PORT, Redis
 from tests.support.virtual_time import WALL_S
 from tests.system.faults.checker import Checker, Policy
 from tests.system.faults.clients import KINDS
 from tests.system.faults.history import History
 from tests.system.faults.place import ON_PURPOSE, Place
+from tests.system.faults.promise_checker import GIVEN_UP
 
 URL = f"redis://{MASTER}:{PORT}"
 RESTART_S = 1.0
@@ -73,10 +74,10 @@ class Lines(History):
 class World(logging.Handler):
     """The parts. It also receives what processes log."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, masters: dict[str, Redis]) -> None:
         super().__init__(logging.WARNING)
         self.machine = Machine()
-        self.network = Network(self.machine, Random(f"network {seed}"))
+        self.network = Network(self.machine, Random(f"network {seed}"), masters)
         self.checker = Checker((), Policy())
         self.verdict = self.checker.verdict
         self.jobs = JobChecker(self.verdict)
@@ -133,7 +134,7 @@ class World(logging.Handler):
         text = without_addresses(record.getMessage())
         if record.exc_info and record.exc_info[1]:
             text += f": {record.exc_info[1]!r}"
-        if not ON_PURPOSE.search(text):
+        if GIVEN_UP.search(text) or not ON_PURPOSE.search(text):
             name = getattr(asyncio._get_running_loop(), "name", "")
             Lines(self, name).add("log", "info", level=record.levelname.lower(), text=text)
 
