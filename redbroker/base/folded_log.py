@@ -8,6 +8,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 
 INTERVAL_S = 10.0
+REMINDER_S = 600.0
 KEYS_MAX = 1_000
 
 
@@ -35,8 +36,23 @@ class RateLimitedLog:
             last_line.omitted_count += 1
             return
         if len(self._last_lines) >= KEYS_MAX:
-            self._last_lines.clear()
+            self.clear()
         self._last_lines[key] = _LastLine(now_s)
         if last_line is not None and last_line.omitted_count:
             message += f" (and {last_line.omitted_count} more like this)"
         self._log.log(level, message, *arguments)
+
+    def clear(self) -> None:
+        """Forget all events, so that the next one of each key is logged at once."""
+        self._last_lines.clear()
+
+
+class Reminders(RateLimitedLog):
+    """Logs a problem that can affect every record until a person corrects it: at once, and then every `REMINDER_S`."""
+
+    def __init__(self, log: logging.Logger) -> None:
+        super().__init__(log, interval_s=REMINDER_S)
+
+    def warn(self, message: str, *arguments: Hashable) -> None:
+        """Log or count a warning. Those with the same message and arguments are one problem."""
+        self.add((message, arguments), logging.WARNING, message, *arguments)

@@ -8,9 +8,11 @@ from collections.abc import Callable
 from datetime import UTC, date, datetime, time, timedelta
 from typing import Any
 
+from redbroker.base.folded_log import Reminders
 from redbroker.schemas.avro_types import Type
 
 log = logging.getLogger(__name__)
+reminders = Reminders(log)
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 DAY_NS = 86_400 * 10**9
@@ -51,7 +53,9 @@ def _convert_time(origin: Any, unit_ns: int, wants_timedelta: bool, count: int) 
     """Return the date, time or duration that is `count` units after `origin`. Nanoseconds are cut, with a warning."""
     total_ns = count * unit_ns
     if total_ns % 1000:
-        _warn_of_lost_nanoseconds()
+        reminders.warn(
+            "A time in Avro has nanoseconds, and is cut to microseconds. To keep them, declare a long and an int."
+        )
     elapsed = timedelta(microseconds=total_ns // 1000)
     if not isinstance(origin, time):
         return origin + elapsed
@@ -59,11 +63,6 @@ def _convert_time(origin: Any, unit_ns: int, wants_timedelta: bool, count: int) 
     if elapsed.days or wants_timedelta:
         return elapsed
     return (datetime.min + elapsed).time()
-
-
-@functools.cache
-def _warn_of_lost_nanoseconds() -> None:
-    log.warning("A time in Avro has nanoseconds, and is cut to microseconds. To keep them, declare a long and an int.")
 
 
 @functools.lru_cache(1_024)

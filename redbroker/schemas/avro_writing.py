@@ -8,16 +8,18 @@ import struct
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from decimal import Decimal
-from functools import lru_cache, partial
+from functools import partial
 from numbers import Integral, Real
 from typing import Any
 
+from redbroker.base.folded_log import Reminders
 from redbroker.schemas.avro_reading import decode_default
 from redbroker.schemas.avro_types import Type, format_branch_name
 from redbroker.schemas.libraries import import_library
 from redbroker.schemas.named import Branch, Named, NamedFields, list_tags
 
 log = logging.getLogger(__name__)
+reminders = Reminders(log)
 
 Prepare = Callable[[Any], Any]
 """Checks a value, and returns it in the form that fastavro writes with the schema of `reduce_schema`."""
@@ -244,10 +246,9 @@ def _choose_branch(union: Type, indexes: Iterable[int], label: str, value: Any) 
     return record_indexes[0]
 
 
-@lru_cache(1_024)
 def _warn_of_unclear_record(label: str, names: tuple[str, ...]) -> None:
-    """Warn once that the value at `label` fits all records with these names, and is sent as the first."""
-    log.warning(
+    """Warn that the value at `label` fits all records with these names, and is sent as the first."""
+    reminders.warn(
         "In a value for Avro, %s can be %s, and is sent as %s. Fix: use a class with the name of the record, or add"
         ' this name to a dict as "-type".',
         label,

@@ -9,9 +9,11 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from redbroker.base.folded_log import Reminders
 from redbroker.schemas.libraries import import_library
 
 log = logging.getLogger(__name__)
+reminders = Reminders(log)
 
 TIMESTAMP = "google.protobuf.Timestamp"
 DURATION = "google.protobuf.Duration"
@@ -178,6 +180,7 @@ def _item_to_message(plain_structs: bool, field: Any, item: Any) -> Any:
     return item if field.message_type is None else build_message(field.message_type, item, plain_structs)
 
 
-@functools.cache
 def _warn_of_lost_nanoseconds(name: str) -> None:
-    log.warning("A %s has nanoseconds, and is cut to microseconds. To keep them, use the Protobuf class as type.", name)
+    reminders.warn(
+        "A %s has nanoseconds, and is cut to microseconds. To keep them, use the Protobuf class as type.", name
+    )

@@ -16,7 +16,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 from redbroker import Avro, DeserializationError, RedBroker, SerializationError
-from redbroker.schemas.avro_writing import _warn_of_unclear_record
+from redbroker.schemas.avro_writing import reminders
 from tests.support.schemas import ORDER, Order, avro_bytes, logical, orders_with, record, with_schema
 
 PRICE = logical("bytes", "decimal", precision=4, scale=2)
@@ -118,7 +118,7 @@ async def test_a_decimal_in_a_key_has_the_bytes_of_confluent_kafka() -> None:
 async def test_a_dict_that_fits_several_records_is_the_first_unless_it_names_one(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    _warn_of_unclear_record.cache_clear()
+    reminders.clear()
     async with orders_with(dict, Avro(CHANGES)) as (orders, _):
         await orders.send({"id": 1})
         assert orders.encode(None, {"id": 2})[1][5:] == b"\0\4"

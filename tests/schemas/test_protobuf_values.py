@@ -19,7 +19,7 @@ from tests.support.schemas import orders_with
 
 
 def test_lost_nanoseconds_cause_one_warning(caplog: pytest.LogCaptureFixture) -> None:
-    protobuf_values._warn_of_lost_nanoseconds.cache_clear()
+    protobuf_values.reminders.clear()
     expected = datetime(1970, 1, 1, microsecond=1, tzinfo=UTC)
     assert message_to_plain(Timestamp(nanos=1_000)) == expected
     assert not caplog.messages

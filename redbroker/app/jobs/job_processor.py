@@ -30,6 +30,7 @@ from redbroker.app.retries import Retry, parse_origin
 from redbroker.app.sending.copies import send_to_dlq
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import format_error, format_error_location
+from redbroker.base.folded_log import Reminders
 from redbroker.base.types import format_record_position
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.tracing import record_error
@@ -129,6 +130,7 @@ class JobProcessor:
         self._single_callee = self._callees.get(ONLY)  # None in a queue with functions
         self._unknown_since_ms = dict[str, int]()  # for each reason why a call was unknown, when it first occurred
         self._unknown_job_count = 0
+        self._reminders = Reminders(log)
         self._last_unknown_job_ms = 0
         self.running_attempts = set[Attempt]()
         """The attempts at jobs with `result=` that run now."""
@@ -264,7 +266,7 @@ class JobProcessor:
     def _may_be_known_soon(self, job: LockedJob, reason: str) -> bool:
         """Return whether a job that this process cannot call should wait for another version of the app.
 
-        `reason` is the error message that says why it cannot be called. Each new reason is logged once.
+        `reason` is the error message that says why it cannot be called.
 
         The job should wait if it was sent less than `DEPLOY_MS` ago, or if this process first saw the reason less than
         `DEPLOY_MS` ago. The second rule is for old jobs, such as delayed ones, that become due during a deployment.
@@ -272,7 +274,9 @@ class JobProcessor:
         now_ms = self._sender.clock.now_ms()
         if reason not in self._unknown_since_ms and len(self._unknown_since_ms) < UNKNOWN_REASONS_MAX:
             self._unknown_since_ms[reason] = now_ms
-            log.warning("%s: %s Such jobs wait an hour for another version of the app.", job.name, reason)
+        if reason in self._unknown_since_ms:
+            message = "%s: %s Such jobs wait an hour for another version of the app."
+            self._reminders.add(reason, logging.WARNING, message, job.name, reason)
         job_age_ms = abs(now_ms - job.record.timestamp_ms)
         reason_age_ms = now_ms - self._unknown_since_ms.get(reason, 0)  # a reason that was not noted counts as old
         return job_age_ms < DEPLOY_MS or reason_age_ms < DEPLOY_MS

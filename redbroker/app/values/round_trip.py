@@ -10,6 +10,7 @@ from datetime import datetime, time, timedelta
 from typing import Any, SupportsFloat
 
 from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.folded_log import Reminders
 from redbroker.client.differences import Difference, describe_difference, iter_differences
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.values.topic_schema"))
@@ -29,12 +30,12 @@ class RoundTripCheck:
         self._label = label
         self._to_plain = to_plain
         self._is_protobuf = is_protobuf
-        self._logged_causes: set[tuple[type, type, str]] = set()
+        self._reminders = Reminders(log)
 
     def check(self, sent: Any, received: Any) -> None:
         """Raise ValueError if a part of `sent` is lost in `received`. Warn of other changes, except of rounding.
 
-        Each cause gets one warning, whatever its path. Paths would be too many: they have the keys of maps.
+        Warnings are counted by cause, whatever their path. Paths would be too many: they have the keys of maps.
         """
         changes = _list_changes(sent, received)
         if changes and isinstance(sent, dict):  # a dict may be sent in place of an instance
@@ -47,10 +48,8 @@ class RoundTripCheck:
         for change in changes:
             advice = _choose_advice(change, self._is_protobuf)
             cause = type(change.sent), type(change.read), advice
-            if cause not in self._logged_causes:
-                self._logged_causes.add(cause)
-                message = "%s is sent, but consumers get it in another form: %r. %s."
-                log.warning(message, self._label, change.description, advice)
+            message = "%s is sent, but consumers get it in another form: %r. %s."
+            self._reminders.add(cause, logging.WARNING, message, self._label, change.description, advice)
 
 
 def _choose_advice(change: Difference, is_protobuf: bool) -> str:

@@ -15,6 +15,7 @@ from bisect import bisect_right
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import value_or_raise
+from redbroker.base.folded_log import Reminders
 from redbroker.engine.janitor.compaction import Compaction
 from redbroker.engine.log.log import ACKS_ALL, Append
 from redbroker.settings.kafka_configs.values import resolve_topic_defaults
@@ -35,7 +36,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-WARNINGS_MAX = 1_000
 GAIN_IF_FULL = 20
 """While memory is full, a compaction must delete so many jobs for each one that it copies: 5 % are still free."""
 
@@ -59,7 +59,7 @@ class FinishedJobs:
         self._settings = settings
         self._pressure = pressure
         self._stats = stats
-        self._warned: set[tuple[str, str]] = set()  # topics and groups
+        self._reminders = Reminders(logger)
 
     async def delete(self, topic: Topic, partition_index: int, queue: str, keep_ms: int, now_ms: int) -> None:
         """Delete the finished jobs of a partition that are older than `keep_ms`. Raises KafkaError.
@@ -115,11 +115,8 @@ class FinishedJobs:
         return min(state.last_stable_offset, first_young_offset)
 
     def _warn_of_unread_jobs(self, topic: Topic, group: str) -> None:
-        """Log that a group has lost jobs, once for each topic and group."""
-        if (topic.name, group) in self._warned or len(self._warned) >= WARNINGS_MAX:
-            return
-        self._warned.add((topic.name, group))
-        logger.warning(
+        """Log that a group has lost jobs."""
+        self._reminders.warn(
             "Topic %s: finished jobs are deleted that group %r has not read, because they are older than the retention"
             " of the cluster (log.retention.ms). Fix: read them sooner, raise keep, or delete the group.",
             topic.name,

@@ -31,7 +31,7 @@ from pydantic_core import from_json, to_json
 from redbroker.base.callables import resolve_signature
 from redbroker.streams.values.serdes import JSON, TEXT, Serde
 from redbroker.streams.values.shapes import BLANKS, CONTAINER_TYPES, SCALAR_TYPES, append_shape, apply_trailing_shape
-from redbroker.streams.values.stored_fields import ChangedClass, add_class_check, warn_once
+from redbroker.streams.values.stored_fields import ChangedClass, add_class_check, reminders
 from redbroker.streams.values.windowed_key import (
     TYPE_MARK,
     WindowedKey,
@@ -268,8 +268,8 @@ class Types:
         name = value_type.__qualname__
         if self._get_known_types().get(name) is value_type:
             return name
-        warn_once(
-            f"{name} is stored as its value, and does not come back. Fix: name it in the function that returns it."
+        reminders.warn(
+            "%s is stored as its value, and does not come back. Fix: name it in the function that returns it.", name
         )
         return ""
 
@@ -282,7 +282,7 @@ class Types:
         if name in self._get_known_types():
             return self._find_serde(name, JSON).decode(to_json(value))
         if self._functions:
-            warn_once(f"A stored {name} is read as its value, because the app does not know this type any more.")
+            reminders.warn("A stored %s is read as its value, because the app does not know this type any more.", name)
         return value
 
     # --- keys ----------------------------------------------------------------------------------------------------

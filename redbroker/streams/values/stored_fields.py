@@ -7,17 +7,19 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from functools import cache, lru_cache, partial
+from functools import cache, partial
 from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 from pydantic_core import from_json, to_json
 
 from redbroker.base.errors import ErrorCode
+from redbroker.base.folded_log import Reminders
 from redbroker.engine.streams.stored_task import StateError
 from redbroker.streams.values.serdes import Serde
 
 log = logging.getLogger("redbroker.streams.continuation")
+reminders = Reminders(log)
 
 
 class ChangedClass(StateError, ValueError):
@@ -25,12 +27,6 @@ class ChangedClass(StateError, ValueError):
 
     def __init__(self, problem: str, fix: str) -> None:
         super().__init__(ErrorCode.STREAMS_INVALID_TOPOLOGY, f"{problem}. Fix: {fix}, or reset the app.")
-
-
-@lru_cache(1_024)
-def warn_once(message: str) -> None:
-    """Log a warning, unless the same message was logged recently. Many values can have the same problem."""
-    log.warning("%s", message)
 
 
 def add_class_check(serde: Serde, name: str) -> Serde:
@@ -103,7 +99,7 @@ def _check_lost_fields(serde: Serde, name: str, data: bytes, value: Any) -> None
                 f"if it is renamed, use `Annotated[…, pydantic.Field(alias={field!r})]` as its type, or"
                 f" `msgspec.field(name={field!r})`. Otherwise keep the old field",
             )
-        warn_once(f"A stored {name} has the field {field!r}, which its class lacks. It is dropped.")
+        reminders.warn("A stored %s has the field %r, which its class lacks. It is dropped.", name, field)
 
 
 def _diff_fields(stored: Any, current: Any) -> tuple[list[tuple[dict[str, Any], str]], list[str]]:

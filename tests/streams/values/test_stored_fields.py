@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import field, make_dataclass
 from typing import Annotated, Any
 from uuid import UUID, uuid4
@@ -11,7 +12,7 @@ import pytest
 from pydantic import BaseModel, Field, create_model, model_validator
 
 from redbroker.client.serializers import make_serializer
-from redbroker.streams.values.stored_fields import ChangedClass, add_class_check, warn_once
+from redbroker.streams.values.stored_fields import ChangedClass, add_class_check, reminders
 
 STORED = b'{"payments":2,"total":1000}'
 PAYMENTS = ("payments", int, 0)
@@ -47,7 +48,7 @@ def test_a_value_that_does_not_fit_is_refused_and_not_shown(kind: Any, fields: A
 
 @KINDS
 def test_fields_can_be_added_widened_and_removed(kind: Any, caplog: pytest.LogCaptureFixture) -> None:
-    warn_once.cache_clear()
+    reminders.clear()
     assert read(kind("Account", [("total", float | None, None), PAYMENTS, ("owner", str, "")])).total == 1000
     assert not caplog.text
     assert read(kind("Account", [PAYMENTS])).payments == 2
@@ -80,3 +81,18 @@ def test_the_ways_out_keep_the_value(kind: Any) -> None:
 def test_a_default_that_is_always_new_hides_nothing() -> None:
     with pytest.raises(ChangedClass, match="'total'"):
         read(make_dataclass("Account", [PAYMENTS, ("id", UUID, field(default_factory=uuid4))]))
+
+
+@pytest.mark.virtual_time
+@KINDS
+async def test_dropped_fields_are_logged_every_ten_minutes_with_their_number(
+    kind: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    reminders.clear()
+    account = kind("Account", [PAYMENTS])
+    for _ in range(13):
+        read(account)
+        await asyncio.sleep(110)
+    reminders.clear()  # its times are those of the virtual clock
+    endings = [message.partition("It is dropped.")[2] for message in caplog.messages]
+    assert endings == ["", " (and 5 more like this)", " (and 5 more like this)"]

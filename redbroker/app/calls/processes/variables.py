@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import gc
 import logging
 import pickle
@@ -10,7 +9,10 @@ import sys
 from contextvars import ContextVar, copy_context
 from typing import Any
 
+from redbroker.base.folded_log import Reminders
+
 log = logging.getLogger(__name__)
+reminders = Reminders(log)
 
 SKIPPED_PREFIXES = ("redbroker", "current_context")
 """Variables with such names arrive in other ways. The second is the trace of OpenTelemetry."""
@@ -43,7 +45,7 @@ class Variables:
             try:
                 changes.append((id(variable), variable.name, pickle.dumps(value)))
             except Exception:
-                _warn_once(variable.name)
+                _warn_of_lost_variable(variable.name)
         return changes
 
     def apply_changes(self, changes: list[tuple[int, str, bytes]]) -> None:
@@ -57,11 +59,10 @@ class Variables:
                 variable = self._variables_by_id.get(variable_id) or ContextVar[Any](name)
                 variable.set(pickle.loads(pickled))
             except Exception:
-                _warn_once(name)
+                _warn_of_lost_variable(name)
 
 
-@functools.lru_cache(100)
-def _warn_once(name: str) -> None:
-    log.warning(
+def _warn_of_lost_variable(name: str) -> None:
+    reminders.warn(
         "Child processes lack the context variable %r: pickle cannot copy it. Fix: use a synchronous hook.", name
     )
