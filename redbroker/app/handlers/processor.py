@@ -30,6 +30,7 @@ from redbroker.app.sending.sender import Sender
 from redbroker.app.values.value_types import format_type
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import format_error, format_error_location
+from redbroker.base.folded_log import Reminders
 from redbroker.base.retry_topics import choose_retry_topic
 from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.client.consumer.consumer import Consumer
@@ -77,6 +78,7 @@ class RecordProcessor:
         }
         self._handler = next(iter(self._handlers.values()))  # for `check_threads`, any will do: they share one pool
         self._logged_types: set[str] = set()
+        self._reminders = Reminders(log)
         self.stopped_at: dict[TopicPartition, int] = {}
         """The offset at which a batch has stopped the subscription. The records before it are done."""
         survives_failures = subscription.dlq is not None or subscription.options["retry"].attempts > 1
@@ -191,17 +193,19 @@ class RecordProcessor:
         return None
 
     def _log_unhandled(self, event_type: Any, record: ConsumerRecord) -> None:
-        """Log that the group has no handler for a type of event, once per type.
+        """Log that the group has no handler for a type of event: at once, and then as a reminder with their number.
 
         `event_type` is a string if the record names a type that the topic does not declare. That is logged as a
         warning.
         """
         is_undeclared = isinstance(event_type, str)
         type_name = repr(event_type[:100]) if is_undeclared else format_type(event_type)
-        if type_name in self._logged_types or len(self._logged_types) >= LOGGED_TYPES_MAX:
+        if len(self._logged_types) < LOGGED_TYPES_MAX:
+            self._logged_types.add(type_name)
+        if type_name not in self._logged_types:  # records can name any number of types
             return
-        self._logged_types.add(type_name)
-        log.log(
+        self._reminders.add(
+            type_name,
             logging.WARNING if is_undeclared else logging.INFO,
             "Group %r has no handler for the type %s of %s. Such records are counted as unhandled.",
             self._subscription.group,

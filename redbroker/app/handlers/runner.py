@@ -16,7 +16,8 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -37,6 +38,7 @@ from redbroker.app.sending.sender import RunningInstance, Sender
 from redbroker.app.values.schema_waits import CURRENT_WAITS, SchemaWaits
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.base.progress import STALLED_S, DueStep, RerunCause
 from redbroker.base.retry_topics import build_retry_pattern
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
@@ -81,6 +83,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
     ) -> None:
         producer = instance.producer
         self.subscription = subscription
+        self.name = f"Group {subscription.group!r} of {subscription.topic.name}"
         self._connection = instance.connection
         self._clock = sender.clock
         self._restart_positions = restart_positions
@@ -235,6 +238,27 @@ class SubscriptionRunner(Runner, RebalanceListener):
             "unhandled": counts.unhandled,
         }
 
+    def list_due_steps(self) -> list[DueStep]:
+        """Return the due steps of the consumer, the commits of finished records, and the records that are not done."""
+        consumer = self.consumer
+        done_offsets = self.executor.committable()
+        due_steps = consumer._list_due_steps() + consumer.commits.list_due_steps(done_offsets)
+        if self.executor.is_idle:
+            return due_steps
+        limit_s = max(STALLED_S, self.subscription.stuck_after_s)
+        for partition, owned in self.commits.partitions.items():
+            done_offset = max(owned.offset, done_offsets.get(partition, 0))
+            if done_offset < consumer.polled_to(partition):
+                reason = f"the record at offset {done_offset} is not done"
+                due_steps.append(DueStep("handle", str(partition), done_offset, reason, limit_s))
+        return due_steps
+
+    def count_reruns(self) -> Counter[RerunCause]:
+        """Return how often records may be handled twice, by cause."""
+        reruns = self.consumer.commits.reruns.copy()
+        reruns["interrupted"] = self.counts.interrupted
+        return reruns
+
     # --- for tests without a server ------------------------------------------------------------------------------
 
     def get_activity_marker(self) -> object:
@@ -290,7 +314,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
     async def _drain(self) -> None:
         """Stop reading, let running handlers finish within `drain_s`, commit, and delete finished retries."""
         await self._supervisor.stop()
-        offsets = await self.executor.close(self.subscription.drain_s)
+        with self._warn_of_interrupted():
+            offsets = await self.executor.close(self.subscription.drain_s)
         offsets = offsets | self.processor.stopped_at
         self._chain.close()
         if self._supervisor.failure is not None and self.consumer.config.auto_offset_reset != "earliest":
@@ -299,12 +324,26 @@ class SubscriptionRunner(Runner, RebalanceListener):
             for partition, offset in offsets.items():
                 leader_epoch = self.consumer.commits.get_leader_epoch(partition)
                 self._restart_positions[partition] = OffsetAndMetadata(offset, leader_epoch=leader_epoch)
-        with contextlib.suppress(KafkaError, TimeoutError):
+        try:
             await self.commits.commit(offsets, LAST_COMMIT_MS, closing=self.consumer.assignment())
-            async with timeout(LAST_COMMIT_MS / 1000):
-                await self._finished_retries.delete()
+        except KafkaError as error:
+            log.warning("%s: the last commit has failed, so records may be handled again: %s", self.name, error)
+        else:
+            with contextlib.suppress(KafkaError, TimeoutError):
+                async with timeout(LAST_COMMIT_MS / 1000):
+                    await self._finished_retries.delete()
         if self.buffer is not None:
             await self.buffer.close()
+
+    @contextlib.contextmanager
+    def _warn_of_interrupted(self) -> Iterator[None]:
+        """Log how many calls of the handler were cancelled during the block, if any."""
+        earlier_count = self.counts.interrupted
+        yield
+        if count := self.counts.interrupted - earlier_count:
+            log.warning(
+                "%s: %d calls of the handler were cancelled. Their records are handled again.", self.name, count
+            )
 
     def _find_unread_offsets(self) -> dict[TopicPartition, int]:
         """Return for each partition its first offset in the last poll, or else the offset where polling continues."""
@@ -526,7 +565,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
             self._early_polls.pop(partition, None)
             if task := self.postponed.pop(partition, None):
                 task.cancel()
-        return await self.executor.remove(partitions, drain_s)
+        with self._warn_of_interrupted():
+            return await self.executor.remove(partitions, drain_s)
 
     def _is_cancelled(self) -> bool:
         """Return whether the app has cancelled the current task: its partition is gone, or the subscription stops."""

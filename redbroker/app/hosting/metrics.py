@@ -22,6 +22,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from redbroker.app.hosting.host import Host
+from redbroker.app.hosting.progress_metrics import build_progress_metrics, find_longest_stall_s
 from redbroker.app.jobs.reporter import DURATION_BOUNDS_S
 from redbroker.app.streams.metrics import build_stream_metrics
 from redbroker.base.background import get_running_loop_or_none
@@ -121,23 +122,32 @@ class AppMetrics(Collector):
         failed = CounterMetricFamily(
             "redbroker_client_records_failed", "Records that could not be delivered.", labels=("topic",)
         )
+        send_stalled = GaugeMetricFamily(
+            "redbroker_client_send_stalled_seconds",
+            "How long a partition has stored none of the records that wait for it; 0 unless it is stalled.",
+        )
         health: dict[str, Any] = {"subscriptions": [], "queues": [], "streams": None}
         if snapshot is not None:
             health = snapshot.health
             losses.add_metric((), snapshot.redis_losses)
             healthy.add_metric((), float(health["healthy"]))
+            send_stalled.add_metric((), find_longest_stall_s(health["sending"]["stalls"], "send"))
             for topic, count in snapshot.sent.items():
                 sent.add_metric((topic,), count)
             for topic, count in snapshot.failed.items():
                 failed.add_metric((topic,), count)
         subscriptions = [*health["subscriptions"], *map(as_subscription, health["queues"])]
+        streams = [] if health["streams"] is None else [health["streams"]]
         return [
             up,
             healthy,
             losses,
             sent,
             failed,
+            send_stalled,
             *build_subscription_metrics(subscriptions),
+            *build_progress_metrics("redbroker_client", SUBSCRIPTION_LABELS, subscriptions),
+            *build_progress_metrics("redbroker_streams", ("application",), streams),
             *build_function_metrics(health["queues"]),
             *build_stream_metrics(health["streams"]),
             *build_outbox_metrics(health.get("outbox")),

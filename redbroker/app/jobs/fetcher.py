@@ -11,13 +11,14 @@ import contextlib
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.levels import PriorityOrder
 from redbroker.app.jobs.membership import PERMISSION_DENIED_CODES
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.base.progress import DueStep
 from redbroker.base.timeouts import timeout
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.engine.shares.reader import Delivery, ShareRules
@@ -116,6 +117,24 @@ class JobFetcher:
         self._wakeup = Wakeup()
         self._read_lock = asyncio.Lock()
         self._is_paused = False
+        self._has_room = False
+        self._read_count = 0  # how often a partition was read without an error
+        self._read_errors: dict[tuple[str, int], KafkaError] = {}  # by topic and partition, until a read succeeds
+        self.expired_count = 0
+        """The number of jobs that were locked here after an earlier lock had expired."""
+
+    def list_due_steps(self) -> list[DueStep]:
+        """Return the step `read` for each partition whose reads fail, and for all while there is room for jobs.
+
+        Then the queue is read every few seconds, also if it is idle.
+        """
+        due_steps = []
+        for (name, partition), error in self._read_errors.items():
+            due_steps.append(DueStep("read", f"{name}:{partition}", reason=error))
+        if self._has_room and not self._is_paused and self._membership.partitions:
+            reason = next(iter(self._read_errors.values()), None)
+            due_steps.append(DueStep("read", partition=None, marker=self._read_count, reason=reason))
+        return due_steps
 
     async def run(self, is_stopping: Callable[[], bool]) -> None:
         """Lock jobs whenever there is room for some, until `is_stopping` returns True."""
@@ -129,7 +148,8 @@ class JobFetcher:
             # Read again when half of the prefetch is used up, or without prefetch, when one slot is free.
             executor.refill_threshold = capacity - max(1, prefetch.size // 2)
             held_count = len(executor.jobs.running) + len(executor.jobs.waiting)
-            if held_count > executor.refill_threshold or self._holds_suspect_job():
+            self._has_room = held_count <= executor.refill_threshold and not self._holds_suspect_job()
+            if not self._has_room:
                 await self._wait_for_room()
                 continue
             async with self._read_lock:
@@ -157,6 +177,7 @@ class JobFetcher:
         """Read the current partitions of the membership from now on."""
         partitions = self._membership.partitions
         self.reader.use(partitions)
+        self._read_errors.clear()
         self._partitions_by_level = []
         for name in self._queue.topics:
             topic_partitions = [(topic, partition) for topic, partition in partitions if topic.name == name]
@@ -178,6 +199,7 @@ class JobFetcher:
                 async with timeout(COUNT_INTERVAL_S):
                     await has_room.wait()
             except TimeoutError:
+                self._read_errors.clear()  # no read is due, so none would show that they have ended
                 with contextlib.suppress(KafkaError):
                     await self.reader.refresh_backlog(self._membership.partitions)
 
@@ -198,6 +220,7 @@ class JobFetcher:
         for level in self._priority_order.choose_order():
             partitions = self._prepare_read(level, has_unknown_jobs=unknown_count > 0)
             deliveries = await self.reader.read(partitions, max_records=max_jobs - locked_count, max_bytes=READ_BYTES)
+            self._note_read_errors(partitions, deliveries)
             for (topic, partition), delivery in zip(partitions, deliveries, strict=True):
                 if isinstance(delivery, KafkaError):
                     errors.append(delivery)
@@ -212,6 +235,22 @@ class JobFetcher:
         if errors and not locked_count:
             await self._back_off(errors[0])
         return bool(locked_count or errors)
+
+    def _note_read_errors(
+        self, partitions: Sequence[tuple[Topic, int]], deliveries: Sequence[Delivery | KafkaError]
+    ) -> None:
+        """Remember the error of each partition, and forget it if the partition was read without one.
+
+        A read can end at the first partition that has jobs. So an empty delivery behind that one proves nothing.
+        """
+        has_found_jobs = False
+        for (topic, partition), delivery in zip(partitions, deliveries, strict=True):
+            if isinstance(delivery, KafkaError):
+                self._read_errors[topic.name, partition] = delivery
+            elif delivery.ranges or not has_found_jobs:
+                self._read_count += 1
+                self._read_errors.pop((topic.name, partition), None)
+                has_found_jobs = bool(delivery.ranges)
 
     def _set_in_flight_max(self, in_flight_max: int) -> None:
         """Set how many unfinished jobs the next reads allow in a partition."""
@@ -262,6 +301,8 @@ class JobFetcher:
             job = locked_partition.add_job(record, acquired.attempts, now_s, expired=acquired.expired)
             if job is None:
                 continue
+            if acquired.expired:
+                self.expired_count += 1
             is_suspect = acquired.expired and acquired.attempts >= first_suspect_attempt
             if not is_suspect:
                 waiting.append(job)

@@ -18,6 +18,7 @@ from redbroker.base.background import cancel_and_wait
 from redbroker.base.backoff import Backoff
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.progress import DueStep
 from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.engine.shares.shares import Acknowledgement
 
@@ -124,6 +125,8 @@ class LockedPartition:
         self._unacknowledged: dict[int, Outcome] = {}  # finished jobs by offset
         self._acknowledged_since_read: dict[int, Outcome] = {}  # by offset, since `begin_read`
         self._read_count = 0
+        self._sent_count = 0  # of the calls for acknowledgements that have succeeded
+        self._send_error: KafkaError | None = None  # of the last call
         self._send_task: asyncio.Task[None] | None = None
         self._next_send_s = 0.0  # when the next call for acknowledgements may begin
         self._renewed_s = 0.0  # all current locks were taken or renewed at this time, or later
@@ -132,6 +135,12 @@ class LockedPartition:
     def is_idle(self) -> bool:
         """Whether there is no locked job, and no acknowledgement left."""
         return not self.jobs and self._send_task is None
+
+    def list_due_steps(self) -> list[DueStep]:
+        """Return the step `commit` while finished jobs are not acknowledged."""
+        if not self._unacknowledged:
+            return []
+        return [DueStep("commit", str(self._name), self._sent_count, self._send_error)]
 
     def begin_read(self) -> None:
         """Prepare for a read that locks jobs. Call this before the read, and afterwards `add_job` for each locked job.
@@ -229,7 +238,10 @@ class LockedPartition:
                 try:
                     await self._acknowledge(merge_acknowledgements(outcomes), is_retry=backoff.failures > 0)
                     backoff.failures = 0
+                    self._sent_count += 1
+                    self._send_error = None
                 except KafkaError as error:
+                    self._send_error = error
                     if error.code in TOPIC_DELETED_CODES:
                         self._unacknowledged.clear()
                         return
@@ -255,16 +267,16 @@ class LockedPartition:
             self._send_task = None
 
     async def _acknowledge(self, acknowledgements: list[Acknowledgement], *, is_retry: bool) -> None:
-        """Send acknowledgements in one call. If a lock had expired before, report that to `on_lock_lost`."""
+        """Send acknowledgements in one call. Report each job whose lock had ended before to `on_lock_lost`."""
         lost_indexes = await self.share.acknowledge(self._member_id, self._limits, acknowledgements, self.leader_epoch)
         # In a retry, jobs also seem to be lost if the first call has acknowledged them, and only its reply was lost.
-        if not lost_indexes or is_retry:
+        if is_retry:
             return
-        unrenewed_s = self._clock.now_s() - self._renewed_s
-        if unrenewed_s > self._limits.lock_ms / 1000:
-            lost_offset = acknowledgements[lost_indexes[0]].first_offset
-            task = None  # the job has ended
-            self._on_lock_lost(format_record_position(*self._name, lost_offset), task, self._renewed_s)
+        task = None  # the jobs have ended
+        for index in lost_indexes:
+            lost_range = acknowledgements[index]
+            for offset in range(lost_range.first_offset, lost_range.last_offset + 1):
+                self._on_lock_lost(format_record_position(*self._name, offset), task, self._renewed_s)
 
 
 def merge_acknowledgements(outcomes: Mapping[int, Outcome]) -> list[Acknowledgement]:

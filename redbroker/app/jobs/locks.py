@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from redbroker.app.jobs.locked_partition import LockedPartition
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.base.folded_log import INTERVAL_S, RateLimitedLog
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.attempt import Attempt
@@ -51,7 +52,10 @@ class JobLocks:
         self._member_id = member_id
         self._running_attempts = running_attempts
         self._cancel_task = cancel_task
-        self._has_warned = False
+        # One pause loses many locks at once. The next pause that loses any ends at least one lock later.
+        self._log = RateLimitedLog(log, interval_s=min(queue.lock_ms / 1000, INTERVAL_S))
+        self.lost_count = 0
+        """The number of jobs whose lock has ended before them."""
         self.limits = limits
         # By topic id and partition, and then by the leader epoch of the jobs' records.
         self._partitions: dict[tuple[bytes, int], dict[int, LockedPartition]] = {}
@@ -127,14 +131,12 @@ class JobLocks:
     def _handle_lost_lock(self, job_name: str, task: asyncio.Task[None] | None, renewed_s: float) -> None:
         """Cancel the `task` of a job whose lock is lost, because another process may run the job now.
 
-        `task` is None if the job does not run. Only the first lost lock is logged. `renewed_s` is when the lock was
-        last renewed: the warning uses it to say whether this process was too slow, or the lock was lost in Redis.
+        `task` is None if the job does not run. The log has one line for locks that are lost together. `renewed_s` is
+        when the lock was last renewed: it shows whether this process was too slow, or the lock was lost in Redis.
         """
         if task is not None:
             self._cancel_task(task)
-        if self._has_warned:
-            return
-        self._has_warned = True
+        self.lost_count += 1
         lock_s = self._queue.lock_ms / 1000
         unrenewed_s = self._clock.now_s() - renewed_s
         if unrenewed_s > lock_s:
@@ -142,7 +144,9 @@ class JobLocks:
             reason = self._engine.groups.pauses.explain_silence(unrenewed_s, fix)
         else:
             reason = "a person has moved the group, or Redis has lost the lock in a failover"
-        log.warning(
+        self._log.add(
+            "lost lock",
+            logging.WARNING,
             "Queue %s: the lock of job %s (%g s) has ended before the job, so it may run twice. Reason: %s.",
             self._queue.name,
             job_name,

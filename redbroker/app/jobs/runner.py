@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import functools
 import logging
+from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -32,7 +33,7 @@ from redbroker.app.jobs.stores import get_queue_store
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
-from redbroker.base.progress import DueStep
+from redbroker.base.progress import DueStep, RerunCause
 from redbroker.base.timeouts import timeout
 from redbroker.engine.interface import require_redis
 
@@ -171,7 +172,18 @@ class QueueRunner(Runner):
 
     def list_due_steps(self) -> list[DueStep]:
         """Return the heartbeats, reads and acknowledgements that should succeed now."""
-        return self._membership.list_due_steps()
+        due_steps = self._membership.list_due_steps() + self._fetcher.list_due_steps()
+        for locked_partition in self._locks.partitions:
+            due_steps += locked_partition.list_due_steps()
+        return due_steps
+
+    def count_reruns(self) -> Counter[RerunCause]:
+        """Return how many jobs may run twice, by cause."""
+        reruns = Counter[RerunCause]()
+        reruns["expired_lock"] = self._fetcher.expired_count
+        reruns["interrupted"] = self._chain.counts.interrupted
+        reruns["lost_lock"] = self._locks.lost_count
+        return reruns
 
     async def run(self) -> None:
         """Run jobs until cancelled, then drain. In a test, first wait until the queue has a job or a schedule."""

@@ -109,6 +109,8 @@ class Membership:
         self._warned_s = -1.0  # `_confirmed_s` at the last warning about the session
         self._reconciled_s = 0.0  # when `reconciled` was true last
         self._responded = asyncio.Event()
+        self._is_heartbeat_due = True
+        self._heartbeat_count = 0  # of those that have succeeded
         self._ended = False
         self._is_joining = False  # the group may have accepted this member, but its response has not arrived
 
@@ -138,9 +140,9 @@ class Membership:
         return self._confirmed_s > 0 and asyncio.get_running_loop().time() - self._confirmed_s > self._session_s
 
     def list_due_steps(self) -> list[DueStep]:
-        """Return the step `join` while heartbeats fail, or while this member waits for partitions of others."""
-        if self.epoch <= 0 or self.last_error is not None or self.is_session_overdue:
-            return [DueStep("join", partition=None, marker=self._confirmed_s, reason=self.last_error)]
+        """Return the step `join` until a due heartbeat has succeeded, or while others own partitions of this member."""
+        if self._is_heartbeat_due or self.is_session_overdue:
+            return [DueStep("join", partition=None, marker=self._heartbeat_count, reason=self.last_error)]
         if not self.reconciled and self.owned <= self.target:
             return [DueStep("join", partition=None, reason="other members still own partitions of this one")]
         return []
@@ -155,11 +157,14 @@ class Membership:
         try:
             while self.fatal is None:
                 version = self._engine.groups.version(self.group)
+                self._is_heartbeat_due = True
                 try:
                     await self._send_heartbeat()
                 except KafkaError as error:
                     await self._handle_error(error, instance_id_deadline_s)
                     continue
+                self._is_heartbeat_due = False
+                self._heartbeat_count += 1
                 await self._wakeup.wait(self._engine.groups.wait_for_change(self.group, version, self._interval_s))
                 await asyncio.sleep(random.uniform(0, SPREAD_S))
         finally:

@@ -57,6 +57,9 @@ async def test_records_are_counted_by_result() -> None:
         found = samples(registry)
         assert found.pop("oldest_handler_seconds") == 0
         assert found == {
+            "reruns_total": 0,
+            "send_stalled_seconds": 0,
+            "stalled_seconds": 0,
             "up": 1,
             "healthy": 1,
             "records_handled_total": 3,

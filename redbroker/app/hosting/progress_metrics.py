@@ -1,0 +1,36 @@
+"""Prometheus metrics for the `stalls` and `reruns` in the health of subscriptions, queues and streams."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+from prometheus_client.metrics_core import Metric
+
+from redbroker.base.progress import STEPS, Step
+
+
+def build_progress_metrics(prefix: str, labels: tuple[str, ...], parts: Iterable[Mapping[str, Any]]) -> list[Metric]:
+    """Return `PREFIX_stalled_seconds` and `PREFIX_reruns`. The health of each part has the values of the `labels`."""
+    stalled = GaugeMetricFamily(
+        f"{prefix}_stalled_seconds",
+        "How long a step that is due has made no progress; 0 unless it is stalled.",
+        labels=(*labels, "step"),
+    )
+    reruns = CounterMetricFamily(
+        f"{prefix}_reruns", "Events after which work may run twice, such as a lost lock.", labels=(*labels, "cause")
+    )
+    for health in parts:
+        label_values = [health[label] for label in labels]
+        for step in STEPS:
+            stalled.add_metric((*label_values, step), find_longest_stall_s(health["stalls"], step))
+        for cause, count in health["reruns"].items():
+            reruns.add_metric((*label_values, cause), count)
+    return [stalled, reruns]
+
+
+def find_longest_stall_s(stalls: Iterable[Mapping[str, Any]], step: Step) -> float:
+    """Return for how long a step has been stalled in its slowest partition; 0 if it is not stalled."""
+    durations_s: list[float] = [stall["seconds"] for stall in stalls if stall["step"] == step]
+    return max(durations_s, default=0.0)
