@@ -80,5 +80,6 @@ async def test_a_runner_drains_and_leaves_before_it_raises() -> None:
 
 async def test_a_runner_leaves_its_group_if_one_of_its_tasks_is_cancelled() -> None:
     runner = Steps(fails(asyncio.CancelledError()))
-    await asyncio.wait_for(runner.run(), 10)
+    with pytest.raises(RuntimeError, match="was cancelled"):
+        await asyncio.wait_for(runner.run(), 10)
     assert runner.events == ["stopped", "drained", "left"]
