@@ -15,7 +15,6 @@ from bisect import bisect_right
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import value_or_raise
-from redbroker.base.folded_log import Reminders
 from redbroker.engine.janitor.compaction import Compaction
 from redbroker.engine.log.log import ACKS_ALL, Append
 from redbroker.settings.kafka_configs.values import resolve_topic_defaults
@@ -59,7 +58,6 @@ class FinishedJobs:
         self._settings = settings
         self._pressure = pressure
         self._stats = stats
-        self._reminders = Reminders(logger)
 
     async def delete(self, topic: Topic, partition_index: int, queue: str, keep_ms: int, now_ms: int) -> None:
         """Delete the finished jobs of a partition that are older than `keep_ms`. Raises KafkaError.
@@ -77,12 +75,36 @@ class FinishedJobs:
         retention_ms = get_cluster_retention_ms(topic)
         if not positions or retention_ms < 0:
             return
-        expired_ms = now_ms - max(keep_ms, retention_ms)
-        expired_end_offset = await self._find_end_of_old_jobs(share, expired_ms)
-        deleted_end_offset = await self._delete_before(share, expired_end_offset, expired_ms, alone=True)
+        await self._delete_expired(share, positions, expired_ms=now_ms - max(keep_ms, retention_ms))
+
+    async def _delete_expired(self, share: SharePartition, positions: list[GroupPosition], expired_ms: int) -> None:
+        """Delete the finished jobs that were sent until `expired_ms`, and warn of each group that has not read them.
+
+        Each loss is logged, so there is at most one line for each partition and group in a round.
+        """
+        end_offset = await self._find_end_of_old_jobs(share, expired_ms)
+        # Since `positions` were loaded, a group may have read on, and another process may have deleted those jobs.
+        state = await self._log.partitions.load_confirmed_state(share.partition)
+        unread_offsets: dict[str, int] = {}
         for position in positions:
-            if position.offset < deleted_end_offset:
-                self._warn_of_unread_jobs(topic, position.group)
+            if max(position.offset, state.log_start_offset) < end_offset:
+                offset = await self._other_groups.reload_offset(share, position)
+                unread_offsets[position.group] = max(offset, state.log_start_offset)
+        deleted_end_offset = await self._delete_before(share, end_offset, expired_ms, alone=True)
+        lost_end_offset = min(end_offset, deleted_end_offset)
+        topic, partition_index = share.topic_partition
+        for group, unread_offset in unread_offsets.items():
+            if unread_offset < lost_end_offset:
+                logger.warning(
+                    "Topic %s: finished jobs are deleted that group %r has not read (partition %d, offsets %d to %d),"
+                    " because they are older than the retention of the cluster (log.retention.ms). Fix: read them"
+                    " sooner, raise keep, or delete the group.",
+                    topic.name,
+                    group,
+                    partition_index,
+                    unread_offset,
+                    lost_end_offset - 1,
+                )
 
     async def find_groups_behind(
         self, share: SharePartition, keep_ms: int, now_ms: int
@@ -113,15 +135,6 @@ class FinishedJobs:
             return state.last_stable_offset
         first_young_offset, _, _ = first_young_job
         return min(state.last_stable_offset, first_young_offset)
-
-    def _warn_of_unread_jobs(self, topic: Topic, group: str) -> None:
-        """Log that a group has lost jobs."""
-        self._reminders.warn(
-            "Topic %s: finished jobs are deleted that group %r has not read, because they are older than the retention"
-            " of the cluster (log.retention.ms). Fix: read them sooner, raise keep, or delete the group.",
-            topic.name,
-            group,
-        )
 
     async def _delete_before(self, share: SharePartition, end_offset: int, old_ms: int, *, alone: bool) -> int:
         """Delete the jobs before `end_offset` that all share groups have finished, or with `alone`, that of the queue.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
-from redbroker.base.types import split_into_chunks
+from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.groups.group_list import ListedGroup
 from redbroker.engine.groups.group_types import is_subscribed
 from redbroker.engine.groups.offsets import NO_COMMIT, parse_partition_field
@@ -80,6 +80,15 @@ class OtherGroups:
             if state.first_offset >= 0:  # otherwise it was just deleted
                 positions.append(GroupPosition(group, state.first_offset, is_share_group=True))
         return positions
+
+    async def reload_offset(self, share: SharePartition, position: GroupPosition) -> int:
+        """Return the current offset of a group from `load_positions`, whose commits are as old as the round."""
+        if position.is_share_group:
+            return position.offset
+        topic, partition_index = share.topic_partition
+        partition = TopicPartition(topic.name, partition_index)
+        commits = await self._offsets.fetch(position.group, [partition])
+        return max(0, commits[partition].offset)
 
     async def _load_consumer_groups(self) -> ConsumerGroups:
         """Load the members and the commits of all consumer groups."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import random
 from collections.abc import AsyncIterator
+from typing import Any
 
 import pytest
 from rich.console import Console
@@ -262,3 +263,40 @@ async def test_aborted_jobs_behind_an_unfinished_one_are_deleted_and_never_becom
     await finish(engine, topic, but={0, 1})
     await delete(engine, topic, now_ms=1 << 50)
     assert await stored(engine, topic) == [0]
+
+
+@pytest.mark.parametrize("now_ms", [SENT_MS + 10, SENT_MS + WEEK_MS])
+@pytest.mark.parametrize("is_trimmed", [False, True])
+async def test_jobs_that_a_group_reads_during_a_round_are_not_reported_as_lost(
+    engine: Engine, now_ms: int, is_trimmed: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    topic = await engine.topics.create("jobs", 1, {"retention.ms": -1})
+    await put(engine, topic, 0, 1, 2)
+    await finish(engine, topic, but=set())
+    await read_until(engine, topic, "consumer", 0)
+    find_groups_behind = engine.janitor.finished_jobs.find_groups_behind
+
+    async def find_and_be_overtaken(*arguments: Any) -> Any:
+        result = await find_groups_behind(*arguments)
+        await read_until(engine, topic, "consumer", 3)
+        if is_trimmed:  # as another process does
+            await engine.log.trim([(topic, 0, 3)])
+        return result
+
+    monkeypatch.setattr(engine.janitor.finished_jobs, "find_groups_behind", find_and_be_overtaken)
+    await delete(engine, topic, now_ms)
+    assert "has not read" not in caplog.text
+
+
+@pytest.mark.parametrize("group_type", ["consumer", "share"])
+async def test_each_loss_of_unread_jobs_is_logged_with_its_offsets(
+    engine: Engine, group_type: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    topic = await engine.topics.create("jobs", 1, {"retention.ms": -1})
+    await read_until(engine, topic, group_type, 0)
+    for first in (0, 2, 4):
+        await put(engine, topic, first, first + 1)
+        await finish(engine, topic, but=set())
+        await delete(engine, topic, SENT_MS + WEEK_MS + first)
+        assert f"'audit' has not read (partition 0, offsets {first} to {first + 1})" in caplog.text
+    assert caplog.text.count("has not read") == 3
