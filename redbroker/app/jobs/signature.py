@@ -8,6 +8,7 @@ in another order, and can have more with a default.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import re
@@ -20,6 +21,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import core_schema
 
 from redbroker.app.jobs.job import Job
+from redbroker.app.jobs.supplied_arguments import POSITIONAL_KINDS, SuppliedArguments, find_supplied_arguments
 from redbroker.base.callables import check_callable, is_decorated, resolve_signature
 from redbroker.client.differences import describe_difference
 from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, has_structs, make_adapter
@@ -27,7 +29,6 @@ from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, has_s
 __all__ = ["Signature", "UnknownCall"]
 
 Parameter = inspect.Parameter
-POSITIONAL_KINDS = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 
 class UnknownCall(Exception):
@@ -37,15 +38,19 @@ class UnknownCall(Exception):
 class Signature:
     """Converts between the arguments of a function and the value of a job. Jobs call the function by `name`.
 
+    `supplied` has the parameters that its decorators fill. Default: as far as their source shows.
+
     Raises TypeError if one of its parameters cannot be part of a job.
     """
 
-    def __init__(self, function: Callable[..., Any], name: str) -> None:
+    def __init__(self, function: Callable[..., Any], name: str, supplied: SuppliedArguments | None = None) -> None:
         self._function = function
+        self._supplied = find_supplied_arguments(function) if supplied is None else supplied
         self._name = name
         self.value_prefix = f'{{"function":"{name}"'.encode()
         """The value of its jobs up to the first comma, as `encode` writes it."""
-        parameters = list(resolve_signature(function).parameters.values())
+        all_parameters = resolve_signature(function).parameters.values()
+        parameters = [parameter for parameter in all_parameters if parameter.name not in self._supplied.by_position]
         job_parameters = (parameter.name for parameter in parameters if is_job_annotation(parameter.annotation))
         self._job_parameter = next(job_parameters, None)
         # A sender passes all parameters but the `Job`.
@@ -94,9 +99,9 @@ class Signature:
     def name_arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call in one dict, by name. Raises TypeError as the call itself would."""
         try:
-            arguments = self._sent_signature.bind(*args, **kwargs).arguments
+            arguments = self._bind_sent_arguments(args, kwargs)
         except TypeError as error:
-            raise TypeError(f"{self._name}(): {error}") from None
+            raise TypeError(f"{self._name}(): {error}{self._decorator_advice}") from None
         if self._var_keyword is not None:
             extra_keywords = arguments.pop(self._var_keyword, {})
             # The items of **kwargs go into the same dict, so they must not have the name of a parameter.
@@ -145,6 +150,11 @@ class Signature:
 
         Raises UnknownCall if they do not fit the function, and ValueError if the value is not JSON.
         """
+        if any(f'"{name}"'.encode() in value for name in self._supplied.by_position):
+            with contextlib.suppress(UnknownCall, TypeError):
+                shifted_arguments = self._as_written.decode(value)
+                if self._is_shifted(shifted_arguments):
+                    return shifted_arguments
         try:
             call: dict[str, Any] = self._adapter.validator.validate_json(value, **BY_ALIAS_OR_NAME)
         except ValidationError as error:
@@ -159,16 +169,51 @@ class Signature:
 
         This changes `arguments`: what is not passed by position remains in it, and it is returned as `kwargs`.
         """
+        if self._is_shifted(arguments):
+            return self._as_written.bind(arguments, job)
         if self._job_parameter is not None:
             arguments[self._job_parameter] = job
         if not (self._passed_by_position or self._var_positional):
             return [], arguments
-        args = [arguments.pop(parameter.name, parameter.default) for parameter in self._passed_by_position]
+        args = []
+        for parameter in self._passed_by_position:
+            if parameter.name in self._supplied.by_keyword and parameter.name not in arguments:
+                break  # a decorator passes it by name, so the rest needs names, too
+            args.append(arguments.pop(parameter.name, parameter.default))
         if self._var_positional:
             args += arguments.pop(self._var_positional, ())
         return args, arguments
 
     # --- inside --------------------------------------------------------------------------------------------------
+
+    def _bind_sent_arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the arguments of a call by parameter. Raises TypeError if they do not fit, or if one is missing.
+
+        Those that a decorator passes by name may be missing.
+        """
+        given = self._sent_signature.bind_partial(*args, **kwargs).arguments
+        omitted_names = (self._supplied.by_keyword & self._sent_signature.parameters.keys()) - given.keys()
+        self._sent_signature.bind(*args, **kwargs, **dict.fromkeys(omitted_names))
+        return given
+
+    def _is_shifted(self, arguments: Mapping[str, Any]) -> bool:
+        """Return whether a sender has named its arguments without regard to those that a decorator passes by position.
+
+        Senders of 0.8.0 do, and so do those without the source of the decorator. `_as_written` reads their jobs.
+        """
+        return not self._supplied.by_position.isdisjoint(arguments)
+
+    @property
+    def _decorator_advice(self) -> str:
+        """The end of an error about a parameter, in case a decorator fills it in a way that was not recognised."""
+        if not is_decorated(self._function):
+            return ""
+        return " (If a decorator passes an argument, give its wrapper a `__signature__` without that parameter.)"
+
+    @functools.cached_property
+    def _as_written(self) -> Signature:
+        """The signature with all parameters of the function, also those that its decorators fill."""
+        return Signature(self._function, self._name, SuppliedArguments())
 
     @functools.cached_property
     def _adapter(self) -> TypeAdapter[Any]:
@@ -192,7 +237,7 @@ class Signature:
             else:
                 if parameter.default is None:
                     schema = core_schema.nullable_schema(schema)
-                is_required = parameter.default is Parameter.empty
+                is_required = parameter.default is Parameter.empty and parameter.name not in self._supplied.by_keyword
                 fields[parameter.name] = core_schema.typed_dict_field(schema, required=is_required)
         arguments_schema = core_schema.typed_dict_schema(
             fields,
@@ -209,18 +254,20 @@ class Signature:
     def _build_parameter_schema(self, parameter: Parameter, annotation: Any, handler: Any) -> Any:
         """Return pydantic's schema for one parameter. Raises TypeError if JSON cannot store its type.
 
-        Return None instead of raising if a `functools.partial` has bound the parameter: no job needs to pass it.
+        Return None instead of raising if a `functools.partial` or a decorator fills it: no job needs to pass it.
         """
         if annotation is Parameter.empty or isinstance(annotation, str):
             annotation = Any
         try:
             return make_numbers_strict(handler.generate_schema(adapt_msgspec_structs(annotation)))
         except Exception:
-            if isinstance(self._function, functools.partial) and parameter.name in self._function.keywords:
+            is_bound = isinstance(self._function, functools.partial) and parameter.name in self._function.keywords
+            if is_bound or parameter.name in self._supplied.by_keyword:
                 return None
             raise TypeError(
                 f"A job cannot have the parameter `{parameter}` of {self._name}: JSON cannot store this type. Fix:"
                 " pass an id, or use a dataclass or a pydantic model whose types are not under TYPE_CHECKING."
+                + self._decorator_advice
             ) from None
 
 
