@@ -17,7 +17,9 @@ from collections.abc import Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
+from redbroker.base.errors import KafkaError
 from redbroker.base.logs import escape_own_logs
+from redbroker.base.short_errors import omit_traceback
 from redbroker.client.clock import Clock
 from redbroker.client.config import ClientConfig, build_configs, warn_once
 from redbroker.client.tracing import load_opentelemetry
@@ -25,7 +27,7 @@ from redbroker.engine import Engine
 from redbroker.engine.audit.changes import describe_current_user
 from redbroker.engine.startup import preload
 from redbroker.engine.storage_url import format_storage_name, is_kafka
-from redbroker.settings.config import DEFAULTS, NotGiven, Settings
+from redbroker.settings.config import DEFAULTS, NotGiven, Settings, SettingsError
 
 if TYPE_CHECKING:
     from redbroker.client.keywords import ConnectionSettings
@@ -52,7 +54,8 @@ class Connection:
                 await producer.send("orders", b"1 x tea")
 
     The constructor does no I/O, and raises `SettingsError` for a wrong setting. `async with` raises `StorageError` if
-    it cannot use Redis, and `KafkaError` if it cannot use the brokers.
+    it cannot use Redis, and `KafkaError` if it cannot use the brokers. If the program does not catch these, it ends
+    with their message alone. `python -X dev` shows the traceback.
 
         >>> connection = Connection("embedded:./data", key_prefix="shop")
         >>> connection.settings.key_prefix
@@ -100,10 +103,14 @@ class Connection:
                 " machines and containers get none of its records and jobs. Fix: set REDBROKER_STORAGE_URL to"
                 " redis://HOST:PORT, or to embedded: if you want this."
             )
-        if is_kafka(self.settings.storage_url):
-            await self._connect_to_brokers()
-        else:
-            await self._connect_to_redis()
+        try:
+            if is_kafka(self.settings.storage_url):
+                await self._connect_to_brokers()
+            else:
+                await self._connect_to_redis()
+        except (KafkaError, SettingsError) as error:
+            omit_traceback(error)
+            raise
         return self
 
     async def _connect_to_brokers(self) -> None:
