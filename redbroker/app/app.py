@@ -32,6 +32,7 @@ from redbroker.app.jobs.sent_job import SentJob
 from redbroker.app.retries import Retry
 from redbroker.app.sending.blocking_sends import BlockingApp
 from redbroker.app.sending.handler_call import runs_in_app_loop
+from redbroker.app.topics.declared import TopicOf, get_topic_name
 from redbroker.app.topics.own_topics import WORK_TOPIC_CONFIGS
 from redbroker.app.values.encoding import Encoding
 from redbroker.base.durations import Duration, to_ms
@@ -376,15 +377,15 @@ class RedBroker(StreamSources, EarlierAttributes):
     @runs_in_app_loop
     async def send(
         self,
-        topic: str,
-        value: Any,
+        topic: str | TopicOf[K, V],
+        value: V | None,
         *,
-        key: Any = None,
+        key: K | None = None,
         headers: Any = (),
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> Sent:
-        """Send a record to the topic with this name, wait until it is stored, and return its partition and offset.
+        """Send a record to a topic of the app or to a name, wait until it is stored, and return its position.
 
         sent = await app.send("orders", Order(id=1), key="42")
 
@@ -394,11 +395,12 @@ class RedBroker(StreamSources, EarlierAttributes):
         Raises `SerializationError` if key or value cannot be encoded, `DeliveryError` if the record cannot be stored,
         and RuntimeError if the app is not running.
         """
-        if topic in self._sender.schemas:
-            await self._sender.schemas.register(topic)
-        key_bytes, value_bytes = self._declared.to_bytes(topic, key, value)
+        name = get_topic_name(topic, self)
+        if name in self._sender.schemas:
+            await self._sender.schemas.register(name)
+        key_bytes, value_bytes = self._declared.to_bytes(name, key, value)
         return await self._sender.store(
-            topic, value_bytes, key_bytes, headers, partition=partition, timestamp_ms=timestamp_ms
+            name, value_bytes, key_bytes, headers, partition=partition, timestamp_ms=timestamp_ms
         )
 
     @runs_in_app_loop

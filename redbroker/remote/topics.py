@@ -18,6 +18,7 @@ from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import split_into_chunks
+from redbroker.base.units import format_count
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS, Topic, check_name
 from redbroker.remote.brokers import INT32_MAX, parse_error
 from redbroker.remote.outage import Outage
@@ -398,9 +399,11 @@ class RemoteTopics:
         if topic is not None or self.forbids_creation:
             return topic
         topic = await self._look_up(name, create=True)
-        if topic or self._brokers.are_workers:
-            return topic
-        return await self._wait_for_topic(name)  # Apache Kafka creates the topic only after its response
+        if topic is None and not self._brokers.are_workers:
+            topic = await self._wait_for_topic(name)  # Apache Kafka creates the topic only after its response
+        if topic is not None:
+            _log_creation(topic)
+        return topic
 
     async def ensure(
         self, name: str, partitions: int | None = None, configs: Configs | None = None, *, replicas_min: int = 1
@@ -421,16 +424,22 @@ class RemoteTopics:
         if replicas_min > 1:
             new_topic["replication_factor"] = await self._choose_replication_factor(new_topic, replicas_min)
 
-        async def create() -> None:
+        async def create() -> bool:
+            """Return False if another process has created the topic meanwhile."""
             response = await self._brokers.ask("create_topics", topics=[new_topic])
             [result] = response.topics
-            if result.error_code != ErrorCode.TOPIC_ALREADY_EXISTS:
-                self._brokers.check(result, (Permission.CREATE_TOPIC, name))
+            if result.error_code == ErrorCode.TOPIC_ALREADY_EXISTS:
+                return False
+            self._brokers.check(result, (Permission.CREATE_TOPIC, name))
+            return True
 
-        await Backoff(0.25, 2.0).retry(
+        has_created = await Backoff(0.25, 2.0).retry(
             create, lambda error: error.code is ErrorCode.THROTTLING_QUOTA_EXCEEDED, within_s=QUOTA_RETRY_S
         )
-        return _require_topic(name, await self._wait_for_topic(name))
+        topic = _require_topic(name, await self._wait_for_topic(name))
+        if has_created:
+            _log_creation(topic)
+        return topic
 
     async def _choose_replication_factor(self, new_topic: Mapping[str, Any], replicas_min: int) -> int:
         """Return `replicas_min` if the brokers' default is lower, and they accept it. Otherwise `BROKER_DEFAULT`."""
@@ -471,6 +480,10 @@ class RemoteTopics:
             if is_ready or time.monotonic() > deadline_s:
                 return topic
             await backoff.sleep()
+
+
+def _log_creation(topic: Topic) -> None:
+    log.info("Created topic %s with %s.", topic.name, format_count(topic.partitions, "partition"))
 
 
 def _require_topic(name: str, topic: Topic | None) -> Topic:

@@ -14,7 +14,7 @@ from tests.support.npm import NO_NPM, installed
 
 PYRIGHT = "1.1.414"
 ROOT = Path(__file__).parents[2]
-PROGRAMS = ("tests.type_checks.durations", "tests.type_checks.handlers")
+PROGRAMS = ("tests.type_checks.durations", "tests.type_checks.handlers", "tests.type_checks.sends")
 
 
 def pyright(*files: Path) -> subprocess.CompletedProcess[str] | str:

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from redbroker.app.retries import History
 from redbroker.app.sending.blocking_sends import BlockingApp
 from redbroker.app.sending.handler_call import get_app_loop, runs_in_app_loop
+from redbroker.app.topics.declared import TopicOf, get_topic_name
 from redbroker.client.types import ConsumerRecord, Sent
 
 if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
 
 __all__ = ["Context", "SendingContext"]
+
+K = TypeVar("K")
+V = TypeVar("V")
 
 
 class SendingContext:
@@ -32,10 +36,14 @@ class SendingContext:
         return None if self.app is None else get_app_loop(self.app)
 
     @runs_in_app_loop
-    async def send(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> Sent:
+    async def send(
+        self, topic: str | TopicOf[K, V], value: V | None, *, key: K | None = None, headers: Any = ()
+    ) -> Sent:
         """Send a record, wait until it is stored, and return its position. Raises `DeliveryError` if that fails.
 
-            await ctx.send("invoices", Invoice(order.id), key=ctx.key)
+            await ctx.send(invoices, Invoice(order.id), key=ctx.key)
+
+        `topic` is a topic of this app, or a name. With a topic, type checkers report a wrong key or value.
 
         Key and value have the types that the app declares for the topic; for other topics they are bytes, strings or
         JSON. If the process dies before the handler returns, the next attempt sends the record again.
@@ -48,7 +56,8 @@ class SendingContext:
         `delay=`, `at=` or `unique=` are stored right before it. If the process dies in between, the next attempt
         recognises them, unless they have been due for two minutes: then they run twice.
         """
-        return await self._send(topic, value, key=key, headers=headers)
+        name = get_topic_name(topic) if self.app is None else get_topic_name(topic, self.app)
+        return await self._send(name, value, key=key, headers=headers)
 
     @property
     def blocking(self) -> BlockingApp:

@@ -8,13 +8,14 @@ to the result. V is the type of the values, C that of the context. `value_types.
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Concatenate, Generic, Never, Protocol, TypeAlias, TypeVar, overload
 
 from redbroker.base.durations import Duration
 
 V = TypeVar("V")
 C = TypeVar("C")
+R = TypeVar("R")
 H = TypeVar("H", bound=Callable[..., Any])
 M = TypeVar("M", bound=Mapping[str, Any])
 """A TypedDict. It can describe the values of a topic with `value=dict`."""
@@ -64,6 +65,25 @@ class BatchDecorator(Generic[V, C]):
     """What `subscribe` returns with `batch`."""
 
     __call__: Unchanged | ForLists[V, C]
+
+
+class ForResults(Generic[R]):
+    """For type checkers: a further part of a decorator, which checks that a handler returns R or None."""
+
+    def __call__(self, handler: Callable[..., R | Awaitable[R | None] | None], /) -> Never:
+        raise NotImplementedError
+
+
+class DecoratorWithResult(Generic[V, C, R]):
+    """What `subscribe` returns if `to` is a topic with the values R."""
+
+    __call__: Unchanged | ForValues[V, C] | ForResults[R]
+
+
+class BatchDecoratorWithResults(Generic[V, C, R]):
+    """What `subscribe` returns with `batch`, if `to` is a topic with the values R."""
+
+    __call__: Unchanged | ForLists[V, C] | ForResults[Sequence[R | None]]
 
 
 class UnchangedWorker(Generic[V, C]):

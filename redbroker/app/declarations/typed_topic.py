@@ -8,11 +8,13 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, Unpack, overload
 
 from typing_extensions import TypeVar
 
+from redbroker.app.declarations.result_keys import describe_key_mismatch
 from redbroker.app.handlers.event_group import EventGroup
-from redbroker.app.handlers.subscription import SubscribeOptions, Subscription, Undecodable
+from redbroker.app.handlers.subscription import CommonOptions, SubscribeOptions, Subscription, Undecodable
 from redbroker.app.retries import NEVER, Retry
 from redbroker.app.sending.blocking_sends import BlockingTopic
 from redbroker.app.sending.handler_call import runs_in_app_loop
+from redbroker.app.topics.declared import get_topic_name
 from redbroker.app.values.encoding import BY_TYPE, Encoding, build_serdes, encode_parts
 from redbroker.app.values.value_types import find_undefined_name
 from redbroker.base.arguments import check_whole_number
@@ -28,19 +30,25 @@ from redbroker.streams.values.serdes import CustomSerde, add_string_encoding
 
 if TYPE_CHECKING:
     from redbroker.app.calls.context import Context
-    from redbroker.app.calls.handler_types import BatchDecorator, Decorator
+    from redbroker.app.calls.handler_types import (
+        BatchDecorator,
+        BatchDecoratorWithResults,
+        Decorator,
+        DecoratorWithResult,
+    )
     from redbroker.app.handlers.batch_context import BatchContext
     from redbroker.app.sending.sender import Sender
     from redbroker.client.keywords import SubscriptionSettings
     from redbroker.settings.kafka_configs.values import ConfigValue
 
-    class Options(SubscribeOptions, SubscriptionSettings, total=False):
-        """The keywords that `subscribe` and `group` share: their options, and the settings of the consumer."""
+    class Options(CommonOptions, SubscriptionSettings, total=False):
+        """The keywords that `subscribe` and `group` share, except `to`: options, and settings of the consumer."""
 
 
 DRAIN_S = 10.0
 K = TypeVar("K", default=bytes)
 V = TypeVar("V", default=bytes)
+R = TypeVar("R")
 H = TypeVar("H", bound=Callable[..., Any])
 
 
@@ -230,7 +238,9 @@ class TypedTopic(Generic[K, V]):
         """Return the record with key and value of the declared types. Raises `DeserializationError` if that fails."""
         return decode_record(record, self._key_serde, self._value_serde)
 
-    def group(self, name: str, **options: Unpack[Options]) -> EventGroup:
+    def group(
+        self, name: str, *, to: str | TypedTopic[Any, Any] | None = None, **options: Unpack[Options]
+    ) -> EventGroup:
         """Declare a consumer group with a handler for each type of event in this topic. Add handlers with its `on`.
 
         billing = orders.group("billing", dlq="orders.dlq")
@@ -245,7 +255,7 @@ class TypedTopic(Generic[K, V]):
 
         if "batch" in options:
             raise TypeError("A batch has events of all types. Fix: use subscribe(group=…, batch=…).")
-        subscribe: Callable[[Any], Any] = self.subscribe(group=name, **options)
+        subscribe: Callable[[Any], Any] = self.subscribe(group=name, to=to, **options)
 
         def before_handler(group: EventGroup) -> None:
             """Subscribe when the first handler is added. A member without handlers would commit events unhandled."""
@@ -260,11 +270,33 @@ class TypedTopic(Generic[K, V]):
         return EventGroup(event_types, before_handler)
 
     @overload
-    def subscribe(self, *, group: str, batch: None = None, **options: Unpack[Options]) -> Decorator[V, Context]: ...
+    def subscribe(
+        self, *, group: str, to: str | None = None, batch: None = None, **options: Unpack[Options]
+    ) -> Decorator[V, Context]: ...
     @overload
     def subscribe(
-        self, *, group: str, batch: int, batch_wait: Duration | None = None, **options: Unpack[Options]
+        self, *, group: str, to: TypedTopic[Any, R], batch: None = None, **options: Unpack[Options]
+    ) -> DecoratorWithResult[V, Context, R]: ...
+    @overload
+    def subscribe(
+        self,
+        *,
+        group: str,
+        to: str | None = None,
+        batch: int,
+        batch_wait: Duration | None = None,
+        **options: Unpack[Options],
     ) -> BatchDecorator[V, BatchContext]: ...
+    @overload
+    def subscribe(
+        self,
+        *,
+        group: str,
+        to: TypedTopic[Any, R],
+        batch: int,
+        batch_wait: Duration | None = None,
+        **options: Unpack[Options],
+    ) -> BatchDecoratorWithResults[V, BatchContext, R]: ...
     @keywords_only("@topic.subscribe(group=…)")
     def subscribe(
         self,
@@ -277,7 +309,7 @@ class TypedTopic(Generic[K, V]):
         dlq: str | None = None,
         delivery_limit: int = 5,
         undecodable: Undecodable | None = None,
-        to: str | None = None,
+        to: str | TypedTopic[Any, Any] | None = None,
         drain_s: Duration = DRAIN_S,
         stuck_after_s: Duration = 300.0,
         exactly_once: bool = False,
@@ -301,7 +333,8 @@ class TypedTopic(Generic[K, V]):
         dlq              the dead-letter topic for a record whose last attempt fails. Without one, that stops the app
         undecodable      `raise` (stops the app), `skip` (counted) or `dead-letter`, the default with a `dlq`
         delivery_limit   a record goes to the `dlq` after so many members in a row died or lost its partition
-        to               topic for the handler's results. None as a result sends nothing
+        to               topic for the handler's results, or its name. They get the key of their record. None as a
+                         result sends nothing. With a topic, type checkers report a wrong result
         drain_s          time limit for running handlers when a partition is revoked or the app stops. Then they are
                          cancelled, and their records are handled again. Records sent but not stored get as long again
         stuck_after_s    the app is unhealthy if a handler runs for longer than this
@@ -322,6 +355,8 @@ class TypedTopic(Generic[K, V]):
 
         - A second parameter without annotation and default gets the `Context`, too. A handler that needs more
           arguments, or is a generator, is rejected.
+        - If `to` is a topic, and the declared `key` of this topic cannot fit it, TypeError is raised. Otherwise records
+          may have no keys, so the start only warns of types that differ. It raises if one of the topics is compacted.
         - After `timeout_s`, a thread continues during the next attempt. With 200 such threads, the app stops.
         - For a damaged batch, the dead letter contains the whole batch.
         - If a retry or dead letter is rejected, the app stops with this error. If a handler raises KeyboardInterrupt,
@@ -339,7 +374,7 @@ class TypedTopic(Generic[K, V]):
             dlq=dlq,
             delivery_limit=delivery_limit,
             undecodable=undecodable,
-            to=to,
+            to=self._check_result_topic(to),
             drain_s=drain_s,
             stuck_after_s=stuck_after_s,
             exactly_once=exactly_once,
@@ -353,3 +388,14 @@ class TypedTopic(Generic[K, V]):
             return handler
 
         return register
+
+    def _check_result_topic(self, to: str | TypedTopic[Any, Any] | None) -> str | None:
+        """Return the name of the topic `to`. Raises if it is a topic of another app, or if the keys cannot fit it."""
+        if not isinstance(to, TypedTopic):
+            return to
+        name = get_topic_name(to, self.app)
+        key_type, _ = self.types
+        mismatch = describe_key_mismatch(self, to)
+        if mismatch is not None and key_type is not bytes:  # with the default type, the records may have no keys
+            raise TypeError(mismatch)
+        return name

@@ -27,12 +27,12 @@ CONCURRENCY_MAX = 1_000
 BATCH_MAX = 10_000
 
 
-class SubscribeOptions(TypedDict, total=False):
+class CommonOptions(TypedDict, total=False):
     """The options of `TypedTopic.subscribe` and `TypedTopic.group`, as editors and type checkers see them.
 
     To add one, declare it here. Then give it a default and a description in `subscribe`, and pass it on there:
-    tests/app/declarations/test_typed_topic.py fails until that is done. `batch` and `batch_wait` are not here, because
-    they change the type of the handler, so the overloads of `subscribe` name them.
+    tests/app/declarations/test_typed_topic.py fails until that is done. `to`, `batch` and `batch_wait` are not here,
+    because they change the type of the handler, so the overloads of `subscribe` name them.
     """
 
     parallel_by_key: int
@@ -42,10 +42,15 @@ class SubscribeOptions(TypedDict, total=False):
     dlq: str | None
     delivery_limit: int
     undecodable: Undecodable | None
-    to: str | None
     drain_s: Duration
     stuck_after_s: Duration
     exactly_once: bool
+
+
+class SubscribeOptions(CommonOptions, total=False):
+    """The options that a subscription keeps. `to` is the name of the topic."""
+
+    to: str | None
 
 
 class Subscription:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from redbroker.app.calls.supervisor import Supervisor
 from redbroker.app.calls.threads import install_context_executor
+from redbroker.app.declarations.result_keys import check_result_keys
 from redbroker.app.declarations.typed_topic import DRAIN_S
 from redbroker.app.handlers.orphaned_retries import warn_of_orphaned_retries
 from redbroker.app.handlers.runner import SubscriptionRunner
@@ -169,6 +170,7 @@ class Instance:
             await wait_for_storage(settings, self._create_topics)
             if not only_sends:
                 await self._start_work(stack, settings)
+            self._log_work(only_sends=only_sends)
             self._stack = stack.pop_all()
         sender.calls.mark_started()
 
@@ -224,6 +226,7 @@ class Instance:
         The callbacks that stop all this again are pushed on `stack`.
         """
         declared = self._declared
+        self._check_result_keys()
         for queue in declared.queues.values():
             await wait_for_storage(settings, queue.begin)
         with contextlib.suppress(KafkaError):  # no reason to stop: the check only logs warnings
@@ -237,7 +240,18 @@ class Instance:
         stack.push_async_callback(self._stop_runners)
         self.on_work()
         self._start_runners()
-        self._log_work()
+
+    def _check_result_keys(self) -> None:
+        """Warn of each `to` that cannot take the keys of its handler. Raises TypeError if records must have keys."""
+        topics = self._declared.topics
+        for subscription in self._declared.subscriptions:
+            source = topics[subscription.topic.name]
+            target = topics.get(subscription.options["to"] or "")
+            if target is None:
+                continue
+            stored_topics = [self.connection.engine.topics.get(topic.name) for topic in (source, target)]
+            is_key_required = any(topic is not None and topic.compacted for topic in stored_topics)
+            check_result_keys(source, target, is_key_required=is_key_required)
 
     async def _create_topics(self) -> None:
         """Create the topics of the app and its streams that are missing, and the share groups of its queues.
@@ -334,17 +348,16 @@ class Instance:
         task = self.supervisor.start(work)
         task.add_done_callback(partial(log_failure, failure_message))
 
-    def _log_work(self) -> None:
-        """Log the storage, and the queues and groups that this process works on, if there are any."""
+    def _log_work(self, *, only_sends: bool) -> None:
+        """Log the storage, and the queues and groups that this process works on."""
         queues = [runner.queue.name for runner in self.jobs]
         groups = [f"{subscription.group} ({subscription.topic.name})" for subscription in self._declared.subscriptions]
         work = ""
         if queues:
             work += f"; queues: {', '.join(queues)}"
-        if groups:
+        if groups and not only_sends:
             work += f"; groups: {', '.join(groups)}"
-        if work:
-            log.info("Storage: %s%s", format_storage_name(self.connection.settings.storage_url), work)
+        log.info("Storage: %s%s", format_storage_name(self.connection.settings.storage_url), work)
 
     async def _stop_runners(self) -> None:
         """Stop all runners. The supervisor keeps their failure, so `failure` still has it afterwards."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol
 
 from typing_extensions import TypeVar
 
+from redbroker.app.topics.declared import TopicOf
 from redbroker.client.types import Sent
 
 if TYPE_CHECKING:
@@ -29,14 +30,14 @@ class AsyncSender(Protocol):
 
 
 class BlockingApp:
-    """Sends to topics by name, without async: `app.blocking` or `ctx.blocking`. Any thread can use it."""
+    """Sends to any topic, without async: `app.blocking` or `ctx.blocking`. Any thread can use it."""
 
     def __init__(self, calls: AppLoop, sender: AsyncSender) -> None:
         self._calls = calls
         self._sender = sender
 
-    def send(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> Sent:
-        """Send a record to the topic with this name, block until it is stored, and return its partition and offset.
+    def send(self, topic: str | TopicOf[K, V], value: V | None, *, key: K | None = None, headers: Any = ()) -> Sent:
+        """Send a record to a topic of the app or to a name, block until it is stored, and return its position.
 
         app.blocking.send("invoices", invoice, key="42")
 

@@ -13,15 +13,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from redbroker.app.hosting.instance import Instance
 from redbroker.app.testing.blocking_test import BlockingAppTest
+from redbroker.app.testing.running_clock import keep_loop_clock_running
+from redbroker.app.topics.declared import TopicOf, get_topic_name
 from redbroker.base.durations import TIMEDELTA_MS_MAX, Duration, to_ms
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
@@ -47,6 +48,8 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
+K = TypeVar("K")
+V = TypeVar("V")
 SETTLE_S = 10.0
 STEP_S = 1.0
 """Real time that `advance` waits for handlers before it moves the clock to the next retry or time limit."""
@@ -111,8 +114,8 @@ class AppTest:
     - To test a handler that hangs until its `timeout_s`, use `app.send`, then `t.advance`.
     - Call the synchronous `TestClient` of a web application in a thread: `await asyncio.to_thread(client.post, …)`.
     - The rules of the cluster have their defaults. Set yours in the environment: `REDBROKER_MESSAGE_BYTES_MAX=10MB`.
-    - Several apps share the schema registry, and the rules of the first. `send` and `sent` use the types of the first
-      app that declares the topic.
+    - Several apps share the schema registry, and the rules of the first. For a name, `send` and `sent` use the types of
+      the first app that declares the topic.
     - Delayed jobs that are due at the same time run in any order, as on a server.
     """
 
@@ -142,6 +145,7 @@ class AppTest:
     async def __aenter__(self) -> AppTest:
         connection = MemoryConnection(self.clock, self._host.connection.settings)
         async with contextlib.AsyncExitStack() as stack:
+            stack.enter_context(keep_loop_clock_running())
             await stack.enter_async_context(connection)
             self._server = connection.server
             for host in self._hosts:
@@ -164,11 +168,19 @@ class AppTest:
         self._close_blocking_test()
 
     async def send(
-        self, topic: str, value: Any, *, key: Any = None, headers: Any = (), timestamp_ms: int | None = None
+        self,
+        topic: str | TopicOf[K, V],
+        value: V | None,
+        *,
+        key: K | None = None,
+        headers: Any = (),
+        timestamp_ms: int | None = None,
     ) -> Sent:
         """Send a record, and return when all handlers, jobs and streams have finished what is due.
 
         await t.send("orders", Order(id=1), key="42")
+
+        `topic` is a topic of an app in the test, or a name. With a topic, type checkers report a wrong key or value.
 
         `timestamp_ms` is its time in ms since 1970. Default: the time of the test's clock. If the topic has no declared
         type, a string is stored as other clients store it.
@@ -176,17 +188,17 @@ class AppTest:
         Raises `SerializationError` if key or value does not have its type, the error that has stopped the app if there
         is one, and TimeoutError if handlers still run after 10 s.
         """
-        declarations = self._declarations_for(topic)
-        await declarations.sender.schemas.register(topic)
-        typed_topic = declarations.topics.get(topic)
+        name, declarations = self._find_declarations(topic)
+        await declarations.sender.schemas.register(name)
+        typed_topic = declarations.topics.get(name)
         # For a topic without a declared type, store a string as plain UTF-8 rather than as JSON, if it is read back so.
         if typed_topic is not None and typed_topic.is_untyped and type(value) is str and is_read_as_string(value):
-            key, _ = typed_topic.encode(key, value=None)
-            value = value.encode()
+            key_bytes, _ = typed_topic.encode(key, value=None)
+            value_bytes: bytes | None = value.encode()
         else:
-            key, value = declarations.to_bytes(topic, key, value)
+            key_bytes, value_bytes = declarations.to_bytes(name, key, value)
         send_bytes = declarations.sender.app.send_bytes  # it works in any event loop
-        sent: Sent = await send_bytes(topic, value, key=key, headers=headers, timestamp_ms=timestamp_ms)
+        sent: Sent = await send_bytes(name, value_bytes, key=key_bytes, headers=headers, timestamp_ms=timestamp_ms)
         await self.settle()
         return sent
 
@@ -211,13 +223,14 @@ class AppTest:
         self._move_clock(end_ms)
         await self.settle()
 
-    async def records(self, topic: str) -> list[ConsumerRecord]:
+    async def records(self, topic: str | TopicOf[Any, Any]) -> list[ConsumerRecord]:
         """Return all records of a topic, partition by partition, with the declared types. An unknown topic has none.
 
         Raises `DeserializationError` if a record does not have these types.
         """
-        stored_topic = self.engine.topics.get(topic)
-        typed_topic = self._declarations_for(topic).topics.get(topic)
+        name, declarations = self._find_declarations(topic)
+        stored_topic = self.engine.topics.get(name)
+        typed_topic = declarations.topics.get(name)
         if stored_topic is None:
             return []
         records: list[ConsumerRecord] = []
@@ -228,7 +241,7 @@ class AppTest:
         await typed_topic.load_schemas(records)
         return [typed_topic.decode(record) for record in records]
 
-    async def sent(self, topic: str) -> list[Any]:
+    async def sent(self, topic: str | TopicOf[Any, Any]) -> list[Any]:
         """Return the values of all records of a topic, partition by partition, with the declared type.
 
         assert await t.sent("invoices") == [Invoice(order=1)]
@@ -291,12 +304,17 @@ class AppTest:
             runners += host.instance.runners
         return runners
 
-    def _declarations_for(self, topic: str) -> Declarations:
-        """Return the declarations of the first app that declares this topic, or of the first app if none does."""
+    def _find_declarations(self, topic: str | TopicOf[Any, Any]) -> tuple[str, Declarations]:
+        """Return the name of a topic, and the declarations of its app. Raises ValueError if that is not in the test.
+
+        For a name, they are those of the first app that declares it, or of the first app if none does.
+        """
+        name = get_topic_name(topic, *(host.declared.sender.app for host in self._hosts))
         for host in self._hosts:
-            if topic in host.declared.topics:
-                return host.declared
-        return self._host.declared
+            declared_topic = host.declared.topics.get(name)
+            if declared_topic is not None and (isinstance(topic, str) or declared_topic is topic):
+                return name, host.declared
+        return name, self._host.declared
 
     def _restore_snapshot(self) -> Callable[[], None]:
         """Restore the Redis keys that the start of the previous test has created, if the app is unchanged since.
@@ -330,13 +348,14 @@ class AppTest:
         shorter `HANGING_STEP_S`. It gives up only after `CHECKS_MIN` checks, because little happens within `step_s` on
         a busy machine.
         """
-        end_s = time.monotonic() + step_s
+        now_s = asyncio.get_running_loop().time
+        end_s = now_s() + step_s
         checks = 0
         with contextlib.suppress(TimeoutError):
             async with timeout(SETTLE_S):
                 while not await self._all_done():
                     checks += 1
-                    if checks >= CHECKS_MIN and time.monotonic() >= end_s:
+                    if checks >= CHECKS_MIN and now_s() >= end_s:
                         return HANGING_STEP_S
                     await asyncio.sleep(POLL_S)
                 return STEP_S

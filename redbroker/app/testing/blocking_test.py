@@ -27,11 +27,14 @@ from redbroker.base.background import get_running_loop_or_none
 if TYPE_CHECKING:
     from redbroker.app.calls.runner import Runner
     from redbroker.app.jobs.function import JobFunction
+    from redbroker.app.topics.declared import TopicOf
     from redbroker.base.durations import Duration
     from redbroker.client.clock import ManualClock
     from redbroker.client.types import ConsumerRecord, Sent
 
 
+K = TypeVar("K")
+V = TypeVar("V")
 T = TypeVar("T")
 
 
@@ -45,11 +48,11 @@ class AsyncTest(Protocol):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None: ...
-    async def send(self, topic: str, value: Any, *, key: Any, headers: Any, timestamp_ms: int | None) -> Sent: ...
+    async def send(self, topic: Any, value: Any, *, key: Any, headers: Any, timestamp_ms: int | None) -> Sent: ...
     async def advance(self, seconds: Duration) -> None: ...
     async def settle(self) -> None: ...
-    async def records(self, topic: str) -> list[ConsumerRecord]: ...
-    async def sent(self, topic: str) -> list[Any]: ...
+    async def records(self, topic: Any) -> list[ConsumerRecord]: ...
+    async def sent(self, topic: Any) -> list[Any]: ...
     async def jobs(self, function: JobFunction[..., Any, Any]) -> list[dict[str, Any]]: ...
 
 
@@ -82,7 +85,13 @@ class BlockingAppTest:
             self._run_in_app_loop(functools.partial(self._test.__aexit__, None, None, None), runs_functions=True)
 
     def send(
-        self, topic: str, value: Any, *, key: Any = None, headers: Any = (), timestamp_ms: int | None = None
+        self,
+        topic: str | TopicOf[K, V],
+        value: V | None,
+        *,
+        key: K | None = None,
+        headers: Any = (),
+        timestamp_ms: int | None = None,
     ) -> Sent:
         """Send a record, and return when all handlers and jobs have finished.
 
@@ -111,11 +120,11 @@ class BlockingAppTest:
         """
         self._run_with_jobs(lambda: self._test.advance(seconds))
 
-    def records(self, topic: str) -> list[ConsumerRecord]:
+    def records(self, topic: str | TopicOf[Any, Any]) -> list[ConsumerRecord]:
         """Return all records of a topic, partition by partition, with the declared types."""
         return self._run_in_app_loop(lambda: self._test.records(topic))
 
-    def sent(self, topic: str) -> list[Any]:
+    def sent(self, topic: str | TopicOf[Any, Any]) -> list[Any]:
         """Return the values of all records of a topic."""
         return self._run_in_app_loop(lambda: self._test.sent(topic))
 

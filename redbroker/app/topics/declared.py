@@ -3,10 +3,35 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar, runtime_checkable
 
 from redbroker.client.types import ConsumerRecord
 from redbroker.settings.kafka_configs.values import ConfigValue
+
+K_contra = TypeVar("K_contra", contravariant=True)
+V_contra = TypeVar("V_contra", contravariant=True)
+
+
+@runtime_checkable
+class TopicOf(Protocol[K_contra, V_contra]):
+    """A `TypedTopic` that accepts such keys and values."""
+
+    name: str
+    app: Any
+
+    def encode(self, key: K_contra | None, value: V_contra | None) -> tuple[bytes | None, bytes | None]: ...
+
+
+def get_topic_name(topic: str | TopicOf[Any, Any], *apps: object) -> str:
+    """Return the name of a topic that a user has passed by its name, or as a `TypedTopic`.
+
+    Raises ValueError if it is of none of `apps`, if any are given: they would encode its records with other types.
+    """
+    if isinstance(topic, str) or not isinstance(topic, TopicOf):
+        return topic  # the producer checks the name
+    if apps and topic.app not in apps:
+        raise ValueError(f"Topic {topic.name} belongs to another app. Fix: declare it in this app, with app.topic(…).")
+    return topic.name
 
 
 class DeclaredTopic(Protocol):

@@ -1,12 +1,15 @@
-"""Each option of `subscribe` is in all places that must repeat it."""
+"""Each option of `subscribe` is in all places that must repeat it, and a typed topic can stand for its name."""
 
 from __future__ import annotations
 
 import inspect
 import re
+from dataclasses import dataclass
 from typing import Any
 
-from redbroker import RedBroker, Retry
+import pytest
+
+from redbroker import Context, RedBroker, Retry
 from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.handlers.subscription import SubscribeOptions
 from tests.support.apps import host_of
@@ -22,7 +25,7 @@ NAMED_BY_THE_OVERLOADS = ("group", "batch", "batch_wait")
 def test_the_signature_has_the_declared_options_with_their_types() -> None:
     declared = {name: annotation.__forward_arg__ for name, annotation in SubscribeOptions.__annotations__.items()}
     in_signature = {name: KEYWORDS[name].annotation for name in KEYWORDS if name not in NAMED_BY_THE_OVERLOADS}
-    assert in_signature == declared
+    assert in_signature == declared | {"to": "str | TypedTopic[Any, Any] | None"}  # `subscribe` passes on its name
 
 
 def test_the_docstring_has_a_row_for_each_option() -> None:
@@ -53,3 +56,50 @@ def test_each_option_reaches_the_subscription() -> None:
     single, batches = host_of(app).declared.subscriptions
     assert dict(single.options) == options
     assert (batches.group, batches.batch, batches.batch_wait_ms) == ("batches", 9, 2_000)
+
+
+@dataclass
+class Invoice:
+    number: int
+
+
+@pytest.mark.parametrize("exactly_once", [False, True])
+async def test_a_typed_topic_stands_for_its_name(exactly_once: bool) -> None:
+    app = RedBroker()
+    orders = app.topic("orders", key=str, value=int, partitions=1)
+    invoices = app.topic("invoices", key=str, value=Invoice, partitions=1)
+
+    @orders.subscribe(group="single", to=invoices, exactly_once=exactly_once)
+    async def bill(order: int, ctx: Context) -> Invoice:
+        await ctx.send(invoices, Invoice(order + 1), key=ctx.key)
+        return Invoice(order + 2)
+
+    @orders.subscribe(group="thread", exactly_once=exactly_once)
+    def bill_in_thread(order: int, ctx: Context) -> None:
+        ctx.blocking.send(invoices, Invoice(order + 3), key=ctx.key)
+
+    @orders.subscribe(group="batch", to=invoices, batch=5, exactly_once=exactly_once)
+    async def bill_all(orders: list[int]) -> list[Invoice]:
+        return [Invoice(order + 4) for order in orders]
+
+    async with app.test() as t:
+        await app.send(invoices, Invoice(10), key="ann")
+        await t.send(orders, 10, key="ann")
+        assert sorted(invoice.number for invoice in await t.sent(invoices)) == [10, 11, 12, 13, 14]
+        assert {record.key for record in await t.records(invoices)} == {"ann"}
+
+
+async def test_a_topic_of_another_app_is_never_encoded_with_other_types() -> None:
+    shop = RedBroker()
+    billing = RedBroker()
+    plain = shop.topic("lines", value=str)
+    upper = billing.topic("lines", value=str, value_serializer=lambda line: line.upper().encode())
+    with pytest.raises(ValueError, match="lines belongs to another app"):
+        shop.topic("orders").subscribe(group="g", to=upper)
+    async with shop.test(billing) as t:
+        await t.send(upper, "a")
+        assert await t.sent(plain) == ["A"]
+        with pytest.raises(ValueError, match="lines belongs to another app"):
+            await shop.send(upper, "b")
+        with pytest.raises(ValueError, match="lines belongs to another app"):
+            await t.send(RedBroker().topic("lines", value=str), "c")
