@@ -444,6 +444,15 @@ class OverRedis(Cluster):
                 audit_fields.clear()  # nothing has changed, so write no audit line
         return forgotten
 
+    async def forget_losses(self, until_ms: int | None = None) -> None:
+        """Stop reporting the records that Redis has lost so far, or up to a time."""
+        async with self.caller.audit_block("forget losses") as audit_fields:
+            losses = await self.engine.log.losses.forget(until_ms)
+            if losses:
+                audit_fields["records"] = str(sum(loss.records for loss in losses))
+            else:
+                audit_fields.clear()  # nothing has changed, so write no audit line
+
 
 def _describe_move(offsets: Mapping[TopicPartition, int]) -> dict[str, str]:
     """Return the fields of the audit line for moved offsets."""

@@ -41,10 +41,13 @@ def command(
     forget_worker: Annotated[
         str | None, typer.Option(metavar="HOST:PORT", help="First forget a missing worker that will not return.")
     ] = None,
+    forget_losses: Annotated[
+        bool, typer.Option("--forget-losses", help="First end the report of the records that were lost so far.")
+    ] = False,
 ) -> None:
     """Check the storage's settings: show what can be lost, and the command that fixes it.
 
-    Exit code 0: no risk found, except a shared database. 3: records can be lost. 1: the check failed.
+    Exit code 0: no risk found, except a shared database. 3: records can be lost, or were. 1: the check failed.
     """
     settings = load_redis_settings(storage)
     if redis_acl is not None:
@@ -57,6 +60,8 @@ def command(
     settings_findings = check_settings(settings)  # first, so that a wrong listener is reported even without Redis
     if forget_worker is not None:
         _forget_worker(settings, forget_worker)
+    if forget_losses:
+        run_over_redis(settings, _forget_losses)
     facts, storage_findings = run(examine(settings))
     facts["python"] = describe_interpreter()
     findings = [*storage_findings, *settings_findings]
@@ -88,6 +93,14 @@ def _forget_worker(settings: Settings, address: str) -> None:
             raise UsageError(f"the worker {address} is not missing{fix}")
 
     run_over_redis(settings, forget)
+
+
+async def _forget_losses(cluster: OverRedis) -> None:
+    """End the report of all losses, also of those that only the commits of groups show so far."""
+    from redbroker.operations.doctor.lost_records import find_losses
+
+    await find_losses(cluster.engine)
+    await cluster.forget_losses()
 
 
 def _print_acl(settings: Settings, user: RedisUser) -> None:
@@ -153,6 +166,7 @@ def _format_facts(facts: StorageFacts) -> list[str]:
     from redbroker.engine.metadata.durability import KNOWN_FROM
 
     values = dict(facts)
+    values.pop("losses", None)  # a finding shows them
     if source := facts.get("replicas_known_from"):  # this fact is shown in the line of the replicas
         values["replicas"] = f"{facts['replicas']} ({KNOWN_FROM[source]})"
         del values["replicas_known_from"]

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.operations.doctor.exposure import check_settings
-from redbroker.operations.doctor.findings import Finding, examine
+from redbroker.operations.doctor.findings import RECORDS_LOST, Finding, examine
 
 if TYPE_CHECKING:
     from redbroker.settings.config import Settings
@@ -90,6 +90,8 @@ class Checkup:
         try:
             # Check the bucket only if `tier_url` is set. Otherwise, the console usually has no credentials for it.
             _, findings = await examine(self._settings, uses_bucket=bool(self._settings.tier_url))
+            # The overview reads the losses itself, so that they appear and disappear at once.
+            findings = [finding for finding in findings if not finding.sentence.startswith(RECORDS_LOST)]
             return sorted([*findings, *check_settings(self._settings)], key=lambda finding: finding.level != "risk")
         except KafkaError as error:
             return error.message

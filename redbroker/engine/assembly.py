@@ -60,6 +60,10 @@ from redbroker.engine.transactions.transactions import Transactions
 from redbroker.engine.transactions.writes import TransactionalWrites
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from redbroker.base.types import TopicPartition
+    from redbroker.engine.groups.offsets import Committed
     from redbroker.engine.lifetime import Lifetime
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.notifications import Notifications
@@ -244,6 +248,8 @@ async def assemble(
     )
     lifetime.at_end(groups.close)
     offsets = Offsets(groups, settings, topics)
+    offsets.on_fetched = partial(_show_commits_to_loss_watch, log, topics)
+    topics.on_vanished = lambda topic: log.loss_watch.note_vanished(log.partitions.list_used(topic))
     pending_offsets = PendingOffsets(groups, offsets, settings)
     producer_ids = ProducerIds()
     markers = Markers(storage, log, pending_offsets, topics, settings)
@@ -369,6 +375,15 @@ async def assemble(
         own_rules=OwnRules(storage, keys, topics.configs, lifetime),
         cluster_id=cluster_id,
     )
+
+
+def _show_commits_to_loss_watch(log: Log, topics: Topics, commits: Mapping[TopicPartition, Committed]) -> None:
+    """Pass on the commits that have a leader epoch. They show how far a log has reached in it."""
+    for name, commit in commits.items():
+        topic = topics.get(name.topic)
+        if commit.leader_epoch > 0 and topic is not None and name.partition < topic.partitions:
+            partition = log.partitions.get(topic, name.partition)
+            log.loss_watch.note_commit(partition, commit.leader_epoch, commit.offset, commit.commit_ms)
 
 
 async def _load_or_create_cluster_id(storage: Storage, keys: MetaKeys, settings: Settings) -> str:

@@ -172,6 +172,8 @@ Cluster: rb:{meta}:…
                    hash     name -> who created it: `User:NAME`, or the address of a client without a login
     streams        hash     id of a stream application -> JSON of its topology, see streams/description.py
     deadlines      zset     names of hashes with a field `ends` instead of an expiry, see health/expiry.py
+    losses         zset     "<topic> <partition> <offset> <records, or `forgotten`>": a log was truncated to this
+                            offset. Scored by the time, see health/losses.py
     lost           string   exists for some seconds while processes with tiered topics find Redis empty; `lost_until` in
                             `versions` says the same
     versions       hash     `topics` and `workers`: the time of the last change, always growing;
@@ -478,6 +480,7 @@ class MetaKeys:
         "group_creators",
         "groups",
         "journal",
+        "losses",
         "lost",
         "mirrors",
         "missing",
@@ -529,6 +532,7 @@ class MetaKeys:
         self.tier = f"{stem}tier".encode()
         self.waste = f"{stem}waste".encode()
         self.reads = f"{stem}reads".encode()
+        self.losses = f"{stem}losses".encode()
         self.lost = f"{stem}lost".encode()
         self.needs = f"{stem}needs".encode()
         self.mirrors = f"{stem}mirrors".encode()

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
+
 import pytest
 
+from redbroker import Connection
+from redbroker.engine.interface import require_redis
 from tests.support.clusters import Cluster
 from tests.support.command import command
+from tests.support.reading import FIRST, append, orders
 from tests.support.servers import Server, free_port, started, wait_until
+from tests.support.truncation import save_log, truncate_log
 
 
 def test_exit_codes_for_a_risk_a_note_and_an_unreachable_server() -> None:
@@ -139,3 +146,26 @@ def test_the_permissions_of_apps_for_the_user_of_workers_have_a_warning(monkeypa
     monkeypatch.setenv("REDBROKER_STORAGE_USERNAME", "redbroker")
     assert "workers cannot use it" in command("doctor", "--redis-acl", "app").err
     assert not command("doctor", "--redis-acl", "worker").err
+
+
+def test_lost_records_are_a_risk_until_they_are_forgotten() -> None:
+    async def lose_records(url: str) -> None:
+        async with Connection(url) as connection:
+            storage = require_redis(connection.engine).storage
+            topic = await orders(connection, b"a")
+            await save_log(storage, FIRST)
+            await append(connection, topic, b"b", b"c")
+            await truncate_log(storage, FIRST)
+            await append(connection, topic, b"d")
+
+    with Server("--appendonly", "yes", "--appendfsync", "always", "--maxmemory", "100mb") as server:
+        asyncio.run(lose_records(server.url))
+        result = command("doctor", "--storage", server.url)
+        assert result.code == 3
+        text = " ".join(result.out.split())
+        assert re.search(r"records were lost: at least 2 records of 1 partition, at 20[\d-]+ [\d:]+ UTC", text)
+        assert "orders:0 has lost 2 from offset 1 on" in text
+        [loss] = command("doctor", "--format", "json", "--storage", server.url).json["losses"]
+        assert loss | {"time_ms": 0} == {"topic": "orders", "partition": 0, "offset": 1, "records": 2, "time_ms": 0}
+        assert command("doctor", "--forget-losses", "--storage", server.url).code == 0
+        assert "were lost" not in command("doctor", "--storage", server.url).out

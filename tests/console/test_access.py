@@ -102,6 +102,7 @@ def test_a_request_that_changes_nothing_is_no_change_in_the_audit_log(
     for path, status in {
         "/topics/orders.dlq/delete/": 307,
         "/workers/forget": 303,
+        "/losses/forget": 303,
         "/group/delete?name=g": 303,
         "/dead-letters/orders.dlq/resend": 200,
         "/topics": 400,

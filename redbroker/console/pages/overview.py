@@ -28,9 +28,11 @@ from redbroker.console.pages.problems import (
     find_cluster_problems,
     find_dead_letter_problems,
     find_group_problems,
+    find_loss_problems,
     hide_cluster_details,
 )
 from redbroker.console.rendering import render_page
+from redbroker.engine.health.losses import SHOWN_DAYS, Loss
 from redbroker.engine.quorum.overview import Overview
 from redbroker.engine.quorum.overview import read_overview as voters_overview
 from redbroker.operations.dead_letters.letters import count_dead_letters, find_dead_letter_topics
@@ -53,6 +55,7 @@ ROWS = 8
 WAIT_S = 1.0
 NEW_DEAD_LETTERS_S = 600
 """The overview reports a dead-letter topic only if its newest message is at most this old."""
+TIME_DIGITS_MAX = 19
 NO_VOTER = Health(STOPPED, "no voter replies, so no other master can be selected")
 
 
@@ -63,8 +66,12 @@ async def show_overview(request: Request) -> Response:
     engine = console.engine
     history = console.history
     sees_cluster = user.sees_cluster
-    masters, shards, missing_workers, _ = await asyncio.gather(
-        read_masters(engine), read_voters(engine), refresh_workers(console), history.refresh()
+    masters, shards, missing_workers, losses, _ = await asyncio.gather(
+        read_masters(engine),
+        read_voters(engine),
+        refresh_workers(console),
+        read_losses(engine, user),
+        history.refresh(),
     )
     lag_rows = [row for row in history.lag_rows if user.sees_lag(row)]
     cluster_problems = find_cluster_problems(
@@ -85,6 +92,7 @@ async def show_overview(request: Request) -> Response:
         findings = await console.checkup.wait_for_findings(cluster_state, wait_s)
     verdict = Verdict(
         cluster_problems if sees_cluster else hide_cluster_details(cluster_problems),
+        find_loss_problems(losses),
         find_checkup_problems(findings, cluster_problems),
         find_group_problems(lag_rows, current=history.is_current),
         find_dead_letter_problems(await count_new_dead_letters(console, user)),
@@ -102,6 +110,8 @@ async def show_overview(request: Request) -> Response:
         workers_known=missing_workers is not None,
         current=history.is_current,
         may_forget=user.may_change(Permission.ALTER_CLUSTER, CLUSTER_NAME),
+        losses=losses or [],
+        loss_days=SHOWN_DAYS,
         masters=masters,
         shards=shards,
         topics=topics[:ROWS],
@@ -122,6 +132,25 @@ async def forget_worker(request: Request) -> Response:
     form = await read_form(request)
     await get_cluster(request).forget_worker(form.get("address", ""))
     return RedirectResponse("/", 303)
+
+
+async def forget_losses(request: Request) -> Response:
+    """End the report of the losses that the page has shown: `POST /losses/forget`. Later ones remain."""
+    get_user(request).require_change(Permission.ALTER_CLUSTER, CLUSTER_NAME)
+    form = await read_form(request)
+    until_ms = form.get("until_ms", "")
+    if until_ms.isdecimal() and len(until_ms) <= TIME_DIGITS_MAX:
+        await get_cluster(request).forget_losses(int(until_ms))
+    return RedirectResponse("/", 303)
+
+
+async def read_losses(engine: Engine, user: ConsoleUser) -> list[Loss] | None:
+    """Return the known losses of records in the topics that the user may see, the newest first; None after an error."""
+    with contextlib.suppress(KafkaError, TimeoutError):
+        async with timeout(WAIT_S):
+            losses = await engine.log.losses.read()
+            return [loss for loss in losses if user.sees_topic(loss.topic)]
+    return None
 
 
 def list_busiest_topics(console: Console, user: ConsoleUser) -> list[dict[str, Any]]:
@@ -236,4 +265,8 @@ async def refresh_workers(console: Console) -> dict[str, int] | None:
     return None
 
 
-routes = [Route("/", show_overview), Route("/workers/forget", forget_worker, methods=["POST"])]
+routes = [
+    Route("/", show_overview),
+    Route("/workers/forget", forget_worker, methods=["POST"]),
+    Route("/losses/forget", forget_losses, methods=["POST"]),
+]

@@ -13,11 +13,13 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, get_args
 from redbroker.base.units import format_count
 from redbroker.engine.health.rejections import FREE_MEMORY_FIX, IN_SETTINGS, REJECTIONS, REJECTS_ALL
 from redbroker.operations.doctor.findings import STOPS_ALL, group_alike_findings
+from redbroker.operations.doctor.lost_records import summarize_losses
 from redbroker.operations.doctor.quorum_health import STOPPED, WELL
 from redbroker.operations.wording import format_duration
 
 if TYPE_CHECKING:
     from redbroker.admin.reports.lag import LagRow
+    from redbroker.engine.health.losses import Loss
     from redbroker.operations.doctor.findings import Finding
     from redbroker.operations.doctor.quorum_health import Health
 
@@ -32,7 +34,7 @@ The alert GroupLagsBehind has the same limit.
 
 Level = Literal["bad", "warn", "unknown", "note"]
 """bad: something fails now. warn: it may fail soon. unknown: it could not be read. note: a check has a remark."""
-Part = Literal["redis", "voters", "workers", "checks", "groups", "dead_letters"]
+Part = Literal["redis", "voters", "workers", "checks", "groups", "dead_letters", "losses"]
 
 
 class Problem(NamedTuple):
@@ -302,6 +304,16 @@ def find_group_problems(rows: Sequence[LagRow], *, current: bool) -> Iterator[Pr
             else:
                 sentence = f"Group {group} is behind"
             yield Problem("warn", "groups", name=group, sentence=sentence, effect=effect)
+
+
+def find_loss_problems(losses: Sequence[Loss] | None) -> Iterator[Problem]:
+    """Yield one problem if Redis has lost records. `losses` is None if they could not be read."""
+    if losses is None:
+        sentence = "It is not known whether messages were lost"
+        yield Problem("unknown", "losses", name="", sentence=sentence, effect="Redis is slow, or returns errors.")
+    elif losses:
+        effect = f"In a restart or failover, Redis has lost {summarize_losses(losses, 'message')}."
+        yield Problem("warn", "losses", name="", sentence="Messages were lost", effect=effect)
 
 
 def find_dead_letter_problems(waiting_counts: Mapping[str, int] | None) -> Iterator[Problem]:

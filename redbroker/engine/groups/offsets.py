@@ -7,7 +7,7 @@ nothing in another topic with the same name: after a topic is deleted, its commi
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
@@ -78,6 +78,7 @@ class Offsets:
         self._topics = topics
         self.held_up: set[str] = set()
         """Groups that could not read an offset, because a transaction has a later one. `HeldUp` empties it."""
+        self.on_fetched: Callable[[Mapping[TopicPartition, Committed]], None] = lambda offsets: None
 
     async def commit(
         self,
@@ -153,12 +154,14 @@ class Offsets:
         if b"" in reply:  # an open transaction has a pending offset
             self.held_up.add(name)
         if partitions is not None:
-            return dict(zip(partitions, await self._decode(reply), strict=True))
-        # For all partitions, the reply alternates fields and entries.
-        offsets = await self._decode(reply[1::2])
-        stored_partitions = map(parse_partition_field, reply[::2])
-        pairs = sorted(zip(stored_partitions, offsets, strict=True))
-        return {partition: committed for partition, committed in pairs if committed is not NO_COMMIT}
+            fetched = dict(zip(partitions, await self._decode(reply), strict=True))
+        else:  # the reply alternates fields and entries
+            offsets = await self._decode(reply[1::2])
+            stored_partitions = map(parse_partition_field, reply[::2])
+            pairs = sorted(zip(stored_partitions, offsets, strict=True))
+            fetched = {partition: committed for partition, committed in pairs if committed is not NO_COMMIT}
+        self.on_fetched(fetched)
+        return fetched
 
     async def move(
         self, name: str, commits: Sequence[Commit], expected_entries: Sequence[bytes], *, mirrored: bool = False

@@ -31,6 +31,7 @@ from redbroker.engine.scripts import script
 from redbroker.wire.records import PRODUCER_AT, Buffer, read_header
 
 if TYPE_CHECKING:
+    from redbroker.engine.log.loss_watch import LossWatch
     from redbroker.engine.log.watermark import Watermark
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.storage import Argument, PendingReply, Storage
@@ -207,12 +208,14 @@ class Appends:
         self,
         storage: Storage,
         watermark: Watermark,
+        loss_watch: LossWatch,
         reopen: Callable[[Partition], Awaitable[None]],
         settings: Settings,
         durability_advice: Callable[[Topic, int], str],
     ) -> None:
         self._storage = storage
         self._watermark = watermark
+        self._loss_watch = loss_watch
         self._reopen = reopen
         self._settings = settings
         self._waiting_copies_min = 1 if storage.keeps_in_sync else 2
@@ -476,7 +479,7 @@ class Appends:
         """
         partition = call.partition
         # A result is the first offset of a batch, a list with that offset for a duplicate, or the name of an error.
-        log_start_offset, epoch, _, _, _, *results = reply
+        log_start_offset, epoch, end_offset, _, _, *results = reply
         # If no batch was stored, the WAIT after the script has covered an older write, and `acked` means nothing.
         wrote = not all(isinstance(result, bytes) for result in results)  # errors are bytes
         self._watermark.handle_append(partition, reply, acked if wrote else 0)
@@ -487,6 +490,8 @@ class Appends:
             self.note_failure(partition)  # after a failover, the next batches may come without this one
             call.fail(error)
             return []
+        if wrote:
+            self._loss_watch.note_end(partition, epoch, log_start_offset, end_offset)
         out_of_order: list[PendingBatches] = []
         all_stored = set(map(type, results)) == ALL_STORED
         start = 0

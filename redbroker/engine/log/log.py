@@ -16,17 +16,20 @@ import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.folded_log import RateLimitedLog
 from redbroker.base.types import split_into_chunks
+from redbroker.engine.health.losses import Losses
 from redbroker.engine.health.memory import AT_ONCE, PartitionMemory, measure_partition
 from redbroker.engine.health.pressure import Pressure
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.loads import LOADS
 from redbroker.engine.log.appends import Appended, Appends, PendingBatches
 from redbroker.engine.log.following import Follower
+from redbroker.engine.log.loss_watch import LossWatch
 from redbroker.engine.log.partitions import STEP_BYTES, STEP_ENTRIES, STEP_LOGS, Partitions, StoredBatch
 from redbroker.engine.log.read_rounds import ReadRounds
 from redbroker.engine.log.reading import PartitionRead, Read, ReadResult
@@ -39,6 +42,7 @@ from redbroker.settings.config import Settings
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
+    from redbroker.engine.log.partition import Partition
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.notifications import Notifications
     from redbroker.engine.storage import Address, Storage
@@ -148,10 +152,26 @@ class Log:
         self._prefix = settings.key_prefix
         self._timeout_ms = settings.storage_timeout_ms
         self._watermark = Watermark(storage, notifications, copies)
-        self.partitions = Partitions(storage, settings, exists, self._watermark, now)
+        self.losses = Losses(storage, settings.key_prefix)
+        self.loss_watch = LossWatch(storage, self.losses, partial(self._load_epoch_end, fail_fast=True))
+        self.partitions = Partitions(
+            storage=storage,
+            settings=settings,
+            exists=exists,
+            watermark=self._watermark,
+            loss_watch=self.loss_watch,
+            now=now,
+        )
         self._time_search = TimeSearch(storage, self.partitions, settings.read_overshoot_bytes)
         self._rounds = ReadRounds(storage, notifications)
-        self._appends = Appends(storage, self._watermark, self.partitions.reopen, settings, choice)
+        self._appends = Appends(
+            storage=storage,
+            watermark=self._watermark,
+            loss_watch=self.loss_watch,
+            reopen=self.partitions.reopen,
+            settings=settings,
+            durability_advice=choice,
+        )
 
     def keep_recent(self, bytes_max: int) -> RecentRecords:
         """Begin to cache the newest records that this process appends, up to `bytes_max`, and return the cache.
@@ -172,6 +192,7 @@ class Log:
     async def close(self) -> None:
         """Stop all background tasks."""
         await self._appends.close()
+        await self.loss_watch.close()
         await self._watermark.close()
 
     # --- append ----------------------------------------------------------------------------------------------
@@ -562,12 +583,16 @@ class Log:
         async def find_one(topic: Topic, partition_index: int, epoch: int) -> EpochEnd:
             partition = self.partitions.get(topic, partition_index)
             await self.partitions.load_state(partition, fail_fast)  # opens the log if it is new
-            keys = (partition.keys.log, partition.keys.state, partition.keys.epochs)
-            args = (partition.topic.hex, epoch, self._watermark.count_required_replicas(partition))
-            reply = await self._storage.run(script("epoch_end"), keys, args, fail_fast=fail_fast)
-            return EpochEnd._make(reply)
+            return await self._load_epoch_end(partition, epoch, fail_fast=fail_fast)
 
         return await gather_results(find_one(topic, index, epoch) for topic, index, epoch in epochs)
+
+    async def _load_epoch_end(self, partition: Partition, epoch: int, *, fail_fast: bool) -> EpochEnd:
+        """Return where a leader epoch ends. Raises UNKNOWN_TOPIC_OR_PARTITION if the log is not open."""
+        keys = (partition.keys.log, partition.keys.state, partition.keys.epochs)
+        args = (partition.topic.hex, epoch, self._watermark.count_required_replicas(partition))
+        reply = await self._storage.run(script("epoch_end"), keys, args, fail_fast=fail_fast)
+        return EpochEnd._make(reply)
 
     async def load_producers(
         self, partitions: Sequence[tuple[Topic, int]], limit: int

@@ -84,6 +84,18 @@ class LogEnd(NamedTuple):
     written: int
 
 
+class Sighting(NamedTuple):
+    """A log had the records from `start_offset` to before `end_offset` in this leader epoch.
+
+    If that is known from a commit, `commit_ms` is its time.
+    """
+
+    epoch: int
+    start_offset: int
+    end_offset: int
+    commit_ms: int = -1
+
+
 class Partition:
     """One partition of one topic. A topic that is deleted and created again gets new objects."""
 
@@ -112,6 +124,10 @@ class Partition:
         "notified_end_offset",
         "pending_calls",
         "recent",
+        "seen_commits",
+        "seen_end",
+        "seen_epoch",
+        "seen_start",
         "slot",
         "subscription",
         "topic",
@@ -150,6 +166,12 @@ class Partition:
         self.append_calls = 0  # how many script calls have appended so far
         self.pending_calls: set[int] = set()  # the numbers of those without a reply
         self.last_failure = (0, 0.0)  # the newest call when one last failed, and the time of the event loop
+
+        # What this process has seen of the log, for loss_watch.py:
+        self.seen_epoch = 0
+        self.seen_start = 0
+        self.seen_end = 0
+        self.seen_commits: dict[int, Sighting] = {}  # the furthest one of each other leader epoch
 
         # Used only with replicas, by watermark.py:
         self.watermark_epoch = 0  # the leader epoch in which replicas confirmed the high watermark; 0: they did not

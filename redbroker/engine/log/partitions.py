@@ -23,6 +23,7 @@ from redbroker.settings.config import Settings
 from redbroker.wire.records import iter_batch_headers, new_tuple
 
 if TYPE_CHECKING:
+    from redbroker.engine.log.loss_watch import LossWatch
     from redbroker.engine.log.recent import Slice
     from redbroker.engine.log.watermark import Watermark
     from redbroker.engine.metadata.topic import Topic
@@ -161,6 +162,7 @@ class Partitions:
         settings: Settings,
         exists: Callable[[Topic], Awaitable[bool]] | None,
         watermark: Watermark,
+        loss_watch: LossWatch,
         now: Callable[[], float] = time.monotonic,
     ) -> None:
         self._storage = storage
@@ -168,6 +170,7 @@ class Partitions:
         self._overshoot_bytes = settings.read_overshoot_bytes
         self._topic_exists = exists
         self._watermark = watermark
+        self._loss_watch = loss_watch
         self.now = now
         self.track_expiry: Callable[[bytes, int], int] = lambda key, ms: 0  # see `Expiry`
         self._cached: dict[tuple[bytes, int], Partition] = {}
@@ -188,6 +191,11 @@ class Partitions:
         elif partition.topic is not topic:
             partition.topic = topic  # its configs have changed
         return partition
+
+    def list_used(self, topic: Topic) -> list[Partition]:
+        """Return the partitions of a topic that this process remembers."""
+        partitions = (self._cached.get((topic.hex, index)) for index in range(topic.partitions))
+        return [partition for partition in partitions if partition is not None]
 
     # --- reading -----------------------------------------------------------------------------------------------
 
@@ -211,6 +219,7 @@ class Partitions:
         log_end_offset = reply[1]  # the high watermark if there are no replicas
         state = self._watermark.limit_state(partition, LogState._make((*reply, log_end_offset)))
         partition.update(state, self.now())
+        self._loss_watch.note_end(partition, state.leader_epoch, state.log_start_offset, state.high_watermark)
         return state
 
     async def load_state(self, partition: Partition, fail_fast: bool = False) -> LogState:

@@ -23,6 +23,7 @@ import orjson
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
+from redbroker.base.units import format_count
 from redbroker.engine.audit.changes import format_assignments
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.metadata.configs import Configs
@@ -94,6 +95,8 @@ class Topics(TopicCache, NotifiedFollower):
         self._local_changes: dict[str, int] = {}  # topics changed in the cache without a reload, with their versions
         self._error_reported = False  # a serious error of the reloads was logged
         self._lost = False
+        self.on_vanished: Callable[[Topic], None] = lambda topic: None
+        """Is called for a topic that is gone because Redis has returned empty, or with older data."""
         self.losses = 0
         """How often Redis was empty, although there were topics."""
         # The partitions and configs that `ensure` was last called with, by topic.
@@ -288,10 +291,13 @@ class Topics(TopicCache, NotifiedFollower):
                 return topic
             try:
                 async with creating():
-                    return await self.create(name, partitions, configs)
+                    topic = await self.create(name, partitions, configs)
             except KafkaError as error:
                 if error.code is not ErrorCode.TOPIC_ALREADY_EXISTS:
                     raise
+            else:
+                log.info("Created topic %s with %s.", name, format_count(topic.partitions, "partition"))
+                return topic
         raise KafkaError(
             ErrorCode.LEADER_NOT_AVAILABLE,
             f"Topic {name} is created and deleted too often. Retry later.",
@@ -416,9 +422,14 @@ class Topics(TopicCache, NotifiedFollower):
                 " records go to new topics.",
                 len(self._topics),
             )
+        has_gone_back = was_emptied or version < self._read_version
+        former_topics = list(self._topics.values()) if has_gone_back else []
         with self._moving_to(position):
             self._apply_reply(reply, version)
         self._read_version = version
+        for topic in former_topics:
+            if self.by_id(topic.id) is None:
+                self.on_vanished(topic)
 
     async def _record_loss(self) -> None:
         """Note in Redis that it has lost tiered topics, so that new processes refuse to start on the empty data.

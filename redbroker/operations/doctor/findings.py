@@ -15,6 +15,13 @@ from redbroker.engine.redis.inspection import check_memory, check_quorum, inspec
 from redbroker.engine.redis.permissions import check_permissions
 from redbroker.engine.storage_url import format_storage_name
 from redbroker.operations.doctor.exposure import RENEWAL_FIX, check_workers, find_expiring_certificates
+from redbroker.operations.doctor.lost_records import (
+    ADVICE,
+    FORGET_COMMAND,
+    find_losses,
+    list_lost_partitions,
+    summarize_losses,
+)
 from redbroker.operations.doctor.tier_findings import check_tier
 from redbroker.operations.rules import check_rules
 
@@ -22,10 +29,20 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.durability import Durability
     from redbroker.settings.config import Settings
 
-__all__ = ["STOPS_ALL", "Finding", "StorageFacts", "describe_acks_all", "examine", "group_alike_findings"]
+__all__ = [
+    "RECORDS_LOST",
+    "STOPS_ALL",
+    "Finding",
+    "StorageFacts",
+    "describe_acks_all",
+    "examine",
+    "group_alike_findings",
+]
 
 STOPS_ALL = "no worker, app or command can start"
 """What it costs if the storage cannot be opened."""
+RECORDS_LOST = "records were lost"
+"""How the finding about lost records begins."""
 
 
 class StorageFacts(TypedDict):
@@ -42,6 +59,8 @@ class StorageFacts(TypedDict):
     topics: NotRequired[int]
     cluster_id: NotRequired[str]
     bucket: NotRequired[str]
+    losses: NotRequired[list[dict[str, object]]]
+    """Only for JSON. The text has a finding instead."""
     python: NotRequired[str]
     """The command adds it."""
 
@@ -62,6 +81,7 @@ async def examine(settings: Settings, *, uses_bucket: bool = True) -> tuple[Stor
             if bucket_url:
                 facts["bucket"] = bucket_url
             findings += tier_findings
+            findings = await _check_losses(facts, engine) + findings
     except KafkaError as failure:
         facts["masters"], findings = await _check_servers_only(settings)
         sentence, _, fix = failure.message.partition("; fix: ")
@@ -119,6 +139,22 @@ async def _check_cluster(engine: Engine, settings: Settings) -> list[Finding]:
             )
         )
     return findings
+
+
+async def _check_losses(facts: StorageFacts, engine: Engine) -> list[Finding]:
+    """Add the known losses of records to the facts. Return one finding for all of them, if there are any."""
+    losses = await find_losses(engine)
+    facts["losses"] = [loss._asdict() for loss in losses]
+    if not losses:
+        return []
+    finding = Finding(
+        level="risk",
+        server=facts["storage"],
+        sentence=f"{RECORDS_LOST}: {summarize_losses(losses)}",
+        loses=list_lost_partitions(losses),
+        fix=f"{ADVICE}, or with: {FORGET_COMMAND}",
+    )
+    return [finding]
 
 
 async def _check_servers_only(settings: Settings) -> tuple[list[str], list[Finding]]:

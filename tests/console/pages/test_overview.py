@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from redbroker import Connection
+from redbroker.base.types import TopicPartition
 from redbroker.console import checkup
 from redbroker.console.checkup import Checkup
 from redbroker.console.history import History
@@ -37,14 +38,17 @@ from redbroker.engine.redis.checks import Finding, check_server
 from redbroker.operations.doctor.exposure import find_expiring_certificates
 from redbroker.operations.doctor.findings import STOPS_ALL
 from redbroker.operations.doctor.quorum_health import Health
+from redbroker.security.acls import Operation, ResourceType
 from redbroker.settings.config import Settings
 from tests.console.text_browser import TextBrowser
 from tests.support.background import running
 from tests.support.command import command
-from tests.support.console import Site, as_alice, running_console
+from tests.support.console import Site, allow, as_alice, running_console
 from tests.support.failures import paused
+from tests.support.reading import append
 from tests.support.repetitions import in_real_time
 from tests.support.servers import Server, wait_until
+from tests.support.truncation import save_log, truncate_log
 from tests.support.waiting import ATTEMPTS, at_best_within, until
 from tests.support.warm_python import WARM
 
@@ -156,6 +160,42 @@ def test_only_who_may_alter_the_cluster_forgets_a_worker(guarded: Site, valkey: 
     assert (wrong.code, "w:7 is not missing; fix: use one of" in wrong.err) == (2, True)
     assert "--forget-worker w:2" in command("doctor", "--storage", valkey.url).out
     assert "w:2" not in command("doctor", "--forget-worker", "w:2", "--storage", valkey.url).out
+
+
+def lose_messages(site: Site) -> None:
+    """Topic orders loses 2 messages, and topic mails 20."""
+
+    async def run(connection: Connection) -> None:
+        engine = connection.engine
+        for name, count in (("orders", 2), ("mails", 20)):
+            topic = await engine.topics.create(name, 1)
+            await append(connection, topic, b"kept")
+            await save_log(engine.storage, TopicPartition(name, 0))
+            await append(connection, topic, *[b"lost"] * count)
+            await truncate_log(engine.storage, TopicPartition(name, 0))
+            await append(connection, topic, b"new")
+
+    site.run(run)
+
+
+def test_lost_messages_are_reported_until_someone_ends_the_report(site: Site) -> None:
+    lose_messages(site)
+    wait_until(lambda: "The checks still run" not in site.text("/"))
+    browser = TextBrowser(site, "/")
+    assert "Messages were lost" in browser.text
+    assert "has lost at least 22 messages of 2 partitions" in browser.text
+    assert "mails 0 1 20" in browser.text
+    assert "records were lost" not in browser.text  # the checks do not repeat it
+    browser.submit("End the report")
+    assert "were lost" not in browser.text
+
+
+def test_a_user_sees_the_losses_of_own_topics_and_cannot_end_their_report(guarded: Site) -> None:
+    lose_messages(guarded)
+    guarded.run(lambda connection: allow(connection, "orders", ResourceType.TOPIC, Operation.READ))
+    wait_until(lambda: "at least 2 messages of 1 partition" in as_alice(guarded, "GET", "/").text)
+    assert "mails" not in as_alice(guarded, "GET", "/").text
+    assert as_alice(guarded, "POST", "/losses/forget", {"until_ms": "9" * 15}).status_code == 403
 
 
 NOTE = Finding("note", "a:1", "the last rewrite of the append-only file has failed", "the file grows")

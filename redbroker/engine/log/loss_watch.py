@@ -1,0 +1,199 @@
+"""Notices that Redis has lost records, and reports that (health/losses.py).
+
+A Redis that returns with older data does not know what it had. But others have seen it: each process remembers how far
+each log reached in its leader epoch, and so does a commit. If that epoch now ends earlier, records were lost.
+
+    read, append, fetched commit ─► the leader epoch has changed ─► in the background: where does the old one end?
+
+A new leader epoch alone proves nothing: it also begins after a restart or failover that has kept all records.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TYPE_CHECKING, Protocol
+
+from redbroker.base.background import cancel_and_wait
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.timeouts import timeout
+from redbroker.base.types import split_into_chunks
+from redbroker.base.units import format_count
+from redbroker.engine.health.losses import Loss, Losses
+from redbroker.engine.log.partition import PARTITIONS_CACHED_MAX, Partition, Sighting
+
+if TYPE_CHECKING:
+    from redbroker.engine.storage import Storage
+
+log = logging.getLogger(__name__)
+
+EPOCH_ZERO_S = 1_767_225_600
+"""A leader epoch after a restart or failover is the number of seconds since this time (lua/lib/leader_epoch.lua)."""
+VANISHED = -1
+"""Instead of a leader epoch: the topic is gone, although it was not deleted."""
+DELETED = (ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID)
+AT_ONCE = 100
+ATTEMPTS = 60
+RETRY_S = 1.0
+CLOSE_S = 1.0
+COMMIT_EPOCHS_MAX = 16
+
+Suspicion = tuple[Partition, Sighting]
+
+
+class KnownEnd(Protocol):
+    """The part of `EpochEnd` that this module uses. The offset is -1 if it is unknown."""
+
+    @property
+    def end_offset(self) -> int: ...
+
+
+class LossWatch:
+    """Compares what this process has seen of the logs with what they have after a restart or failover.
+
+    `load_epoch_end` returns where a leader epoch of a partition ends.
+    """
+
+    def __init__(
+        self,
+        storage: Storage,
+        losses: Losses,
+        load_epoch_end: Callable[[Partition, int], Awaitable[KnownEnd]],
+        now_s: Callable[[], float] = time.time,
+    ) -> None:
+        self._storage = storage
+        self._losses = losses
+        self._load_epoch_end = load_epoch_end
+        self._now_s = now_s
+        self._unchecked: set[Suspicion] = set()
+        self._unstored: list[Loss] = []
+        self._task: asyncio.Task[None] | None = None
+        self._is_closed = False
+
+    def note_end(self, partition: Partition, epoch: int, start_offset: int, end_offset: int) -> None:
+        """Remember that the records up to `end_offset` were readable or acknowledged in this leader epoch.
+
+        If the epoch has changed, what was seen before is checked in the background.
+        """
+        if epoch != partition.seen_epoch:
+            self._suspect(partition, Sighting(partition.seen_epoch, partition.seen_start, partition.seen_end))
+            for commit in partition.seen_commits.values():
+                if commit.epoch < epoch:
+                    self._suspect(partition, commit)
+            partition.seen_epoch = epoch
+            partition.seen_end = end_offset
+        elif end_offset > partition.seen_end:
+            partition.seen_end = end_offset
+        partition.seen_start = start_offset
+
+    def note_commit(self, partition: Partition, epoch: int, offset: int, commit_ms: int) -> None:
+        """Remember that a group has read up to `offset` in this leader epoch. If that is over, check the commit."""
+        commits = partition.seen_commits
+        known = commits.get(epoch)
+        if epoch == partition.seen_epoch or (known is not None and known.end_offset >= offset):
+            return
+        if known is None and len(commits) >= COMMIT_EPOCHS_MAX:
+            del commits[min(commits)]
+        commits[epoch] = Sighting(epoch, start_offset=0, end_offset=offset, commit_ms=commit_ms)
+        if epoch < partition.seen_epoch:
+            self._suspect(partition, commits[epoch])
+
+    def note_vanished(self, partitions: Iterable[Partition]) -> None:
+        """Check these partitions, whose topic is gone because Redis has gone back to a time before its creation."""
+        for partition in partitions:
+            self._suspect(partition, Sighting(VANISHED, partition.seen_start, partition.seen_end))
+
+    async def finish(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s` until all that was noted is checked, and the losses are stored."""
+        if self._task is not None:
+            await asyncio.wait([self._task], timeout=timeout_s)
+
+    async def close(self) -> None:
+        """Finish the checks within `CLOSE_S`, and begin no others."""
+        self._is_closed = True
+        await cancel_and_wait(self._task)
+        with contextlib.suppress(TimeoutError):
+            async with timeout(CLOSE_S):
+                await self._check_and_store()
+
+    # --- inside --------------------------------------------------------------------------------------------------
+
+    def _suspect(self, partition: Partition, sighting: Sighting) -> None:
+        """Let the background task check whether the records of a sighting still exist."""
+        has_records = sighting.end_offset > sighting.start_offset
+        if self._is_closed or not has_records or len(self._unchecked) >= PARTITIONS_CACHED_MAX:
+            return
+        self._unchecked.add((partition, sighting))
+        if self._task is None or self._task.done():
+            self._task = asyncio.get_running_loop().create_task(self._run())
+
+    async def _run(self) -> None:
+        """Check and store until nothing is left. After `ATTEMPTS` failures, the rest waits for the next run."""
+        failure_count = 0
+        while (self._unchecked or self._unstored) and failure_count < ATTEMPTS:
+            if not await self._check_and_store():
+                failure_count += 1
+                await asyncio.sleep(RETRY_S)
+
+    async def _check_and_store(self) -> bool:
+        """Check all suspicions once, and log and store the losses. Return False if a request must be repeated."""
+        has_succeeded = True
+        for chunk in split_into_chunks(list(self._unchecked), AT_ONCE):
+            results = await asyncio.gather(*(self._check(suspicion) for suspicion in chunk))
+            has_succeeded &= all(results)
+        try:
+            await self._losses.add(self._unstored)
+        except KafkaError:
+            return False
+        self._unstored = []
+        return has_succeeded
+
+    async def _check(self, suspicion: Suspicion) -> bool:
+        """Check one suspicion, and log its loss. Return False if Redis has failed, and it must be checked again."""
+        partition, sighting = suspicion
+        find_loss = self._find_vanished_log if sighting.epoch == VANISHED else self._find_truncation
+        try:
+            loss = await find_loss(partition, sighting)
+        except KafkaError as error:
+            if error.retriable and error.code not in DELETED:
+                return False
+            loss = None
+        self._unchecked.discard(suspicion)
+        if loss is not None and len(self._unstored) < PARTITIONS_CACHED_MAX:
+            self._unstored.append(loss)
+            log.warning(
+                "%s: Redis has lost at least %s, from offset %d on. `redbroker doctor` shows all known losses.",
+                partition.name,
+                format_count(loss.records, "record"),
+                loss.offset,
+            )
+        return True
+
+    async def _find_truncation(self, partition: Partition, sighting: Sighting) -> Loss | None:
+        """Return the loss if the leader epoch of a sighting ends before the records that were seen."""
+        epoch_end = await self._load_epoch_end(partition, sighting.epoch)
+        end_offset = epoch_end.end_offset
+        if not 0 <= end_offset < sighting.end_offset:
+            return None
+        key = partition.keys.epochs
+        next_epochs = await self._storage.call(key, "ZRANGE", key, end_offset, end_offset, "BYSCORE")
+        if not next_epochs:  # the epoch has not ended: a client has committed an offset that never existed
+            return None
+        time_ms = (EPOCH_ZERO_S + int(next_epochs[0])) * 1000
+        # A later commit proves nothing. Some clients keep the epoch of their last record while they pass the
+        # transaction markers of a newer one.
+        if sighting.commit_ms >= time_ms:
+            return None
+        records = sighting.end_offset - max(end_offset, sighting.start_offset)
+        return Loss(*partition.name, offset=end_offset, records=records, time_ms=time_ms)
+
+    async def _find_vanished_log(self, partition: Partition, sighting: Sighting) -> Loss | None:
+        """Return the loss if the log is gone with its topic. In a cluster, it may have survived on another master."""
+        key = partition.keys.state
+        if await self._storage.call(key, "HGET", key, "id") == partition.topic.hex:
+            return None
+        records = sighting.end_offset - sighting.start_offset
+        return Loss(*partition.name, offset=0, records=records, time_ms=int(self._now_s() * 1000))

@@ -1,0 +1,63 @@
+"""The records that Redis has lost, as `redbroker doctor` and the console report them."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+from redbroker.base.errors import KafkaError
+from redbroker.base.timeouts import timeout
+from redbroker.base.units import format_count
+from redbroker.engine.health.losses import SHOWN_DAYS, Loss
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+
+CHECK_S = 5.0
+NAMED_MAX = 10
+PARTITIONS_MAX = 20_000
+FORGET_COMMAND = "redbroker doctor --forget-losses"
+ADVICE = (
+    "send them again from their source, and find out why Redis has restarted or failed over without all its data."
+    f" This report ends after {SHOWN_DAYS} days"
+)
+
+
+async def find_losses(engine: Engine) -> list[Loss]:
+    """Return the reported losses, the newest first, after looking for more in the commits of all groups.
+
+    Reading the lag shows the engine each commit and its log. That finds a loss which no running process has seen.
+    """
+    with contextlib.suppress(KafkaError, TimeoutError):  # a master that fails has a finding of its own
+        async with timeout(CHECK_S):
+            groups = await engine.groups.list()
+            await engine.lags.read([group.name for group in groups], partitions_max=PARTITIONS_MAX)
+    await engine.log.loss_watch.finish(CHECK_S)
+    return await engine.log.losses.read()
+
+
+def summarize_losses(losses: Sequence[Loss], noun: str = "record") -> str:
+    """Say how many records were lost, and when: `at least 20 records of 2 partitions, at 2026-03-01 12:00:05 UTC`."""
+    records = format_count(sum(loss.records for loss in losses), noun)
+    partitions = format_count(len({(loss.topic, loss.partition) for loss in losses}), "partition")
+    first_time = _format_time(min(loss.time_ms for loss in losses))
+    last_time = _format_time(max(loss.time_ms for loss in losses))
+    when = f"at {last_time}" if first_time == last_time else f"between {first_time} and {last_time}"
+    return f"at least {records} of {partitions}, {when} UTC"
+
+
+def list_lost_partitions(losses: Sequence[Loss]) -> str:
+    """Name the first `NAMED_MAX` losses: `orders:0 has lost 20 from offset 5 on; …`."""
+    parts = [
+        f"{loss.topic}:{loss.partition} has lost {loss.records:,} from offset {loss.offset} on"
+        for loss in losses[:NAMED_MAX]
+    ]
+    if len(losses) > NAMED_MAX:
+        parts.append(f"--format json shows {len(losses) - NAMED_MAX:,} more")
+    return "; ".join(parts)
+
+
+def _format_time(time_ms: int) -> str:
+    return f"{datetime.fromtimestamp(time_ms // 1000, UTC):%Y-%m-%d %H:%M:%S}"
