@@ -51,6 +51,7 @@ from redbroker.streams.values.serdes import SchemaSerde
 
 if TYPE_CHECKING:
     from redbroker.app.config import StreamsConfig
+    from redbroker.streams.tasks.commits import Position
 
 
 log = logging.getLogger(get_earlier_logger_name(__name__))
@@ -63,6 +64,7 @@ UPSTREAM_IDLE_S = 1.0
 DELAY_PER_TASK_S = 0.001
 """The delay after that, for each task upstream. So the requests need a small part of the time."""
 COMMIT_TIMEOUT_MS = 1_000
+CHECK_COMMITS_S = 5.0
 RETRY_S = 0.1
 LOOK_S = 0.5
 REJECTED_S = 5.0
@@ -120,6 +122,7 @@ class StreamRunner(Runner, RebalanceListener):
             enable_auto_commit=False,
             **{"auto_offset_reset": "earliest", **settings, "group_remote_assignor": "range"},
         )
+        self.consumer.commits.restarts_after_truncation = True
         super().__init__(self.consumer)
         self.tasks: dict[TaskName, Task] = {}
         self._counts: Counter[tuple[str, str]] = Counter()
@@ -137,7 +140,7 @@ class StreamRunner(Runner, RebalanceListener):
         """
         self.consumer.subscribe(self._subtopologies, listener=self)
         loops = [self._read_records(), self._commit_regularly(), self._keep_topics(), self.sizes.measure_regularly()]
-        loops.append(self._watch_commits())
+        loops += self._watch_commits(), self._check_commits_regularly()
         if any(source.internal for source in self._topology.sources.values()):
             loops += self._follow_upstream(), purge_regularly(self._engine, self.tasks)
         return [self._supervisor.start(loop) for loop in loops]
@@ -277,7 +280,7 @@ class StreamRunner(Runner, RebalanceListener):
             return False
         topic_partition = TopicPartition(first.topic, first.partition)
         self.consumer.pause(topic_partition)
-        await self.consumer.seek(topic_partition, first.offset)
+        await self._seek(topic_partition, first.offset)
 
         async def resume_later() -> None:
             try:
@@ -294,13 +297,25 @@ class StreamRunner(Runner, RebalanceListener):
     async def _add_broken(self, broken: BrokenBatchError) -> None:
         """Seek past a batch that cannot be decoded, and give it to its task as one record that fails."""
         topic, partition = broken.partition
-        await self.consumer.seek(broken.partition, broken.end)
+        leader_epoch = await self._seek(broken.partition, broken.end)
         task = self.tasks.get((self._subtopologies[topic].name, partition))
         if task is not None:
             record = ConsumerRecord(
-                topic, partition, offset=broken.end - 1, timestamp_ms=-1, key=None, value=broken.batch
+                topic,
+                partition,
+                offset=broken.end - 1,
+                timestamp_ms=-1,
+                key=None,
+                value=broken.batch,
+                leader_epoch=leader_epoch,
             )
             task.add_broken(record, broken)
+
+    async def _seek(self, topic_partition: TopicPartition, offset: int) -> int:
+        """Continue at an offset that was fetched. Keep and return the leader epoch, which shows a truncation."""
+        leader_epoch = self.consumer.commits.get_leader_epoch(topic_partition)
+        await self.consumer.seek(topic_partition, offset, leader_epoch=leader_epoch)
+        return leader_epoch
 
     async def _follow_upstream(self) -> None:
         """Keep checking how far the tasks upstream are, and wake the tasks that can continue. Runs until cancelled.
@@ -359,6 +374,13 @@ class StreamRunner(Runner, RebalanceListener):
                 self._problem = _describe_problem(error, self.application_id)
                 if is_new:
                     log.error("%s", self._problem)
+
+    async def _check_commits_regularly(self) -> None:
+        """Let each task begin again whose commits Redis has lost, until cancelled."""
+        while True:
+            await asyncio.sleep(CHECK_COMMITS_S)
+            with contextlib.suppress(KafkaError):  # the next round tries again
+                await asyncio.gather(*(task.check_commits() for task in self.tasks.values()))
 
     async def _keep_topics(self) -> None:
         """Check regularly whether topics of the streams were deleted, and create them again. Runs until cancelled.
@@ -463,19 +485,45 @@ class StreamRunner(Runner, RebalanceListener):
         def read_to(topic: str) -> int:
             return consumer.polled_to(TopicPartition(topic, partition))
 
+        def read_epoch(topic: str) -> int:
+            return consumer.commits.get_leader_epoch(TopicPartition(topic, partition))
+
         owner = f"{consumer.config.client_id}@{socket.gethostname()}:{os.getpid()}"
-        positions = await task.open(owner, at_end, read_to)
+        positions = await task.open(owner, at_end, read_to, read_epoch)
         for topic, position in positions.items():
             topic_partition = TopicPartition(topic, partition)
             if position is None:
                 await self._seek_to_first_record(task, topic_partition)
             else:
-                await consumer.seek(topic_partition, position.offset, leader_epoch=position.leader_epoch)
+                offset = await self._rewind_to_truncation(task, topic_partition, position)
+                await consumer.seek(topic_partition, offset, leader_epoch=position.leader_epoch)
             if topic in self._internal:
                 consumer.default_to_beginning(topic_partition)
         self.tasks[task.subtopology.name, partition] = task  # before the first record arrives
         for source in task.subtopology.sources:
             self._resume(partition, source.topic)
+
+    async def _rewind_to_truncation(self, task: Task, topic_partition: TopicPartition, position: Position) -> int:
+        """Return the offset at which a task continues: its stored one, or that of an earlier truncation of the log.
+
+        After a truncation, the task forgets the lost offsets, because new records get them.
+        """
+        if self.consumer.config.auto_offset_reset == "none":  # the consumer raises an error instead
+            return position.offset
+        end = await self.consumer.commits.find_truncation_offset(topic_partition, position.leader_epoch)
+        remembered_end = task.inputs.by_topic[topic_partition.topic].remembered_end
+        if end is None or end >= remembered_end:
+            return position.offset
+        log.error(
+            "%s: a failover truncated the log to offset %d, but a stream task had read up to offset %d. It keeps the"
+            " results of the lost records, and continues with the new ones.",
+            topic_partition,
+            end,
+            remembered_end,
+        )
+        self.consumer.commits.reruns["truncation"] += 1
+        task.rewind(topic_partition.topic, end)
+        return min(position.offset, end)
 
     async def _seek_to_first_record(self, task: Task, topic_partition: TopicPartition) -> None:
         """Seek to where a task begins a topic that it has never read.
@@ -500,8 +548,8 @@ class StreamRunner(Runner, RebalanceListener):
                 )
         else:
             await consumer.seek_to_default(topic_partition)
-            if consumer.config.auto_offset_reset != "earliest":
-                task.start_at(topic, await consumer.position(topic_partition))
+            await consumer.position(topic_partition)
+            task.store_start(topic)
 
     def _pause_task(self, subtopology: Subtopology, partition: int) -> None:
         """Pause those partitions of a task that are assigned to this process."""

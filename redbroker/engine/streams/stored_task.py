@@ -41,6 +41,11 @@ LOST = frozenset({ErrorCode.PRODUCER_FENCED, ErrorCode.OUT_OF_ORDER_SEQUENCE_NUM
 HasTooMany = Callable[[Sequence[Mapping[bytes, bytes | None]]], bool]
 
 
+def make_lost_commits_error() -> KafkaError:
+    """Return the error with which commit_task.lua rejects a commit after lost ones."""
+    return KafkaError(ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, "Redis has lost commits of this task.")
+
+
 class TakenTask(NamedTuple):
     """A task as its new owner finds it: the fields of `task` (see keys.py), and the outputs in its outbox."""
 
@@ -93,6 +98,7 @@ class StoredTask:
         self._retry_delay = RetryDelay(f"The task {keys.stem.decode()} cannot commit")
         self.epoch = 0
         self.commit_number = 0  # of the last commit
+        self._confirmed_number = 0  # of the last commit that is stored for certain
         self.error: KafkaError | None = None
         """Why the commit is repeated now."""
 
@@ -106,7 +112,14 @@ class StoredTask:
         task = parse_hash(fields)
         self.epoch = int(task["epoch"])
         self.commit_number = int(task["commit"])
+        self._confirmed_number = self.commit_number
         return TakenTask(task, outbox)
+
+    async def has_lost_commits(self) -> bool:
+        """Return whether Redis lacks a commit that it has confirmed. Raises KafkaError."""
+        confirmed_number = self._confirmed_number  # now: a commit may end meanwhile
+        stored_number = await self.storage.call(self.keys.task, "HGET", self.keys.task, "commit", fail_fast=True)
+        return int(stored_number or 0) < confirmed_number
 
     async def commit(self, changes: Changes) -> None:
         """Store changes on as many copies as acks=all requires. Retries until that has succeeded.
@@ -124,6 +137,7 @@ class StoredTask:
                     self._commit_script, keys, args, replicas=replicas, timeout_ms=self._timeout_ms
                 )
                 if acked >= replicas:
+                    self._confirmed_number = self.commit_number
                     self.error = None
                     return
                 error = KafkaError(ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND, "Too few copies have it.")

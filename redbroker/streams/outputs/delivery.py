@@ -10,8 +10,11 @@ find batches that were sent already. So after an error, the newest batch of the 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import itertools
 import logging
 from collections import defaultdict
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from redbroker.base.background import await_shielded
@@ -19,7 +22,7 @@ from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine.log.log import Append
-from redbroker.engine.streams.stored_task import StateError
+from redbroker.engine.streams.stored_task import StateError, make_lost_commits_error
 from redbroker.wire.records import BatchHeader, build_batch, iter_records, read_header
 
 if TYPE_CHECKING:
@@ -48,11 +51,15 @@ class Delivery:
     """Sends the entries of a task's outbox to their partitions, in order.
 
     The outbox is a Redis list to which each commit adds the task's outputs. An entry is `<topic> <partition> <batch>`.
+    `has_lost_commits` returns whether Redis has lost commits of the task.
     """
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, has_lost_commits: Callable[[], Awaitable[bool]] | None = None) -> None:
         self._engine = engine
+        self._has_lost_commits = has_lost_commits
         self._waiting: list[bytes] = []
+        self._leftover_count = 0  # entries of the previous owner, which it may have sent
+        self._compared: set[TopicPartition] = set()  # see `_report_if_ahead`
         self._task: asyncio.Task[None] | None = None
         self.delivered = 0
         """How many entries at the beginning of the outbox have reached their partitions."""
@@ -67,6 +74,7 @@ class Delivery:
         """
         for topic in {entry.split(b" ", 1)[0].decode() for entry in outbox}:
             await self._engine.topics.ensure(topic)
+        self._leftover_count = len(outbox)
         self.send(outbox)
 
     def send(self, entries: list[bytes]) -> None:
@@ -105,14 +113,47 @@ class Delivery:
             entries = self._waiting
             self._waiting = []
             batches: defaultdict[TopicPartition, list[bytes]] = defaultdict(list)
-            for entry in entries:
+            first_new_batches: dict[TopicPartition, bytes] = {}
+            for index, entry in enumerate(entries, self.delivered):
                 topic_name, partition_number, batch = entry.split(b" ", 2)
-                batches[TopicPartition(topic_name.decode(), int(partition_number))].append(batch)
+                partition = TopicPartition(topic_name.decode(), int(partition_number))
+                batches[partition].append(batch)
+                if partition not in self._compared and index >= self._leftover_count:
+                    self._compared.add(partition)
+                    first_new_batches[partition] = batch
+            if first_new_batches:
+                await asyncio.gather(*itertools.starmap(self._report_if_ahead, first_new_batches.items()))
             errors_by_partition = await self._append(batches)
             if errors_by_partition:
                 await asyncio.gather(*(self._retry(partition, batches[partition]) for partition in errors_by_partition))
             self.delivered += len(entries)
             self.error = None
+
+    async def _report_if_ahead(self, partition: TopicPartition, batch: bytes) -> None:
+        """Log an error if a partition has the sequence numbers of a batch already, although it was never sent.
+
+        Then Redis has lost the commits that made them. The task makes its outputs again, and they count as duplicates.
+        """
+        topic = self._engine.topics.get(partition.topic)
+        header = read_header(batch)
+        newest_range = None
+        if topic is not None and partition.partition < topic.partitions:
+            with contextlib.suppress(KafkaError):  # the append meets the same error, and handles it
+                newest_range = await self._engine.log.load_last_sequences(
+                    topic, partition.partition, header.producer_id
+                )
+        if newest_range is None:
+            return
+        _, last_appended = newest_range
+        ahead_count = measure_distance(header.base_sequence, last_appended + 1)
+        if ahead_count > 0:
+            log.error(
+                "%s has %d outputs of a stream task whose commits Redis has lost. The next %d outputs count as their"
+                " repetitions, and are not stored. If input records were lost, too, results of new ones are missing.",
+                partition,
+                ahead_count,
+                ahead_count,
+            )
 
     async def _append(self, batches: dict[TopicPartition, list[bytes]]) -> dict[TopicPartition, KafkaError]:
         """Try once to append the batches. Return the first error of each partition that needs a retry.
@@ -202,6 +243,9 @@ class Delivery:
             # 0: this batch is the next one. Positive: records before it are lost. Negative: it begins with duplicates.
             gap = measure_distance(last_appended + 1, first)
             if gap > 0:
+                # If their commits are lost, too, the task makes these records again. They would count as duplicates.
+                if self._has_lost_commits is not None and await self._has_lost_commits():
+                    raise make_lost_commits_error()
                 log.error(
                     "%s has lost up to %d records of a stream task in a failover. Fix: see durability in the"
                     " documentation, min.insync.replicas is too low.",

@@ -54,7 +54,7 @@ class Commits:
         self._keys = keys
         self._states = states
         self._stored = StoredTask(engine.storage, engine.durability, keys, engine.settings.storage_timeout_ms)
-        self._delivery = Delivery(engine)
+        self._delivery = Delivery(engine, self.are_lost)
         self._running: asyncio.Task[None] | None = None
         self.positions: Mapping[str, Position] = {}
         self.time_ms = -1
@@ -145,6 +145,10 @@ class Commits:
         changes.add("HSET", self._keys.task, fields, step=2)
         self._running = asyncio.create_task(self._commit(changes, outputs.entries, delivered, positions))
         return changes.nbytes
+
+    async def are_lost(self) -> bool:
+        """Return whether Redis lacks a commit that it has confirmed. Raises KafkaError."""
+        return await self._stored.has_lost_commits()
 
     async def wait_until_stored(self) -> None:
         """Wait until Redis has stored the last commit. If the commit fails, its error is raised."""

@@ -27,6 +27,7 @@ class InputBuffer:
     leader_epochs   by topic: that of the record before the offset, at first from the last commit
     read_to         returns the offset after the records that were added, and after the markers of transactions that
                     follow
+    read_epoch      returns the leader epoch of that offset
     """
 
     def __init__(
@@ -34,10 +35,12 @@ class InputBuffer:
         inputs: Inputs,
         leader_epochs: dict[str, int],
         read_to: Callable[[str], int],
+        read_epoch: Callable[[str], int],
         partitioner_check: PartitionerCheck,
     ) -> None:
         self.inputs = inputs
         self.read_to = read_to
+        self._read_epoch = read_epoch
         self._leader_epochs = leader_epochs
         self._partitioner_check = partitioner_check
         self._waiting_bytes: dict[str, int] = {}  # by topic: an estimate for the values that wait
@@ -48,7 +51,7 @@ class InputBuffer:
         task_input = self.inputs.by_topic[topic]
         task_input.add(records)
         self._partitioner_check.check(records)
-        if task_input.source.is_awaited:
+        if task_input.source.is_awaited and not task_input.is_catching_up:
             # This topic is processed in the order of time, not of offsets. The epoch of the last processed record could
             # end before the committed offset, so take the epoch of the last record that was read.
             self._leader_epochs[topic] = records[-1].leader_epoch
@@ -109,6 +112,13 @@ class InputBuffer:
             task_input.mark_done(records)
             if not task_input.source.is_awaited:  # for topics that are sorted by time, `add` sets the epoch
                 self._leader_epochs[task_input.source.topic] = records[-1].leader_epoch
+
+    def skip_to_read_end(self, topic: str) -> None:
+        """Move the position of a topic to where it was read, because no records to process are before that."""
+        task_input = self.inputs.by_topic[topic]
+        task_input.skip_to(self.read_to(topic))
+        if not task_input.is_catching_up:  # until then, the stored epoch is that of later records
+            self._leader_epochs[topic] = self._read_epoch(topic)
 
     def get_positions(self) -> dict[str, Position]:
         """Return where to continue each topic that has an offset."""

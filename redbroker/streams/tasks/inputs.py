@@ -138,6 +138,15 @@ class Input:
             later_records += (records[index] for index in range(first, min(len(records), first + max_count)))
         return later_records[:max_count]
 
+    @property
+    def remembered_end(self) -> int:
+        """The offset after all records that the task has read, as far as its commits remember them."""
+        return self.offset or 0
+
+    def rewind(self, end: int) -> None:
+        """Forget the offsets from `end` on, because the log has lost their records. No record may have been added."""
+        self.offset = min(self.offset or 0, end)
+
     def note_log_end(self, log_end: int) -> None:
         """Note that the log has no records from this offset on, also none beyond its high watermark.
 

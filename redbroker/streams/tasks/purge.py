@@ -34,8 +34,12 @@ async def purge_regularly(engine: ClientEngine, tasks: Mapping[Any, Task]) -> No
     while True:
         await asyncio.sleep(PURGE_S)
         offsets = _get_committed_offsets(tasks.values())
-        still_owned = {partition: offset for partition, offset in previous_offsets.items() if partition in offsets}
-        await delete_before(engine, still_owned)
+        # After a truncation, the present offset is the lower one, and new records are behind it.
+        safe_offsets = {
+            partition: min(previous_offsets[partition], offsets[partition])
+            for partition in previous_offsets.keys() & offsets
+        }
+        await delete_before(engine, safe_offsets)
         previous_offsets = offsets
 
 

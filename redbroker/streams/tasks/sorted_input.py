@@ -135,6 +135,19 @@ class SortedInput(Input):
         self._entries += entries
         self._entries.sort()
 
+    @property
+    def remembered_end(self) -> int:
+        """The offset after all records that the task has read, as far as its commits remember them."""
+        return max(self._read_end, self._catch_up_end)
+
+    def rewind(self, end: int) -> None:
+        """Forget the offsets from `end` on, because the log has lost their records. No record may have been added."""
+        super().rewind(end)
+        self._start_offset = min(self._start_offset, end)
+        self._catch_up_end = min(self._catch_up_end, end)
+        self._read_end = min(self._read_end, end)
+        self._first_waiting = self._read_end
+
     def note_log_end(self, log_end: int) -> None:
         """Stop waiting for records from `log_end` on: a failover has lost them."""
         self._catch_up_end = min(self._catch_up_end, log_end)

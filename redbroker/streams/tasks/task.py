@@ -18,7 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from redbroker.engine.keys import TaskKeys
-from redbroker.engine.streams.stored_task import StateReads
+from redbroker.engine.streams.stored_task import StateReads, make_lost_commits_error
 from redbroker.streams.batch_size import Turns
 from redbroker.streams.counts import Counts
 from redbroker.streams.failures import Failures
@@ -90,6 +90,7 @@ class Task:
         self.commits = Commits(engine, self.keys, self._state_parts)
         self._cached_store_count = 0  # its stores that have a share of the cache
         self._is_open = False
+        self._has_lost_commits = False
 
     def __repr__(self) -> str:
         name = f"{self.subtopology.name}:{self.partition} of {self._application_id}"
@@ -149,14 +150,19 @@ class Task:
     # --- opening -------------------------------------------------------------------------------------------------
 
     async def open(
-        self, owner: str, at_end: Callable[[str], bool], read_to: Callable[[str], int] = lambda topic: -1
+        self,
+        owner: str,
+        at_end: Callable[[str], bool],
+        read_to: Callable[[str], int] = lambda topic: -1,
+        read_epoch: Callable[[str], int] = lambda topic: -1,
     ) -> Mapping[str, Position | None]:
         """Become the owner in Redis, and prepare to continue after the last commit.
 
         Return where to read each topic; None if the task has read nothing of it.
 
-        at_end    returns whether all records of a topic were added
-        read_to   returns the offset after these records, and after the markers of transactions that follow
+        at_end       returns whether all records of a topic were added
+        read_to      returns the offset after these records, and after the markers of transactions that follow
+        read_epoch   returns the leader epoch of that offset
         """
         fields = await self.commits.take(owner, self._engine.producer_ids.new_transactional())
         context = await self._create_context(fields)
@@ -173,7 +179,7 @@ class Task:
         task_count = max(self._list_partition_counts(topics))
         partitioner_check = PartitionerCheck(self.subtopology, task_count, self.keys.task, fields.get("partitioner"))
         self._state_parts[b"partitioner"] = partitioner_check
-        self._buffer = InputBuffer(context.inputs, leader_epochs, read_to, partitioner_check)
+        self._buffer = InputBuffer(context.inputs, leader_epochs, read_to, read_epoch, partitioner_check)
 
         shares_time = any(count > 1 for count in self._list_partition_counts(pipeline.sink_delays))
         guard = TimestampGuard(self._clock.now_ms, self._failures.after_max_ms, self.counts, is_shared=shares_time)
@@ -242,10 +248,27 @@ class Task:
 
     # --- records -------------------------------------------------------------------------------------------------
 
-    def start_at(self, topic: str, offset: int) -> None:
-        """Let the next commit store where the first read of a topic begins, so that the next owner skips no records."""
-        self.inputs.by_topic[topic].offset = offset
+    def store_start(self, topic: str) -> None:
+        """Let the next commit store where the first read of a topic begins.
+
+        So the next owner skips no records, and notices if some were deleted meanwhile.
+        """
+        self._buffer.skip_to_read_end(topic)
         self._committer.has_changes = True
+
+    def rewind(self, topic: str, end: int) -> None:
+        """Forget the offsets of a topic from `end` on, because its log has lost them. Call it before `add`."""
+        self.inputs.by_topic[topic].rewind(end)
+        self._committer.has_changes = True
+
+    async def check_commits(self) -> None:
+        """Make `run` raise if Redis has lost a commit. An idle task would not notice, and its results would be missing.
+
+        Raises KafkaError if Redis does not respond.
+        """
+        if await self.commits.are_lost():
+            self._has_lost_commits = True
+            self.wake()
 
     def add(self, topic: str, records: Sequence[ConsumerRecord]) -> bool:
         """Add records that were read, and wake the task. Return False if it has enough of this topic for now."""
@@ -291,6 +314,8 @@ class Task:
         """
         context = self.context
         while True:
+            if self._has_lost_commits:
+                raise make_lost_commits_error()
             max_count = context.batch.max_records
             processed_count = 0
             began_s = time.monotonic()

@@ -91,9 +91,8 @@ class Waiter:
             await self._wait_for_other_tasks()
             return
         for topic, task_input in inputs.by_topic.items():
-            read_end = self._buffer.read_to(topic)
-            if read_end > (task_input.offset or 0):  # only transaction markers follow the last record
-                task_input.skip_to(read_end)
+            if self._buffer.read_to(topic) > (task_input.offset or 0):  # only markers follow the last record
+                self._buffer.skip_to_read_end(topic)
                 self._committer.has_changes = True
         await self._committer.commits.finish()
         if self._woken.is_set():  # then the next commit does what `flush` would do
@@ -185,7 +184,7 @@ class Waiter:
             topic = engine.topics.get(name) if task_input.is_catching_up else None
             if topic is None:
                 continue
-            task_input.skip_to(self._buffer.read_to(name))  # retention may have deleted the records
+            self._buffer.skip_to_read_end(name)  # retention may have deleted the records
             [bounds] = await engine.log.bounds([(topic, self._context.partition)])
             if not isinstance(bounds, KafkaError):
                 task_input.note_log_end(bounds.log_end_offset)
