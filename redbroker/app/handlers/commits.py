@@ -101,6 +101,7 @@ class SubscriptionCommits:
         restart_positions: dict[TopicPartition, OffsetAndMetadata] | None = None,
     ) -> None:
         self._consumer = consumer
+        self._lost_commits = consumer.commits.watch_for_losses(has_transactions=buffer is not None)
         self._committable_offsets = committable_offsets
         self._redelivery_lock = redelivery_lock
         self._counts_deliveries = counts_deliveries
@@ -143,7 +144,10 @@ class SubscriptionCommits:
         else:
             count_below_offset = max(deliveries, default=NO_OFFSET) + 1
         self.partitions[partition] = OwnedPartition(offset, deliveries, count_below_offset)
-        if self._counts_deliveries:
+        # If this process died before a position from `latest` is stored, the next one would skip this record.
+        has_unstored_start = self._consumer.commits.apply_resets(partition, NO_OFFSET) != NO_OFFSET
+        could_skip = has_unstored_start and self._consumer.config.auto_offset_reset != "earliest"
+        if self._counts_deliveries or could_skip:
             await self._commit_deliveries(partition)
 
     async def _load_deliveries(self, partition: TopicPartition) -> tuple[bool, dict[int, int]]:
@@ -249,26 +253,44 @@ class SubscriptionCommits:
         """
         owned_before = dict(self.partitions)
         async with self._commit_lock:
+            inherited = await self._load_inherited_deliveries()
             offsets = {  # without those of partitions that were lost during the wait for the lock
                 partition: offset
                 for partition, offset in offsets.items()
                 if self.partitions.get(partition) is owned_before.get(partition)
             }
-            changes = self._collect_changes(offsets, closing)
+            changes = self._collect_changes(offsets, closing, inherited)
             if changes:
                 await self._store(changes, timeout_ms)
 
+    async def _load_inherited_deliveries(self) -> dict[TopicPartition, tuple[bool, dict[int, int]]]:
+        """Return `_load_deliveries` of each partition whose commit a reset replaces before a record has arrived."""
+        if not self._counts_deliveries:
+            return {}
+        commits = self._consumer.commits
+        inherited = {}
+        for partition in self._consumer.assignment() - self.partitions.keys():
+            if commits.has_commit(partition) and commits.apply_resets(partition, NO_OFFSET) != NO_OFFSET:
+                inherited[partition] = await self._load_deliveries(partition)
+        return inherited
+
     def _collect_changes(
-        self, offsets: Mapping[TopicPartition, int], closing: Collection[TopicPartition]
+        self,
+        offsets: Mapping[TopicPartition, int],
+        closing: Collection[TopicPartition],
+        inherited: Mapping[TopicPartition, tuple[bool, dict[int, int]]],
     ) -> dict[TopicPartition, tuple[int, str]]:
         """Advance the owned partitions to `offsets`. Return offset and metadata of each one that needs a commit."""
         assigned = self._consumer.assignment()
         apply_resets = self._consumer.commits.apply_resets
         changes: dict[TopicPartition, tuple[int, str]] = {}
-        for partition in assigned - self.partitions.keys():  # no record has arrived, so the metadata is empty
+        for partition in assigned - self.partitions.keys():  # no record has arrived, so the metadata stays as it is
             position = apply_resets(partition, NO_OFFSET)
             if position != NO_OFFSET:
-                changes[partition] = position, ""
+                has_died, deliveries = inherited.get(partition, (False, {}))
+                owned = OwnedPartition(position, deliveries, count_below_offset=0)
+                metadata = format_metadata(position, owned.deliveries, owned.marked_batch_end, closing=not has_died)
+                changes[partition] = position, metadata
         for partition in self.partitions.keys() & assigned:
             owned = self.partitions[partition]
             done_offset = max(owned.offset, offsets.get(partition, 0))
@@ -296,7 +318,7 @@ class SubscriptionCommits:
             await committer.commit(commits, timeout_ms=timeout_ms)
         except KafkaError as error:
             if error.code is ErrorCode.FENCED_MEMBER_EPOCH:  # it does not say which partition has lost a commit
-                await self._consumer.commits.reassign_if_commit_is_lost(commits)
+                await self._lost_commits.check(commits)
             raise
         for partition, commit in commits.items():
             self._restart_positions.setdefault(partition, commit)

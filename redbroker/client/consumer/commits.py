@@ -21,10 +21,10 @@ from redbroker.base.progress import DueStep, RerunCause
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.log_offsets import load_epoch_end_offset
+from redbroker.client.consumer.lost_commits import LostCommits
 from redbroker.client.consumer.partition_state import UNKNOWN, PartitionState, make_not_assigned_error
 from redbroker.client.types import OffsetAndMetadata
-from redbroker.engine.groups.offsets import NO_COMMIT, UNSTABLE, Commit, Committed
-from redbroker.engine.interface import require_redis
+from redbroker.engine.groups.offsets import NO_COMMIT, Commit, Committed
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.config import ConsumerConfig
@@ -85,8 +85,9 @@ class Commits:
         """Whether a partition whose log loses polled records is lost and assigned again, and not only read again.
 
         For a caller that remembers offsets: its listener then forgets them, and reading starts at the stored commit.
-        The same happens if a single Redis has lost a commit.
         """
+        self.lost: LostCommits | None = None
+        """Notices lost commits, after `watch_for_losses`."""
 
     # --- by the caller -------------------------------------------------------------------------------------------
 
@@ -148,7 +149,7 @@ class Commits:
                     waiting_offsets, _ = self._waiting_commit
                     if waiting_offsets is pending:  # it begins now, so `commit_nowait` must not change its offsets
                         self._waiting_commit = None
-                await self._commit(pending)
+                await self.commit_with_lock_held(pending)
         except KafkaError as error:
             self.note_failure("failed_commit", error)
             raise
@@ -196,7 +197,7 @@ class Commits:
         try:
             # Collect the offsets only with the lock held: earlier commits may change what is left to commit.
             async with self.lock:
-                await self._commit(self._collect_finished(partitions))
+                await self.commit_with_lock_held(self._collect_finished(partitions))
         except KafkaError as error:
             log.warning(
                 "Group %r: an automatic commit failed. Unless a later one succeeds, its records are read again: %s",
@@ -230,9 +231,15 @@ class Commits:
         """
         if self._config.group_id is None:
             return dict.fromkeys(partitions, NO_COMMIT)
-        return await self._engine().offsets.fetch(
-            self._config.group_id, partitions, stable=self._config.reads_committed
-        )
+        stored = await self._engine().offsets.fetch(self._group, partitions, stable=self._config.reads_committed)
+        if self.lost is not None:
+            await self.lost.check_start(stored)
+        return stored
+
+    def has_commit(self, partition: TopicPartition) -> bool:
+        """Return whether this consumer has seen a commit of an assigned partition."""
+        state = self._partitions.get(partition)
+        return state is not None and state.confirmed_offset != UNKNOWN
 
     def get_leader_epoch(self, partition: TopicPartition) -> int:
         """Return the leader epoch of the partition's position; -1 if it is unknown or the partition is not assigned.
@@ -290,11 +297,23 @@ class Commits:
 
     # --- lost commits --------------------------------------------------------------------------------------------
 
+    def watch_for_losses(self, *, has_transactions: bool) -> LostCommits:
+        """Notice and repair lost commits from the next subscription on, and return the object that does so."""
+        self.lost = LostCommits(
+            self._group,
+            self,
+            self._partitions,
+            self._engine,
+            instance_id=self._config.group_instance_id,
+            has_transactions=has_transactions,
+        )
+        return self.lost
+
     def build_commit(self, partition: TopicPartition, offset: OffsetAndMetadata) -> Commit:
         """Return what the engine needs to commit an offset. Redis rejects it if it would hide a lost commit."""
         state = self._partitions.get(partition)
         previous_offset = UNKNOWN
-        if state is not None and self._watches_for_lost_commits:
+        if state is not None and self.lost is not None and self.lost.always_handles_again:
             previous_offset = min(state.confirmed_offset, offset.offset)
         return Commit(*partition, offset.offset, offset.leader_epoch, offset.metadata, previous_offset)
 
@@ -303,42 +322,13 @@ class Commits:
         self.last_error = None
         for partition, offset in offsets.items():
             if state := self._partitions.get(partition):
-                state.confirmed_offset = offset.offset
+                self._confirm(state, offset)
 
-    async def reassign_if_commit_is_lost(self, partitions: Collection[TopicPartition]) -> None:
-        """Log an error for each of these partitions whose last commit Redis has lost, and let it be assigned again.
-
-        Reading then starts at the stored commit. Raises KafkaError if the stored offsets cannot be read.
-        """
-        if not self._watches_for_lost_commits:
-            return
-        states = [self._partitions[partition] for partition in partitions if partition in self._partitions]
-        confirmed_offsets = {state: state.confirmed_offset for state in states}  # now: a commit may end meanwhile
-        stored = await self._engine().offsets.fetch(self._group, [state.partition for state in states], stable=True)
-        for state, confirmed_offset in confirmed_offsets.items():
-            commit = stored[state.partition]
-            is_lost = commit is not UNSTABLE and commit.offset < confirmed_offset
-            is_unchanged = self._partitions.get(state.partition) is state and not state.rebalancing
-            if is_lost and is_unchanged and self.membership is not None:
-                log.error(
-                    "%s: Redis has lost the commit of offset %d, and maybe what was sent for those records. Reading"
-                    " starts again at the offset that it still has.",
-                    state.partition,
-                    confirmed_offset,
-                )
-                self.reruns["lost_commit"] += 1
-                state.rebalancing = True
-                self.membership.reassign(state.partition)
-
-    @property
-    def _watches_for_lost_commits(self) -> bool:
-        """Whether a lost commit means that its records must be handled again.
-
-        A single Redis loses the results of those records together with the commit. In a cluster, they are mostly on
-        other masters, and would be stored twice.
-        """
-        engine = self._engine()
-        return self.restarts_after_truncation and not engine.is_remote and not require_redis(engine).storage.cluster
+    def _confirm(self, state: PartitionState, offset: OffsetAndMetadata) -> None:
+        """Remember that the group has stored this offset for certain."""
+        state.confirmed_offset = offset.offset
+        if self.lost is not None:
+            self.lost.note_stored(state.partition, offset)
 
     # --- inside --------------------------------------------------------------------------------------------------
 
@@ -359,7 +349,7 @@ class Commits:
         if self._background:
             await asyncio.sleep(0)
 
-    async def _commit(self, pending: PendingOffsets) -> None:
+    async def commit_with_lock_held(self, pending: PendingOffsets) -> None:
         """Commit offsets, except those of deleted topics, and note them in the states of their partitions.
 
         It retries while Redis is unreachable, or if the member epoch has just changed. Raises KafkaError if a member
@@ -439,7 +429,7 @@ class Commits:
         for offset, state in pending.values():
             if state is not None:
                 state.committed = offset.offset
-                state.confirmed_offset = offset.offset
+                self._confirm(state, offset)
                 state.finished_offset = max(state.finished_offset, min(offset.offset, state.position))
         self._buffer.finished.set()
 

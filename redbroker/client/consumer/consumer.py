@@ -211,6 +211,7 @@ class Consumer:
         if membership is not None and owned:
             await self._assignment.listener.on_revoked(owned)
         await self.commits.commit_finished(owned)
+        await self._stop_task("lost commits")
         await self._stop_task("membership")
         self.membership = None
         self.commits.membership = None
@@ -262,7 +263,9 @@ class Consumer:
         self.commits.membership = self.membership
         if self.commits.restarts_after_truncation:
             self._fetcher.reassign = self.membership.reassign
-            self._fetcher.check_commits = self.commits.reassign_if_commit_is_lost
+        if self.commits.lost is not None:
+            self._fetcher.check_commits = self.commits.lost.check
+            self._start_task("lost commits", self.commits.lost.run())
         self._start_task("membership", self.membership.run())
 
     async def unsubscribe(self) -> None:

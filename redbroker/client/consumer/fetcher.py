@@ -516,9 +516,11 @@ class Fetcher:
         `reassign` is set, the partition is taken away and assigned again, so that the application forgets its offsets.
         Otherwise reading continues at the truncation or, if that is unknown, where `auto_offset_reset` says.
         """
+        # A caller that has sought remembers the position, too. It can only correct that if the truncation is known.
+        is_remembered = state.was_polled or (state.polled_end_offset >= 0 and end.end_offset >= 0)
         if self._config.auto_offset_reset == "none":
             self._raise_at_poll(state, LogTruncatedError(state.partition, state.position, end.end_offset))
-        elif state.was_polled and self.reassign is not None:
+        elif is_remembered and self.reassign is not None:
             log.error(
                 "%s: a failover truncated the log to offset %s, but records before offset %d were read. Reading"
                 " starts again at the committed offset, or at the truncation if that is earlier.",
@@ -541,6 +543,7 @@ class Fetcher:
             state.leader_epoch = end.leader_epoch
             for polled_end_offset, position in state.resets.items():
                 state.resets[polled_end_offset] = min(position, end.end_offset)
+            state.note_reset()  # without its commit, each later member would report this truncation again
             state.confirmed_offset = min(state.confirmed_offset, end.end_offset)
         else:
             await self._lose_position(state, "a failover truncated the log to an unknown offset")

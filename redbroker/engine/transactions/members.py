@@ -26,7 +26,7 @@ def transactional_id_of(group: str, member: str) -> str:
 
 
 async def abort_member_transactions(transactions: Transactions, group: str, members: Collection[str]) -> None:
-    """Abort the open transactions of members that the group has removed."""
+    """Abort the open transactions of members that the group has removed, or that a snapshot has brought back."""
 
     async def abort(name: str) -> None:
         transaction = await transactions.get(name)
@@ -34,6 +34,6 @@ async def abort_member_transactions(transactions: Transactions, group: str, memb
         if transaction is None or transaction.state != ONGOING or group not in transaction.groups:
             return
         if await transactions.abort(name, transaction.number):
-            log.info("A transaction of %r is aborted, because the session of its member has expired.", name)
+            log.info("A transaction of %r is aborted, because its member cannot end it.", name)
 
     await asyncio.gather(*(abort(transactional_id_of(group, member)) for member in members))

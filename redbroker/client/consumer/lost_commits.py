@@ -1,0 +1,158 @@
+"""Notices that a failover or a restart of the server has lost commits of a member. Handlers use it.
+
+The member compares what the group has stored with what it has committed: regularly, at each new leader epoch, and when
+it gets a partition again. Redis also rejects a commit that would hide a lost one.
+
+The results of those records may be lost, too. So the records are handled again. The exception is a member with
+transactions whose results are still there, on other servers. It would store them twice, so it only repeats the commit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection, Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import TopicPartition
+from redbroker.client.types import OffsetAndMetadata
+from redbroker.engine.groups.offsets import UNSTABLE, Committed
+from redbroker.engine.interface import require_redis
+from redbroker.engine.transactions.members import abort_member_transactions
+
+if TYPE_CHECKING:
+    from uuid import UUID
+
+    from redbroker.client.consumer.commits import Commits
+    from redbroker.client.consumer.partition_state import PartitionState
+    from redbroker.engine.interface import ClientEngine
+
+
+log = logging.getLogger("redbroker.client.consumer.commits")
+
+CHECK_S = 5.0
+
+
+class KnownCommit(NamedTuple):
+    """A commit that the group has stored for certain. It means nothing in another topic with the same name."""
+
+    topic_id: UUID
+    position: OffsetAndMetadata
+
+
+class LostCommits:
+    """Watches the commits of one member of `group`. `has_transactions`: it stores its results with its commits."""
+
+    def __init__(
+        self,
+        group: str,
+        commits: Commits,
+        partitions: Mapping[TopicPartition, PartitionState],
+        engine: Callable[[], ClientEngine],
+        *,
+        instance_id: str | None,
+        has_transactions: bool,
+    ) -> None:
+        self._group = group
+        self._commits = commits
+        self._partitions = partitions
+        self._engine = engine
+        self._instance_id = instance_id
+        self._has_transactions = has_transactions
+        self._known: dict[TopicPartition, KnownCommit] = {}  # the last one, also of partitions that were revoked
+
+    @property
+    def always_handles_again(self) -> bool:
+        """Whether that is right after each lost commit: results may be stored twice, or they are lost with it."""
+        engine = self._engine()
+        is_single_redis = not engine.is_remote and not require_redis(engine).storage.cluster
+        return is_single_redis or not self._has_transactions
+
+    def note_stored(self, partition: TopicPartition, position: OffsetAndMetadata) -> None:
+        """Remember a commit that the group has stored."""
+        if topic := self._commits.get_topic(partition):
+            self._known[partition] = KnownCommit(topic.id, position)
+
+    async def run(self) -> None:
+        """Check the commits of all assigned partitions every `CHECK_S`, until cancelled."""
+        while True:
+            await asyncio.sleep(CHECK_S)
+            try:
+                await self.check(list(self._partitions))
+            except KafkaError as error:
+                log.debug("Group %r: its commits will be checked later: %s", self._group, error)
+
+    async def check(self, partitions: Collection[TopicPartition]) -> None:
+        """Report each of these partitions whose last commit is lost, and repair that. Raises KafkaError."""
+        states = [self._partitions[partition] for partition in partitions if partition in self._partitions]
+        if not states:
+            return
+        confirmed_offsets = {state: state.confirmed_offset for state in states}  # now: a commit may end meanwhile
+        stored = await self._fetch([state.partition for state in states])
+        for state, confirmed_offset in confirmed_offsets.items():
+            commit = stored[state.partition]
+            if commit is not UNSTABLE and commit.offset < min(confirmed_offset, state.confirmed_offset):
+                await self._repair(state, confirmed_offset)
+
+    async def check_start(self, stored: Mapping[TopicPartition, Committed]) -> None:
+        """Report each newly assigned partition whose stored commit is before one that this member has seen.
+
+        Other members may have had it since, so reading begins at the stored commit. Raises KafkaError.
+        """
+        for partition, commit in stored.items():
+            if commit is UNSTABLE:
+                continue
+            known = self._known.get(partition)
+            if known is not None and await self._is_lost(partition, known, commit):
+                self._report(partition, known.position.offset, "Its records are handled again.")
+            self._known.pop(partition, None)
+            if commit.offset >= 0:
+                self.note_stored(partition, OffsetAndMetadata(commit.offset, commit.metadata, commit.leader_epoch))
+
+    async def _fetch(self, partitions: list[TopicPartition]) -> dict[TopicPartition, Committed]:
+        """Return the stored commits. If a snapshot has brought back an open transaction of this member, end it."""
+        engine = self._engine()
+        stored = await engine.offsets.fetch(self._group, partitions, stable=True)
+        is_held_up = any(commit is UNSTABLE for commit in stored.values())
+        membership = self._commits.membership
+        # Brokers end such a transaction after its timeout. A member that is busy ends it with its next one.
+        if not is_held_up or engine.is_remote or membership is None or membership.transaction_lock.locked():
+            return stored
+        async with membership.transaction_lock:
+            member = self._instance_id or membership.member_id
+            await abort_member_transactions(require_redis(engine).transactions, self._group, [member])
+        return await engine.offsets.fetch(self._group, partitions, stable=True)
+
+    async def _is_lost(self, partition: TopicPartition, known: KnownCommit, stored: Committed) -> bool:
+        """Return whether `stored` is before `known`, although the log still has the records up to there."""
+        topic = self._commits.get_topic(partition)
+        if stored.offset >= known.position.offset or topic is None or topic.id != known.topic_id:
+            return False
+        end_offset = await self._commits.find_truncation_offset(partition, known.position.leader_epoch)
+        return end_offset is None or end_offset >= known.position.offset
+
+    async def _repair(self, state: PartitionState, lost_offset: int) -> None:
+        """Let the partition be assigned again, so that reading starts at the stored commit. Or commit again."""
+        partition = state.partition
+        handles_again = self.always_handles_again
+        membership = self._commits.membership
+        is_unchanged = self._partitions.get(partition) is state and not state.rebalancing
+        if membership is None or not is_unchanged or self._commits.is_deleted(state.topic):
+            return
+        if handles_again:
+            self._report(partition, lost_offset, "Its records are handled again, because their results may be lost.")
+            self._known.pop(partition, None)
+            state.rebalancing = True
+            membership.reassign(partition)
+            return
+        self._report(partition, lost_offset, "The results of its records are still there, so it is repeated.")
+        async with self._commits.lock, membership.transaction_lock:
+            if known := self._known.get(partition):  # only now: a later commit may have ended during the wait
+                await self._commits.commit_with_lock_held({partition: (known.position, state)})
+
+    def _report(self, partition: TopicPartition, lost_offset: int, consequence: str) -> None:
+        """Log and count a lost commit."""
+        server = self._engine().server
+        log.error("%s: %s has lost the commit of offset %d. %s", partition, server, lost_offset, consequence)
+        self._commits.reruns["lost_commit"] += 1

@@ -1,0 +1,191 @@
+"""Redis, or one master of a cluster, returns from a snapshot: each record has its effect, or that loss is reported."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import Counter
+from typing import Any
+
+import pytest
+
+from redbroker import RedBroker, Retry
+from redbroker.app.handlers.runner import SubscriptionRunner
+from redbroker.client.connection import Connection
+from redbroker.engine.groups.offsets import Commit
+from redbroker.engine.memory.storage import MemoryStorage
+from tests.client.conftest import connection as connection
+from tests.support.apps import instance_of
+from tests.support.reading import FIRST, committed, orders
+from tests.support.repetitions import in_long
+from tests.support.snapshots import Snapshot, after_scripts
+from tests.support.virtual_redis import VirtualRedis
+from tests.support.waiting import until
+from tests.system.test_handlers_after_truncation import read_all, send
+
+pytestmark = pytest.mark.virtual_time
+
+RETRY = Retry(attempts=5, backoff_s=0.1)
+SETTLED_S = 20
+OPTIONS: dict[str, dict[str, Any]] = {
+    "at least once": {},
+    "retry": {"retry": RETRY},
+    "exactly once": {"exactly_once": True},
+    "exactly once, retry": {"exactly_once": True, "retry": RETRY},
+}
+MASTERS = {"input": "*{orders:0}*", "output": "*{invoices:0}*", "group": "*{g:billing}*"}
+LOST_COMMIT = "has lost the commit"
+QUICK_RUNS = [("at least once", "input"), ("retry", "output"), ("exactly once", "output"), ("exactly once", "group")]
+FURTHER_RUNS = [run for run in itertools.product(OPTIONS, MASTERS) if run not in QUICK_RUNS]
+
+
+def billing(url: str, **options: Any) -> RedBroker:
+    """Return an app that copies each order to `invoices`. With `retry`, the first call for some orders fails."""
+    app = RedBroker(url)
+    app.topic("invoices", value=str, partitions=1)
+    seen = set()
+
+    @app.topic("orders", value=str, partitions=1).subscribe(group="billing", to="invoices", **options)
+    async def bill(order: str) -> str:
+        await asyncio.sleep(0.002)
+        if "retry" in options and order.endswith(("0", "2")) and order not in seen:
+            seen.add(order)
+            raise ConnectionError("the bank is away")
+        return order
+
+    return app
+
+
+async def count_invoices(connection: Connection) -> dict[str, int]:
+    """Return how many invoices each order has that is in the log."""
+    invoices = Counter(await read_all(connection, "invoices"))
+    return {order: invoices[order] for order in await read_all(connection, "orders")}
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let processes take the server for a cluster, whose masters can lose their data one by one."""
+    monkeypatch.setattr(MemoryStorage, "cluster", True)
+
+
+@pytest.mark.usefixtures("cluster")
+@pytest.mark.parametrize(("options", "master"), [*QUICK_RUNS, *in_long(*FURTHER_RUNS)])
+@pytest.mark.parametrize("later_count", [0, 9])
+async def test_one_master_goes_back(
+    valkey: VirtualRedis,
+    connection: Connection,
+    caplog: pytest.LogCaptureFixture,
+    options: str,
+    master: str,
+    later_count: int,
+) -> None:
+    await orders(connection)
+    async with billing(valkey.url, **OPTIONS[options]) as app:
+        await send(connection, "early", 2)
+        await asyncio.sleep(2)
+        snapshot = Snapshot(valkey, MASTERS[master])
+        await send(connection, "after the snapshot", 4)
+        await asyncio.sleep(2)
+        snapshot.restore()
+        await send(connection, "later", later_count)
+        await asyncio.sleep(SETTLED_S)
+        reruns = instance_of(app).handlers[0].consumer.commits.reruns
+        assert (await committed(connection, "billing"))[FIRST] == len(await read_all(connection, "orders"))
+
+    counts = await count_invoices(connection)
+    missing = [order for order, count in counts.items() if not count]
+    assert missing == ([f"after the snapshot {number}" for number in range(4)] if master == "output" else [])
+    assert bool(reruns["truncation"]) == (master == "input")
+    assert reruns["lost_commit"] == caplog.text.count(LOST_COMMIT)
+    if master != "group":
+        assert LOST_COMMIT not in caplog.text
+    if "exactly_once" in OPTIONS[options]:
+        assert max(counts.values()) == 1
+    elif max(counts.values()) > 1:
+        assert master == "input" or LOST_COMMIT in caplog.text
+
+
+@pytest.mark.usefixtures("cluster")
+async def test_a_member_that_joins_again_reports_the_commits_that_its_group_has_lost(
+    valkey: VirtualRedis, connection: Connection, caplog: pytest.LogCaptureFixture
+) -> None:
+    await orders(connection)
+    snapshot = Snapshot(valkey, MASTERS["group"])
+    async with billing(valkey.url, exactly_once=True) as app:
+        await send(connection, "early", 2)
+        await asyncio.sleep(2)
+        snapshot.restore()
+        await send(connection, "later", 1)
+        await asyncio.sleep(SETTLED_S)
+        assert (await count_invoices(connection))["early 0"] == 2
+        assert instance_of(app).handlers[0].consumer.commits.reruns["lost_commit"] == 1
+    assert "orders:0: Redis has lost the commit of offset 2" in caplog.text
+
+
+@pytest.mark.parametrize("script_count", [8, 12, 16, *in_long(*range(3, 8), 9, 10, 11, 13, 14, 15, *range(17, 26))])
+async def test_a_snapshot_brings_back_a_transaction_that_has_ended(
+    valkey: VirtualRedis, connection: Connection, script_count: int
+) -> None:
+    await orders(connection)
+    async with billing(valkey.url, exactly_once=True, retry=RETRY):
+        await send(connection, "early", 1)
+        await asyncio.sleep(2)
+        snapshot = Snapshot(valkey)
+        after_scripts(valkey, script_count, snapshot.take)
+        await send(connection, "order", 3)
+        await asyncio.sleep(2)
+        snapshot.restore()
+        await asyncio.sleep(SETTLED_S)  # less than the timeout of a transaction
+        assert set((await count_invoices(connection)).values()) == {1}
+
+
+async def test_a_truncation_is_reported_by_one_process_only(
+    valkey: VirtualRedis, connection: Connection, caplog: pytest.LogCaptureFixture
+) -> None:
+    await orders(connection, b"kept")
+    snapshot = Snapshot(valkey, MASTERS["input"])
+    await send(connection, "lost", 2)
+    for start in range(3):
+        async with billing(valkey.url):
+            await asyncio.sleep(2)
+        if start == 0:
+            snapshot.restore()
+    assert caplog.text.count("truncated") == 1
+
+
+async def test_the_commit_of_a_reset_keeps_the_counted_deliveries(
+    valkey: VirtualRedis, connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    topic = await orders(connection, b"deleted", b"kills its process")
+    await connection.engine.offsets.commit("billing", [Commit("orders", 0, 0, metadata="open 1:2")])
+    await connection.engine.log.trim([(topic, 0, 1)])
+    poll = SubscriptionRunner._poll
+
+    async def is_reset_committed() -> bool:
+        return await committed(connection, "billing") != {FIRST: 0}
+
+    async def poll_after_the_commit(runner: SubscriptionRunner) -> Any:
+        await until(is_reset_committed)
+        return await poll(runner)
+
+    monkeypatch.setattr(SubscriptionRunner, "_poll", poll_after_the_commit)
+    async with billing(valkey.url, dlq="dead", delivery_limit=2):
+        await asyncio.sleep(2)
+    assert await read_all(connection, "dead") == ["kills its process"]
+
+
+async def test_a_position_from_latest_is_stored_before_the_first_handler_runs(connection: Connection) -> None:
+    await orders(connection, b"old")
+    app = RedBroker(connection)
+    stored = []
+
+    @app.topic("orders", value=str).subscribe(group="billing", auto_offset_reset="latest")
+    async def bill(order: str) -> None:
+        stored.append(await committed(connection, "billing"))
+
+    async with app:
+        consumer = instance_of(app).handlers[0].consumer
+        await until(lambda: consumer.polled_to(FIRST) == 1)
+        await send(connection, "new", 1)
+        await until(lambda: stored)
+    assert stored == [{FIRST: 1}]
