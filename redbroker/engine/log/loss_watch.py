@@ -68,7 +68,7 @@ class LossWatch:
         self._losses = losses
         self._load_epoch_end = load_epoch_end
         self._now_s = now_s
-        self._unchecked: set[Suspicion] = set()
+        self._unchecked: dict[Suspicion, None] = {}  # an ordered set, so that a simulation can be repeated
         self._unstored: list[Loss] = []
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
@@ -126,7 +126,7 @@ class LossWatch:
         has_records = sighting.end_offset > sighting.start_offset
         if self._is_closed or not has_records or len(self._unchecked) >= PARTITIONS_CACHED_MAX:
             return
-        self._unchecked.add((partition, sighting))
+        self._unchecked[partition, sighting] = None
         if self._task is None or self._task.done():
             self._task = asyncio.get_running_loop().create_task(self._run())
 
@@ -161,7 +161,7 @@ class LossWatch:
             if error.retriable and error.code not in DELETED:
                 return False
             loss = None
-        self._unchecked.discard(suspicion)
+        del self._unchecked[suspicion]
         if loss is not None and len(self._unstored) < PARTITIONS_CACHED_MAX:
             self._unstored.append(loss)
             log.warning(
