@@ -12,6 +12,7 @@ from redbroker.app.calls.supervisor import Supervisor
 from redbroker.app.calls.threads import Threads
 from redbroker.base.background import await_shielded
 from redbroker.base.progress import DueStep, RerunCause
+from redbroker.client.consumer.consumer import Consumer
 
 ENDED_UNASKED = "An internal task has ended or was cancelled, although the app does not stop."
 
@@ -32,6 +33,11 @@ class Runner(ABC):
         self._supervisor = Supervisor()
         self.is_stopping = False
         self.threads: Threads | None = None
+
+    def take_over(self, failed: Runner) -> None:
+        """Prepare to run in place of a failed runner: if its member could not leave the group, this one removes it."""
+        if isinstance(self._member, Consumer) and isinstance(failed._member, Consumer):
+            self._member._member_ids_to_remove = failed._member._member_ids_to_remove
 
     async def run(self) -> None:
         """Work until cancelled or until a task fails. Then finish the work that has begun, and leave the group.

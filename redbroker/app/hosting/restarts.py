@@ -98,7 +98,9 @@ class RestartableRunner:
             await asyncio.sleep(delay_s)
             self._earlier_reruns += self.runner.count_reruns()
             self._earlier_reruns["restart"] += 1
-            self.runner = self._make_runner()
+            next_runner = self._make_runner()
+            next_runner.take_over(self.runner)
+            self.runner = next_runner
 
     async def _clear_failure_when_working(self) -> None:
         """Set `failure` to None once the runner has joined its group, and has finished the records it began with."""

@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+NEW_GROUP_EPOCH_MAX = 2
+"""The first member of a group gets the epoch 1 or 2, depending on the broker. After one has left, it is at least 3."""
 RETRIES_MAX = 20
 RETRY_S = 0.05
 """The delay before the first retry. Each further delay is longer by this."""
@@ -240,6 +242,16 @@ class Commits:
         """Return whether this consumer has seen a commit of an assigned partition."""
         state = self._partitions.get(partition)
         return state is not None and state.confirmed_offset != UNKNOWN
+
+    async def is_group_new(self) -> bool:
+        """Return whether the group has no committed offset, and its epoch shows no earlier members. Raises KafkaError.
+
+        The epoch counts, too, because the offsets in a topic are gone when it is deleted.
+        """
+        assert self._config.group_id is not None
+        if self.membership is not None and self.membership.epoch > NEW_GROUP_EPOCH_MAX:
+            return False
+        return not await self._engine().offsets.fetch(self._config.group_id)
 
     def get_leader_epoch(self, partition: TopicPartition) -> int:
         """Return the leader epoch of the partition's position; -1 if it is unknown or the partition is not assigned.

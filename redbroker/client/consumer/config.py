@@ -107,6 +107,11 @@ class ConsumerConfig(ClientConfig):
         return self.isolation_level == "read_committed"
 
     @property
+    def _reset_skips_records(self) -> bool:
+        """Whether `auto_offset_reset` can begin after existing records: `latest` and `by_duration` do."""
+        return self.auto_offset_reset not in ("earliest", "none")
+
+    @property
     def reset_duration_ms(self) -> int | None:
         """The duration of `auto_offset_reset` in ms; None if it is not a duration."""
         return _parse_duration_ms(self.auto_offset_reset)

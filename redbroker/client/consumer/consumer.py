@@ -123,6 +123,7 @@ class Consumer:
         self._open_fetcher: Fetcher | None = None
         self.membership: Membership | None = None
         self._default_assignor: str | None = None  # for `Membership`; a subscription sets it before it subscribes
+        self._member_ids_to_remove: set[str] = set()  # for `Membership`; a restarted runner passes it on
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._stack = contextlib.AsyncExitStack()
 
@@ -157,6 +158,8 @@ class Consumer:
             self._buffer.discard,
             reruns=self.commits.reruns,
         )
+        if self.config.group_id is not None and self.config._reset_skips_records:
+            self._open_fetcher.is_group_new = self.commits.is_group_new
         self._start_task("fetch", self._open_fetcher.run())
         if self.config.enable_auto_commit and self.config.group_id:
             self._start_task("commit", self.commits.commit_regularly())
@@ -258,6 +261,7 @@ class Consumer:
             revoke=self._assignment.revoke,
             lose=self._assignment.lose,
             reruns=self.commits.reruns,
+            ids_to_remove=self._member_ids_to_remove,
             default_assignor=self._default_assignor,
         )
         self.commits.membership = self.membership
@@ -676,6 +680,12 @@ class Consumer:
         if self._open_fetcher is None:
             raise RuntimeError(CLOSED)
         return self._open_fetcher
+
+    def _has_found_positions(self) -> bool:
+        """Return whether the group has assigned the partitions of this member, and their positions are known."""
+        if self.membership is None or self.membership.rebalancing:
+            return False
+        return all(state.has_position for state in self._partitions.values())
 
     def _list_due_steps(self) -> list[DueStep]:
         """Return the heartbeats and reads that should succeed now."""

@@ -33,6 +33,7 @@ from redbroker.client.consumer.partition_state import (
     PartitionState,
     get_end_offset,
 )
+from redbroker.client.consumer.skipped_records import log_skipped_records
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.engine.groups.offsets import UNSTABLE
 from redbroker.engine.log.log import Bounds, EpochEnd, Read, ReadResult
@@ -89,6 +90,8 @@ class Fetcher:
         """If set, it is called for a partition whose log has lost polled records, and the fetcher does not go back."""
         self.check_commits: Callable[[list[TopicPartition]], Awaitable[None]] | None = None
         """If set, it is awaited after a failover that has lost no polled record of a partition: commits may be lost."""
+        self.is_group_new: Callable[[], Awaitable[bool]] | None = None
+        """If set, the records that the first position of a partition skips are logged. It decides the level."""
         self.arrived = asyncio.Event()
         self.wakeup = Wakeup()
         self.last_error: KafkaError | None = None
@@ -159,6 +162,10 @@ class Fetcher:
         ]
         try:
             committed = await self._fetch_committed(without_reset) if without_reset else {}
+            # Ask before any of these positions is known, and so can be committed.
+            is_group_new = True
+            if self.is_group_new is not None and any(commit.offset < 0 for commit in committed.values()):
+                is_group_new = await self.is_group_new()
         except KafkaError as error:
             if error.code in ACCESS_ERRORS:
                 for state in existing:
@@ -168,7 +175,7 @@ class Fetcher:
         async def find(state: PartitionState, version: int) -> None:
             try:
                 if state.version == version:
-                    await self._find_position(state, committed.get(state.partition))
+                    await self._find_position(state, committed.get(state.partition), is_group_new=is_group_new)
             except KafkaError as error:  # do not stop the other partitions: their servers may respond
                 self._retry_later(state, error)
 
@@ -177,7 +184,7 @@ class Fetcher:
             await run_all(*(find(state, version) for state, version in chunk))
         self.arrived.set()
 
-    async def _find_position(self, state: PartitionState, committed: Committed | None) -> None:
+    async def _find_position(self, state: PartitionState, committed: Committed | None, *, is_group_new: bool) -> None:
         """Set a partition's position: as a seek has requested, or else to its committed offset, if it has one."""
         if committed is UNSTABLE:  # an open transaction may still change the committed offset
             self._wait_for_transaction(state)
@@ -192,9 +199,9 @@ class Fetcher:
             state.confirmed_offset = committed.offset
             await self._check_truncation(state)
         else:
-            await self._begin_without_commit(state)
+            await self._begin_without_commit(state, is_group_new=is_group_new)
 
-    async def _begin_without_commit(self, state: PartitionState) -> None:
+    async def _begin_without_commit(self, state: PartitionState, *, is_group_new: bool) -> None:
         """Set and remember the first position of a partition without a committed offset.
 
         A default that the caller has set for the partition comes before `auto_offset_reset`.
@@ -204,7 +211,9 @@ class Fetcher:
         elif state.default_offset >= 0:
             state.seek(state.default_offset, state.default_epoch)
         else:
-            await self._apply_reset_policy(state, "there is no committed offset")
+            has_moved = await self._apply_reset_policy(state, "there is no committed offset")
+            if has_moved and self.is_group_new is not None:
+                log_skipped_records(self._config, state, is_group_new=is_group_new)
         if state.has_position:
             state.note_reset()
 
@@ -304,8 +313,12 @@ class Fetcher:
             return False
         if result is None:
             return await self._seek_to(state, LATEST)
+        bounds = await self._load_bounds(state)
+        if state.version != version:
+            return False
         offset, _, leader_epoch = result
         state.seek(offset, leader_epoch)
+        state.log_start_offset = bounds.log_start_offset
         return True
 
     async def _load_bounds(self, state: PartitionState) -> Bounds:

@@ -58,6 +58,9 @@ class Membership:
 
     It asks for `default_assignor` if `group_remote_assignor` is not set. Unlike that setting, this is only a wish: if
     the brokers lack that assignor, the member joins without it.
+
+    `ids_to_remove` is shared with the earlier and later members of the same consumer. It has the id of the last one,
+    unless that has left the group. The next one removes it before it joins, so that it need not wait for its session.
     """
 
     def __init__(
@@ -71,6 +74,7 @@ class Membership:
         revoke: Change,
         lose: Change,
         reruns: Counter[RerunCause],
+        ids_to_remove: set[str],
         default_assignor: str | None = None,
     ) -> None:
         assert config.group_id is not None
@@ -89,6 +93,7 @@ class Membership:
         self._revoke = revoke
         self._lose = lose
         self._reruns = reruns
+        self._ids_to_remove = ids_to_remove
         self._assignor = config.group_remote_assignor or default_assignor
         self.member_id = str(uuid4())
         self.epoch = 0  # 0: not a member yet, so the next heartbeat joins
@@ -159,6 +164,7 @@ class Membership:
                 version = self._engine.groups.version(self.group)
                 self._is_heartbeat_due = True
                 try:
+                    await self._remove_earlier_member()
                     await self._send_heartbeat()
                 except KafkaError as error:
                     await self._handle_error(error, instance_id_deadline_s)
@@ -202,11 +208,8 @@ class Membership:
         """Leave the group; a failure is only logged. A static member keeps its partitions until its session expires."""
         if self.epoch <= 0 and not self._is_joining:  # not a member, and no request to join is unanswered
             return
-        epoch = LEAVE if self._config.group_instance_id is None else LEAVE_STATIC
         try:
-            await self._engine.groups.consumer_heartbeat(
-                self.group, ConsumerHeartbeat(self.member_id, epoch, self._config.group_instance_id)
-            )
+            await self._send_leave(self.member_id)
         except KafkaError as error:
             if self.epoch <= 0:  # it may never have joined, so a warning would mislead
                 return
@@ -221,6 +224,27 @@ class Membership:
         self.epoch = 0
         self.owned = NO_PARTITIONS
         self.target = NO_PARTITIONS
+
+    async def _send_leave(self, member_id: str) -> None:
+        """Send the heartbeat with which a member leaves. Raises KafkaError."""
+        instance_id = self._config.group_instance_id
+        epoch = LEAVE if instance_id is None else LEAVE_STATIC
+        await self._engine.groups.consumer_heartbeat(self.group, ConsumerHeartbeat(member_id, epoch, instance_id))
+        self._ids_to_remove.discard(member_id)
+
+    async def _remove_earlier_member(self) -> None:
+        """Leave for an earlier member that could not, and note this one in its place. Raises retriable errors.
+
+        To join with the earlier id would not do: the group would then accept commits that are still on their way.
+        """
+        for member_id in self._ids_to_remove - {self.member_id}:
+            try:
+                await self._send_leave(member_id)
+            except KafkaError as error:
+                if error.retriable:
+                    raise
+                self._ids_to_remove.discard(member_id)  # it is gone already, or the join will report the same error
+        self._ids_to_remove.add(self.member_id)
 
     # --- heartbeats ----------------------------------------------------------------------------------------------
 

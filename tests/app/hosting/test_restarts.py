@@ -14,9 +14,11 @@ import pytest
 from redbroker import RedBroker, Retry
 from redbroker.app.hosting import restarts
 from redbroker.app.jobs.reporter import Reporter
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.consumer import Consumer
+from redbroker.machines.consumer_group import ConsumerHeartbeat
 from tests.support.apps import instance_of
 from tests.support.reading import append, committed, orders
 from tests.support.waiting import until
@@ -266,3 +268,50 @@ async def test_threads_that_hang_end_the_restarts(connection: Connection, monkey
     finally:
         released.set()
     assert len(calls) == 3
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("kind", ["handler", "exactly_once", "static", "stream"])
+@pytest.mark.parametrize("outage", ["refuses", "hangs", "loses_responses"])
+async def test_it_does_not_wait_for_its_own_member_that_could_not_leave(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch, kind: str, outage: str
+) -> None:
+    app = RedBroker(connection, application_id="g", close_timeout_ms=1_000)
+    groups = connection.engine.groups
+    send_heartbeat = groups.consumer_heartbeat
+    now_s = asyncio.get_running_loop().time
+    outage_end_s = 0.0
+    done = list[int]()
+
+    async def send_unless_down(name: str, heartbeat: ConsumerHeartbeat) -> Any:
+        if now_s() >= outage_end_s:
+            return await send_heartbeat(name, heartbeat)
+        if outage == "hangs":
+            await asyncio.sleep(3)
+        elif outage == "loses_responses":
+            await send_heartbeat(name, heartbeat)
+        raise KafkaError(ErrorCode.COORDINATOR_NOT_AVAILABLE, "Redis is unreachable.")
+
+    def handle(number: int) -> None:
+        nonlocal outage_end_s
+        if not outage_end_s:
+            outage_end_s = now_s() + 5
+            raise ConnectionError("Redis is unreachable")
+        done.append(number)
+
+    async def in_loop(number: int) -> None:
+        handle(number)
+
+    monkeypatch.setattr(groups, "consumer_heartbeat", send_unless_down)
+    numbers = app.topic("numbers", value=int, partitions=1)
+    if kind == "stream":
+        app.stream("numbers").map(handle).to("results")
+    else:
+        options: Any = {"exactly_once": {"exactly_once": True}, "static": {"group_instance_id": "a"}}.get(kind, {})
+        numbers.subscribe(group="g", **options)(in_loop)
+    async with app:
+        await numbers.send(1)
+        await until(lambda: done, 120)
+        assert now_s() - outage_end_s < 5
+        group = await groups.get("g")
+        assert len(group.members) == 1
