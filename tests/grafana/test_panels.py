@@ -87,7 +87,7 @@ def test_the_query_of_each_panel_is_valid(tmp_path: Path) -> None:
 def test_panels_and_alerts_use_only_metrics_and_labels_that_exist() -> None:
     """The tests of the interface compare this list with what workers and apps report."""
     interface = (ROOT / "tests" / "interface" / "outputs.txt").read_text()
-    labels = {"redbroker_results_memory_bytes": {"queue"}}  # those tests store no result of a job
+    labels: dict[str, set[str]] = {}
     for metric, kind, names in re.findall(r"^(\w+): (counter|gauge|histogram) \{(.*)\}$", interface, re.M):
         for suffix in ("_bucket", "_count", "_sum") if kind == "histogram" else ("",):
             labels[metric + suffix] = {"instance", "job", *names.split(", ")}

@@ -76,8 +76,8 @@ async def _running(url: str, folder: Path) -> AsyncIterator[tuple[Worker, RedBro
             await producer.begin()
             await producer.write(payments)
         await app.send("Orders", 0, key="ann")
-        for job in ("hang", "fail"):
-            await app.queues["Mails"].send(job)
+        await app.queues["Mails"].send("hang")
+        await app.queues["Mails"].send("fail", result=True)
         await until(lambda: _is_busy(app))
         assert await instance_of(app).jobs[0].reporter.report()
         assert instance_of(app).streams is not None

@@ -91,6 +91,23 @@ async def test_a_seek_overrides_a_position_that_is_being_looked_up(connection: C
             consumer.assign([])
 
 
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("ending", ["close", "unassign"])
+async def test_the_wait_for_a_position_ends_with_the_consumer_or_its_assignment(
+    connection: Connection, ending: str
+) -> None:
+    async with reader(connection) as consumer:
+        consumer.assign([FIRST])  # its topic does not exist
+        waiting = asyncio.create_task(consumer.position(FIRST))
+        await asyncio.sleep(1)
+        if ending == "unassign":
+            consumer.assign([])
+            await asyncio.sleep(1)
+    await asyncio.sleep(1)
+    assert waiting.done()
+    assert ("is closed" if ending == "close" else "is not assigned") in str(waiting.exception())
+
+
 async def test_a_pause_can_keep_fetched_records(connection: Connection) -> None:
     topic = await orders(connection, b"a", b"b", b"c", partitions=2)
     async with reader(connection) as consumer:
