@@ -26,6 +26,15 @@ def acquired(by: str, at: float, offset: int = 0, attempts: int = 1, began: floa
     return op("acquire", "ok", by, at, began=began, until=began + LOCK_S, jobs=[[offset, attempts, v(offset)]])
 
 
+def begun(by: str, at: float, attempts: int = 1) -> dict[str, Any]:
+    """A member with the SDK begins job 0, and does not know since when it has the lock."""
+    return op("acquire", "ok", by, at, began=0, until=0, jobs=[[0, attempts, v(0)]])
+
+
+def sent(number: int, at: float) -> dict[str, Any]:
+    return op("send", "invoke", "w", at, values=[v(number)])
+
+
 def said(
     kind: str, by: str, at: float, offset: int = 0, attempts: int = 1, answer: str | None = "ok", took: float = 0.1
 ) -> Ops:
@@ -264,6 +273,44 @@ CASES: dict[str, tuple[str, Ops]] = {
         in_order(jump(0, 0.5, seconds=60), delayed(0, 1, due=9), handled("ann", 8), final()),
     ),
     "a job is late": ("late-job", in_order(delayed(0, 1, due=9), handled("ann", 30), final())),
+    "a job is late behind a backlog that stands still": (
+        "late-job",
+        in_order(delayed(2, 1, due=9), handled("ann", 12, 0), handled("ann", 29, 1), handled("ann", 30, 2), final(3)),
+    ),
+    "a job is appended late, behind jobs that were sent after its time": (
+        "late-job",
+        in_order(
+            delayed(2, 1, due=9),
+            sent(0, 15),
+            handled("ann", 16, 0),
+            sent(1, 22),
+            handled("ann", 23, 1),
+            handled("ann", 30, 2),
+            final(3),
+        ),
+    ),
+    "a job is late, and only jobs behind it are delivered": (
+        "late-job",
+        in_order(delayed(0, 1, due=9), handled("ann", 16, 1), handled("ann", 23, 2), handled("ann", 30, 0), final(3)),
+    ),
+    "the first lock of the SDK is too short": (
+        "shared-job",
+        in_order(sent(0, 5), begun("ann", 5.1), handled("ben", 7.9, attempts=2), final()),
+    ),
+    "the SDK's lock of a delayed job is too short": (
+        "shared-job",
+        in_order(delayed(0, 1, due=9), begun("ann", 9.1), handled("ben", 11.9, attempts=2), final()),
+    ),
+    "the SDK's lock of a released job is too short": (
+        "shared-job",
+        in_order(
+            acquired("ben", 9),
+            said("release", "ben", 10),
+            begun("ann", 10.2, attempts=2),
+            handled("ben", 12.9, attempts=3),
+            final(),
+        ),
+    ),
     "a delayed job is twice in the log": (
         "duplicate",
         in_order(
@@ -350,6 +397,16 @@ GOOD: dict[str, Ops] = {
         ],
     ),
     "a delayed job arrives in time": in_order(delayed(0, 1, due=9), handled("ann", 9.1), final()),
+    "a delayed job waits behind a backlog": in_order(
+        delayed(2, 1, due=9), handled("ann", 16, 0), handled("ann", 23, 1), handled("ann", 30, 2), final(3)
+    ),
+    "a delayed job waits behind the retries of another one": in_order(
+        delayed(1, 1, due=9), tried("ann", 1, 2), handled("ann", 29, 0, attempts=3), handled("ann", 30, 1), final(2)
+    ),
+    "a job is stored only after its time": in_order(delayed(0, 25, due=9), handled("ann", 30), final()),
+    "a busy SDK begins a job just before its lock ends": in_order(
+        sent(0, 5), begun("ann", 7.5), handled("ben", 8.1, attempts=2), final()
+    ),
     "a key is used twice in turn": in_order(
         delayed(0, 1, 2, "k"),
         delayed(2, 2, 3, "k", "fail"),

@@ -16,6 +16,12 @@
 Redis confirms acknowledgements, but not locks, to all copies: a failover can lose the last locks. The same is true for
 members with Kafka's protocol if their worker disappears: then their locks end at once.
 
+The SDK does not tell a job when it was locked, and a busy process begins it seconds later. So its lock counts from the
+earliest possible time: when the job was sent or due, or when its previous attempt ended.
+
+A delayed job joins the end of its log when it is stored and due. It is not late while members get jobs that were ready
+before it, also for another attempt.
+
 A member can get its own job again when the lock has ended. What it acknowledges first is then for both deliveries.
 If the reply with the second one is lost, only a `lock` line of the simulated Redis shows it.
 
@@ -25,14 +31,16 @@ engine does it only if the job is also deleted, which a `delete` line must show.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import combinations
-from typing import TYPE_CHECKING, Any
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tests.system.faults.clocks import Jumps
-from tests.system.faults.place import ATTEMPTS, LOCK_S
+from tests.system.faults.place import ATTEMPTS, JOBS, LOCK_S
 from tests.system.faults.verdict import Verdict
 
 if TYPE_CHECKING:
@@ -57,7 +65,10 @@ ENDLESS = float("inf")
 
 @dataclass(slots=True)
 class Delivery:
-    """A job that a member got. It was locked after `began` and before `at`, at least until `lock_end`."""
+    """A job that a member got. It was locked after `began` and before `at`, at least until `lock_end`.
+
+    The SDK knows neither `began` nor `lock_end`, and has 0 for them.
+    """
 
     by: str
     began: float
@@ -101,6 +112,20 @@ class Job:
         elif kind == "accept":
             self.accepts.append((delivery.by, at))
 
+    def infer_lock_ends(self, ready_s: float) -> None:
+        """Set each unknown `lock_end` to the earliest possible time. No member could get the job before `ready_s`."""
+        for delivery in sorted(self.deliveries, key=lambda delivery: delivery.attempts):
+            if delivery.lock_end:
+                continue
+            previous_attempts = [other for other in self.deliveries if other.attempts == delivery.attempts - 1]
+            free_s = min((min(other.ended, other.lock_end) for other in previous_attempts), default=ready_s)
+            delivery.lock_end = min(free_s, delivery.at) + LOCK_S
+
+    @property
+    def first_delivery(self) -> Delivery:
+        """The delivery that a member wrote down first."""
+        return min(self.deliveries, key=lambda delivery: delivery.at)
+
     def finished_by(self, late: Delivery, at: float) -> str | None:
         """The member with which the job can have ended before a late acknowledgement was confirmed.
 
@@ -111,6 +136,14 @@ class Job:
             own = max(each.attempts for each in found if each.by == late.by)
             found = [each for each in found if each is not late and each.attempts >= own and each.finished < at]
         return max(found, key=lambda each: (each.attempts, each.at)).by if found else None
+
+
+class Progress(NamedTuple):
+    """When a member got the job at an offset, and from when the job was ready for its first attempt."""
+
+    at: float
+    offset: int
+    ready_s: float
 
 
 class QueueChecker:
@@ -131,6 +164,10 @@ class QueueChecker:
         """Beginning, end, name and target of the faults that can lose locks."""
         self._places: dict[str, tuple[str, int]] = {}
         """Log and offset of each value that a member got. The log may not have it any more."""
+        self._progress: dict[str, list[Progress]] = defaultdict(list)
+        """The deliveries of each log."""
+        self._sent: dict[str, float] = {}
+        """When the sending of each job began, by value."""
         self._delayed: dict[str, dict[str, Any]] = {}
         self._stored: dict[str, float] = {}
         """When it was confirmed that a delayed job is stored, by value."""
@@ -165,6 +202,8 @@ class QueueChecker:
                 self._acknowledged(op)
             case "delete", _:
                 self._starts[op["log"]] = max(self._starts[op["log"]], op["start"])
+            case "send", "invoke" if op["log"].startswith(f"{JOBS}:"):
+                self._sent |= dict.fromkeys(op["values"], op["at"])
             case "delay", "invoke":
                 self._delayed[op["value"]] = op
             case "delay", "ok":
@@ -281,6 +320,10 @@ class QueueChecker:
                     job.confirm(delivery, kind, at)
                 elif kind == "accept":
                     ends.append((by, at))
+            if job.deliveries:
+                ready_s = self._find_ready_time(job)
+                job.infer_lock_ends(ready_s)
+                self._progress[log] += [Progress(delivery.at, offset, ready_s) for delivery in job.deliveries]
             for one, other in combinations(sorted(job.deliveries, key=lambda each: (each.attempts, each.at)), 2):
                 self._pair(f"{log} at {offset}", one, other)
             self._finished(f"{log} at {offset}", job, [*job.accepts, *ends])
@@ -291,6 +334,8 @@ class QueueChecker:
                 if not (job.perhaps or job.letters or is_marker):
                     got = ", ".join(f"{each.by} attempt {each.attempts}" for each in job.deliveries)
                     self._verdict.add("lost-job", True, f"{log} at {offset}, {job.value}: {got}")
+        for deliveries in self._progress.values():
+            deliveries.sort()
         self._times()
         self._unique()
         if self._late_deliveries > MANY:
@@ -338,13 +383,42 @@ class QueueChecker:
         for value in self._delayed.keys() & self._places.keys():
             job = self._jobs[self._places[value]]
             due = self._delayed[value]["due"]
-            first = min(job.deliveries, key=lambda each: each.at)
+            first = job.first_delivery
             words = f"{value}: due {due}, {first.by} got it at {first.at}"
             if first.at < due - self._jumps.between(self._delayed[value]["at"], first.at):
                 self._verdict.add("early-job", True, words)
             disturbed = any(begin < first.at and due < end for begin, end in self._faults)
-            if first.at > due + LATE_S and not disturbed:
+            if first.at > due + LATE_S and not disturbed and not self._is_behind_backlog(value):
                 self._verdict.add("late-job", True, words)
+
+    def _find_ready_time(self, job: Job) -> float:
+        """Return the time before which no member can have got a job. The job must have a delivery."""
+        if job.value not in self._delayed:
+            return self._sent.get(job.value, 0.0)
+        delay = self._delayed[job.value]
+        due_s: float = delay["due"]
+        return due_s - self._jumps.between(delay["at"], job.first_delivery.at)
+
+    def _is_behind_backlog(self, value: str) -> bool:
+        """Return whether members got older jobs of its log while a delayed job was due, without a pause of `LATE_S`.
+
+        A job that was ready only later does not count: it is ahead only because the delayed one was appended late.
+        """
+        log, offset = self._places[value]
+        due_s = max(self._delayed[value]["due"], self._stored.get(value, 0.0))
+        delivered_s = self._jobs[log, offset].first_delivery.at
+        deliveries = self._progress[log]
+        progress_s = due_s
+        while progress_s + LATE_S < delivered_s:
+            first = bisect_right(deliveries, progress_s, key=attrgetter("at"))
+            last = bisect_right(deliveries, progress_s + LATE_S, key=attrgetter("at"))
+            for delivery in reversed(deliveries[first:last]):
+                if delivery.offset < offset and delivery.ready_s <= due_s:
+                    progress_s = delivery.at
+                    break
+            else:
+                return False
+        return True
 
     def _unique(self) -> None:
         """Compare the times in which jobs with the same key certainly were, or were not, unfinished."""

@@ -329,9 +329,8 @@ async def sdk_members(place: Place) -> None:
     async def handle(value: bytes, job: Job) -> None:
         log = place.log(job.record.partition)
         offset = job.record.offset
-        now = time.monotonic()
         jobs = [(offset, job.attempt, value_of(value))]
-        place.history.add("acquire", "ok", log=log, began=0, until=now + LOCK_S / 2, jobs=jobs)
+        place.history.add("acquire", "ok", log=log, began=0, until=0, jobs=jobs)
         fails = is_poison(value_of(value))
         chance = random.random()
         await asyncio.sleep(LOCK_S * random.uniform(0.5, 2.5) if chance < 0.05 and not fails else chance / 10)
