@@ -77,8 +77,16 @@ def test_a_record_needs_a_success_or_a_dead_letter() -> None:
     assert find(failed + called(A, "r#2"), records=[A]) == {}
 
 
+def test_only_a_loss_of_its_topic_at_its_time_may_take_an_acknowledged_record() -> None:
+    ops = sent(A) + called(A, "r#1") + sent(B, at=50)
+    assert find(ops, records=[A]) == {"record-lost": 1}
+    assert find(ops + went_back(["s.results"], ["s"]), records=[A]) == {"record-lost": 1}
+    assert find(ops + went_back(["s"], [], since=51), records=[A]) == {"record-lost": 1}
+    assert find(ops + went_back(["s"], []), records=[A]) == {}
+
+
 def test_a_record_with_the_offset_of_a_lost_one_needs_its_own_call() -> None:
-    ops = sent(A) + called(A, "r#1") + went_back(["s"], []) + sent(B, at=70)
+    ops = sent(A, at=45) + called(A, "r#1") + went_back(["s"], []) + sent(B, at=70)
     assert find(ops, records=[B]) == {"record-unhandled": 1}
     assert find(ops + called(B, "r#2", at=70), records=[B]) == {}
 
@@ -135,9 +143,9 @@ def test_a_loss_excuses_a_missing_result_only_if_it_leaves_the_commit(loss: Ops,
 
 
 def test_a_lost_retry_excuses_only_the_record_that_has_failed() -> None:
-    ops = sent(A) + sent(B) + called(A, "r#1", "fail") + went_back(["s.s.retry-1"], [])
+    ops = sent(A) + called(A, "r#1", "fail") + went_back(["s.s.retry-1"], [])
     assert find(ops, records=[A]) == {}
-    assert find(ops, records=[A, B]) == {"record-unhandled": 1}
+    assert find(ops + sent(B), records=[A, B]) == {"record-unhandled": 1}
 
 
 @pytest.mark.parametrize(
@@ -202,7 +210,7 @@ def test_other_warnings_excuse_nothing(text: str) -> None:
 
 def test_a_history_without_final_logs_is_rejected() -> None:
     assert check(sent(A)).fatal() == {"nothing-checked": 1}
-    assert find(sent(A), records=[]) == {"nothing-checked": 1}
+    assert find(sent(A), records=[]) == {"nothing-checked": 1, "record-lost": 1}
 
 
 def test_each_option_varies_and_the_sdk_accepts_all_combinations(tmp_path: Any) -> None:

@@ -5,6 +5,7 @@ that is stored has ended. Or the service has reported why not.
 
 | anomaly | what it is |
 |---|---|
+| record-lost | an acknowledged record is not in the log; tolerated if a loss of its topic can have taken it |
 | record-unhandled | no call of the handler has succeeded for a record, and it is no dead letter |
 | effect-missing | a call has succeeded, but its result, or the record or job that it has sent, is not there |
 | effect-doubled | with `exactly_once`: a record has an effect twice, or an effect and a dead letter |
@@ -131,10 +132,19 @@ class PromiseChecker:
             if not self._logs[name, "records"] or all(service.name != name for service in self._services):
                 self._verdict.add("nothing-checked", True, name)
         for service in self._services:
+            self._check_sends(service)
             self._check_records(service)
             self._check_jobs(service)
 
     # --- records -------------------------------------------------------------------------------------------------
+
+    def _check_sends(self, service: ServiceOptions) -> None:
+        stored = {value for _, value in self._logs[service.name, "records"]}
+        losses = [loss for loss in self._losses if loss.takes_topic(service.name)]
+        for value, send in self._sends["record"].items():
+            if value.startswith(f"{service.name}/") and send.outcome == "ok" and value not in stored:
+                is_excused = any(loss.meets(send) for loss in losses)
+                self._verdict.add("record-lost", not is_excused, f"{value}, acknowledged at {send.ended_s:.2f}")
 
     def _check_records(self, service: ServiceOptions) -> None:
         records = self._logs[service.name, "records"]
