@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import hiredis
@@ -163,10 +163,11 @@ def a_cluster(
     *options: str,
     binary: str | None = None,
     prepare: Callable[[list[Server]], object] = list,
+    slots: Sequence[Sequence[int]] = (),
 ) -> Iterator[Cluster]:
     """A cluster formed by commands: start, share out slots, meet, replicate, wait until every node agrees.
 
-    `prepare` is shown the nodes before they start.
+    `prepare` is shown the nodes before they start. `slots` has those of each master; the default is equal ranges.
     """
     settings = (
         *("--cluster-enabled", "yes", "--cluster-config-file", "nodes.conf"),
@@ -176,15 +177,17 @@ def a_cluster(
     nodes = [Server(*settings, binary=binary) for _ in range(masters * (1 + replicas))]
     prepare(nodes)
     with started(nodes):
-        form(nodes, masters)
+        form(nodes, masters, slots)
         yield Cluster(nodes, masters)
 
 
-def form(nodes: list[Server], masters: int) -> None:
+def form(nodes: list[Server], masters: int, slots: Sequence[Sequence[int]] = ()) -> None:
     """Create a cluster of new nodes."""
     for index, node in enumerate(nodes):
         node.command("CLUSTER", "SET-CONFIG-EPOCH", index + 1)
-        if index < masters:
+        if index < len(slots):
+            node.command("CLUSTER", "ADDSLOTS", *slots[index])
+        elif index < masters:
             first = SLOTS * index // masters
             last = SLOTS * (index + 1) // masters - 1
             node.command("CLUSTER", "ADDSLOTSRANGE", first, last)

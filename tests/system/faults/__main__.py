@@ -19,9 +19,11 @@ from typing import Annotated
 import typer
 
 from tests.support.servers import redis_binary
+from tests.system.faults import services
 from tests.system.faults.apart import NotPermitted, a_network
 from tests.system.faults.checker import Policy
 from tests.system.faults.disk import a_disk
+from tests.system.faults.lossy import LOSSY_SETUPS
 from tests.system.faults.report import conclusion, page
 from tests.system.faults.rolling import clients_of, roll
 from tests.system.faults.run import LOADS, SHARDS, Plan, rounds, run
@@ -29,6 +31,7 @@ from tests.system.faults.versions import released
 from tests.system.faults.windows import table
 
 Load = Enum("Load", {name: name for name in LOADS})  # type: ignore[misc]
+Lossy = Enum("Lossy", {name: name for name in LOSSY_SETUPS})  # type: ignore[misc]
 
 app = typer.Typer(help=__doc__, add_completion=False, pretty_exceptions_enable=False)
 
@@ -46,17 +49,26 @@ def long_run(
     service: Annotated[bool, typer.Option("--service", help="Behind a model of Redis Cloud.")] = False,
     tier: Annotated[bool, typer.Option("--tier", help="Tiered topics, and a bucket that fails.")] = False,
     cache: Annotated[bool, typer.Option("--cache", help="A neighbour keeps Redis full (volatile-lru).")] = False,
+    lossy: Annotated[Lossy | None, typer.Option(help="Services on a storage that loses records.")] = None,
     alone: Annotated[bool, typer.Option("--alone", help="One fault at a time, to measure its pause.")] = False,
     watermark: Annotated[bool, typer.Option(help="Forbid reads of what a failover takes back.")] = True,
     load: Annotated[Load, typer.Option(help="Which clients work.")] = Load("all"),  # noqa: B008
-    rate: Annotated[float, typer.Option(help="Records per second of each writer.")] = Plan.rate,
+    draws: Annotated[
+        int, typer.Option(min=1, max=services.SERVICES_MAX, help="With --lossy or --load services: how many services.")
+    ] = Plan.draws,
+    rate: Annotated[float | None, typer.Option(help="Records per second of each writer; unset: 60, or 10.")] = None,
+    release: Annotated[str, typer.Option(help="With --lossy: test this commit instead of today's code.")] = "",
     old: Annotated[str, typer.Option("--from", help="Instead of faults: update from this commit, and go back.")] = "",
     out: Annotated[Path, typer.Option(help="Where history and report go.")] = Path("build/faults"),
 ) -> None:
     """Cause faults, or a rolling update; check the history, write the report."""
     if cache and voters:
         sys.exit("the servers of --voters evict nothing; fix: leave out --cache or --voters")
-    if os.environ.get("REQUIRE_TOOLS") == "1" and not old:
+    if lossy and any((single, voters, spare, sentinel, service, tier, cache, alone, old, load.value != "all")):
+        sys.exit("--lossy has its own servers, clients and faults; fix: leave out the options that choose others")
+    if release and not lossy:
+        sys.exit("--release needs --lossy; fix: add it, or use --from for a rolling update")
+    if os.environ.get("REQUIRE_TOOLS") == "1" and not (old or lossy):
         require_all_faults()
     logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%H:%M:%S")
     logging.getLogger("tests.system.faults").setLevel(logging.INFO)
@@ -79,8 +91,14 @@ def long_run(
         binary=redis_binary() if redis else None,
         policy=Policy(high_watermark=watermark),
         clients=LOADS[load.value],
-        rate=rate,
+        lossy=lossy.value if lossy else None,
+        draws=draws,
+        released=released(release) if release else None,
     )
+    if lossy or plan.clients == services.SERVICES:
+        plan = replace(plan, clients=services.SERVICES, rate=services.RATE, quiet_s=services.QUIET_S)
+    if rate is not None:
+        plan = replace(plan, rate=rate)
     if old:
         try:
             version = released(old)

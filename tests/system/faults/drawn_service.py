@@ -220,6 +220,7 @@ async def service_runs(place: Place) -> None:
     """Handle records and jobs until the end of the run, and then those that are left."""
     service = DrawnService(place.topic, place.url, place.history)
     async with started(place, lambda: service.app) as is_running:
+        place.history.add("service-start", "ok" if is_running else "fail")
         await place.stopped()
         while is_running and not place.replaced and time.monotonic() < service.last_call_s + IDLE_S:  # noqa: ASYNC110
             await asyncio.sleep(RETRY_S)

@@ -29,7 +29,7 @@ import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 from zlib import crc32
 
 import orjson
@@ -74,6 +74,13 @@ class History:
 def read_history(path: Path) -> Iterator[dict[str, Any]]:
     """All operations in order, without an incomplete last line."""
     with path.open("rb") as lines:
-        for line in lines:
-            if line.endswith(b"\n"):
-                yield orjson.loads(line)
+        yield from read_new_lines(lines)
+
+
+def read_new_lines(history: BinaryIO) -> Iterator[dict[str, Any]]:
+    """The operations from the position of an open history on. An incomplete last line remains for the next call."""
+    for line in history:
+        if not line.endswith(b"\n"):
+            history.seek(-len(line), os.SEEK_CUR)
+            return
+        yield orjson.loads(line)

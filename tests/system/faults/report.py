@@ -13,7 +13,9 @@ from statistics import median
 from typing import Any
 
 from tests.support.quorum import COPY_TIMEOUT_MS
+from tests.system.faults import services
 from tests.system.faults.history import read_history
+from tests.system.faults.lossy import LOSSY_SETUPS
 from tests.system.faults.place import PAYMENTS
 from tests.system.faults.run import ALL, LOADS, ONE, SHARDS, Outcome, Plan
 
@@ -21,13 +23,16 @@ WIDTH = 1100
 LEFT = 170
 LANE = 15
 PLOT = 110
+CALLS = "calls"
 PAUSES = 4
 """The number of pauses that are measured for each fault."""
 HELD = "nothing lost, doubled or hidden of what acks=all acknowledged"
+KEPT = "services have handled each record and job that is stored"
 CURVES = (
     ("acks=all, records/s", ALL, "#15803d"),
     ("acks=1, records/s", ONE, "#2563eb"),
     ("committed, records/s", PAYMENTS, "#be185d"),
+    ("services, calls/s", CALLS, "#15803d"),
 )
 COLOURS = {"worker": "#d97706", "master": "#dc2626", "replica": "#7c3aed", "failover": "#be185d"}
 SILENT_S = 0.5 + COPY_TIMEOUT_MS / 1_000
@@ -99,6 +104,8 @@ def timeline_of(operations: Any) -> Timeline:
             case "send", "ok":
                 timeline.acks[f"{op['log']} {op['by']}"].append(op["at"])
                 timeline.counts[op["log"].partition(":")[0]][int(op["at"])] += len(op["values"])
+            case "service-call", "ok":
+                timeline.counts[CALLS][int(op["at"])] += 1
             case "fault", "invoke":
                 open_[op["id"]] = made = Made(op["name"], op["target"], op["at"], op["at"])
                 round_.append(made)
@@ -250,6 +257,7 @@ def pauses_table(timeline: Timeline) -> tuple[str, list[str]]:
 def again(plan: Plan) -> str:
     """The command that causes the same faults again."""
     load = next((name for name, clients in LOADS.items() if clients == plan.clients), "all")
+    usual_rate = services.RATE if load == "services" else Plan.rate
     flags = " ".join(
         [
             *(["--redis"] if plan.binary else []),
@@ -258,8 +266,11 @@ def again(plan: Plan) -> str:
             *(f"--{mode}" for mode in ("service", "cache", "spare", "sentinel") if getattr(plan, mode)),
             *(["--tier"] if plan.tier else []),
             *([f"--shards {plan.shards}"] if plan.shards not in (0, SHARDS) else []),
-            *([] if load == "all" else [f"--load {load}"]),
-            *([] if plan.rate == Plan.rate else [f"--rate {plan.rate:g}"]),
+            *([f"--lossy {plan.lossy}"] if plan.lossy else []),
+            *([f"--release {plan.released.name}"] if plan.lossy and plan.released else []),
+            *([] if load == "all" or plan.lossy else [f"--load {load}"]),
+            *([] if plan.draws == Plan.draws else [f"--draws {plan.draws}"]),
+            *([] if plan.rate == usual_rate else [f"--rate {plan.rate:g}"]),
         ]
     )
     return f"make faults SEED={plan.seed}" + (f' ARGS="{flags}"' if flags else "")
@@ -268,15 +279,25 @@ def again(plan: Plan) -> str:
 def conclusion(outcome: Outcome) -> str:
     """The result in words: forbidden and tolerated anomalies, and clients that failed."""
     verdict = outcome.verdict
+    counts = verdict.counts
+    work = f"{counts['acknowledged']:,} records acknowledged"
+    if counts["transactions"]:
+        work += f" and {counts['transactions']:,} transactions"
+    if outcome.plan.clients == services.SERVICES:
+        work = f"{counts['service records']:,} records and {counts['service jobs']:,} jobs of services"
     parts = [
-        f"{verdict.counts['faults']} faults, {verdict.counts['acknowledged']:,} records acknowledged"
-        + (f" and {count:,} transactions" if (count := verdict.counts["transactions"]) else ""),
-        HELD if verdict.valid else f"ANOMALIES: {_listed(verdict.fatal())}",
+        f"{counts['faults']} faults, {work}",
+        describe_promise(outcome.plan) if verdict.valid else f"ANOMALIES: {_listed(verdict.fatal())}",
     ]
     if verdict.tolerated():
         parts.append(f"tolerated: {_listed(verdict.tolerated())}")
     parts += [f"{name} ended with {code}" for name, code in outcome.codes.items() if code != 0]
     return "; ".join(parts)
+
+
+def describe_promise(plan: Plan) -> str:
+    """Return what a run without anomalies shows."""
+    return KEPT if plan.clients == services.SERVICES else HELD
 
 
 def _listed(counts: dict[str, int]) -> str:
@@ -295,8 +316,13 @@ def page(outcome: Outcome) -> tuple[str, list[str]]:
         servers = "a master and its replica behind the model of Redis Cloud"
     if plan.shards:
         servers = f"{plan.shards} masters with two replicas each, three voters"
+    processes = f"{plan.workers} workers, {len(plan.clients)} clients"
+    if plan.clients == services.SERVICES:
+        processes = f"{plan.draws} services"
+    if plan.lossy:
+        servers = LOSSY_SETUPS[plan.lossy]
     setup = f"{outcome.server}, {servers}"
-    word = f'<b class="good">{HELD}</b>' if outcome.valid else '<b class="bad">ANOMALIES</b>'
+    word = f'<b class="good">{describe_promise(plan)}</b>' if outcome.valid else '<b class="bad">ANOMALIES</b>'
     found = "".join(
         f"<tr><td class={'bad' if each.fatal else ''}>{each.name}</td><td>{each.count}</td>"
         f"<td>{'forbidden' if each.fatal else 'tolerated'}</td>"
@@ -308,7 +334,7 @@ def page(outcome: Outcome) -> tuple[str, list[str]]:
     return (
         f"""<!doctype html><meta charset=utf-8><title>Faults, seed {plan.seed}</title><style>{STYLE}</style>
 <h1>Faults, seed {plan.seed}: {word}</h1>
-<p>{setup}, {plan.workers} workers, {len(plan.clients)} clients, {timeline.ended - timeline.began:.0f} s,
+<p>{setup}, {processes}, {timeline.ended - timeline.began:.0f} s,
 <b>{counts["faults"]} faults</b>; {counts["acknowledged"]:,} records acknowledged, {counts["indefinite"]:,} sends
 without a clear answer, {counts["stored"]:,} records in {counts["logs"]} logs at the end, {counts["read"]:,} read.
 <code>{again(plan)}</code> chooses the same faults again.</p>

@@ -21,11 +21,20 @@ from redbroker.wire.records import iter_records, read_header
 from tests.system.faults.cache import CACHE_OPTIONS, REWRITE_EARLY, a_cache
 from tests.system.faults.checker import Policy, Verdict, check
 from tests.system.faults.history import History, read_history, value_of
+from tests.system.faults.lossy import a_lossy_world
 from tests.system.faults.nemesis import FAULTS, MEMBER_FAULTS, STREAM_FAULTS, TWO_COPIES, Nemesis
 from tests.system.faults.place import BURIED, COPIES, JOBS, ORDERS, PAYMENTS, QUIET, RECEIPTS, REMOTE, TASKS
 from tests.system.faults.queue_clients import MEMBERS, describe_queue, prepare
 from tests.system.faults.rolling import REMOTE_QUEUES, has_version
 from tests.system.faults.service_faults import SERVICE_FAULTS
+from tests.system.faults.services import (
+    PROCESS_FAULTS,
+    SERVICES,
+    describe_services,
+    draw_services,
+    start_services,
+    wait_for_work,
+)
 from tests.system.faults.stream_clients import find_anomalies, finish_streams
 from tests.system.faults.tier_faults import TIER_FAULTS
 from tests.system.faults.versions import TODAY, Version
@@ -94,6 +103,7 @@ LOADS = {
     "queues": QUEUES,
     "sdk": BOTH_WAYS,
     "few": FEW,
+    "services": SERVICES,
 }
 """The clients of a run."""
 AGAIN = ("confluent-rereads", "engine-rereads")
@@ -120,6 +130,10 @@ class Plan:
     """A neighbour keeps each master full of keys that it may evict."""
     service: bool = False
     """A master and its replica behind the model of Redis Cloud."""
+    lossy: str | None = None
+    """One of the set-ups in `lossy.py`, whose storage loses acknowledged records. Its clients are `SERVICES`."""
+    draws: int = 4
+    """With the clients `SERVICES`: how many services there are."""
     alone: bool = False
     """One fault at a time, which shows the pause of each."""
     workers: int = 2
@@ -161,17 +175,22 @@ def rounds(nemesis: Nemesis, plan: Plan) -> None:
     if plan.rounds:
         for faults in plan.rounds:
             nemesis.round(list(faults))
+            wait_for_work(nemesis.world)
             time.sleep(plan.between_s)
         return
     deadline = time.monotonic() + plan.seconds
     while time.monotonic() < deadline:
         nemesis.round()
+        wait_for_work(nemesis.world)
         time.sleep(plan.between_s)
 
 
 def run(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None] = rounds) -> Outcome:
     """Run a plan; `faults` is called while the clients work."""
+    if plan.lossy:
+        return run_lossy(plan, history, faults)
     began = time.monotonic()
+    services = draw_services(plan.seed, plan.draws, "redbroker") if plan.clients == SERVICES else []
     setup = {"cluster": plan.cluster, "shards": plan.shards, "workers": plan.workers, "binary": plan.binary}
     setup |= {"spare": plan.spare, "sentinel": plan.sentinel, "service": plan.service}
     workers = History(history, "workers")
@@ -183,7 +202,7 @@ def run(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None] = rou
         a_cache(world) if plan.cache else nullcontext(),
     ):
         names = topics_of(plan)
-        clients = (*plan.clients, *(AGAIN if plan.tier and ALL in names else ()))
+        clients = () if services else (*plan.clients, *(AGAIN if plan.tier and ALL in names else ()))
         log = History(history, "nemesis")
         server = world.server
         asyncio.run(create(world.storage.url, names, TIERED if plan.tier else {}, spare=plan.spare))
@@ -192,6 +211,7 @@ def run(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None] = rou
             own = version if has_version(kind, version) else TODAY
             world.client(kind, topic, names[topic], plan.rate, late=topic == PAYMENTS, version=own)
         work_begins(history, clients)
+        start_services(world, services, plan.rate, version)
         about = {"node_timeout_s": world.node_timeout_s, "server": server, "voters": world.voters}
         log.add("run", "ok", seed=plan.seed, service=plan.service, **about)
         possible = VOTER_FAULTS if world.voters else FAULTS
@@ -203,16 +223,16 @@ def run(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None] = rou
             possible = {**possible, **MEMBER_FAULTS}
         if plan.tier:
             possible = {**possible, **TIER_FAULTS}
-        nemesis = Nemesis(world, log, plan.seed, names, plan.held_s, possible)
+        if services:
+            possible = {**possible, **PROCESS_FAULTS}
+        loaded_topics = names | {service.name: service.handler.partitions for service in services}
+        nemesis = Nemesis(world, log, plan.seed, loaded_topics, plan.held_s, possible)
         if plan.spare or plan.alone:
             nemesis.together = [1]
         if plan.spare:
             nemesis.faults = {name: begin for name, begin in possible.items() if name not in TWO_COPIES}
         faults(nemesis, plan)
-        log.add("quiet", "ok")
-        time.sleep(plan.quiet_s)
-        codes = world.end_clients()
-        log.add("ended", "ok", codes=codes)
+        codes = end_quietly(world, log, plan.quiet_s)
         if world.bucket is not None:
             requests = [each.partition(" ")[0] for each in world.bucket.requests if "/log/" in each]
             copied = requests.count("PUT")
@@ -220,8 +240,38 @@ def run(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None] = rou
             log.add("bucket", "ok", copied=copied, read=read)
             logging.getLogger(__name__).info("%d objects were written to the bucket, and %d parts read", copied, read)
         finish(world, history, names, plan.clients)
+        describe_services(world.storage.url, history, services)
     verdict = check(read_history(history), plan.policy)
     return Outcome(plan, verdict, nemesis.skipped, codes, history, time.monotonic() - began, server)
+
+
+def run_lossy(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None]) -> Outcome:
+    """Run services on a storage that loses acknowledged records; `faults` is called while they work."""
+    assert plan.lossy
+    began = time.monotonic()
+    services = draw_services(plan.seed, plan.draws, "kafka" if plan.lossy == "kafka" else "redbroker")
+    version = plan.released or TODAY
+    listener = partial(note, History(history, "workers"))
+    log = History(history, "nemesis")
+    with a_lossy_world(plan.lossy, history, services, binary=plan.binary, version=version, listener=listener) as lossy:
+        world = lossy.world
+        start_services(world, services, plan.rate, version)
+        log.add("run", "ok", seed=plan.seed, node_timeout_s=0, server=lossy.server)
+        nemesis = Nemesis(world, log, plan.seed, topics={}, held_s=plan.held_s, faults=lossy.faults | PROCESS_FAULTS)
+        faults(nemesis, plan)
+        codes = end_quietly(world, log, plan.quiet_s)
+        describe_services(world.storage.url, history, services)
+    verdict = check(read_history(history), plan.policy)
+    return Outcome(plan, verdict, nemesis.skipped, codes, history, time.monotonic() - began, lossy.server)
+
+
+def end_quietly(world: World, history: History, quiet_s: float) -> dict[str, int | None]:
+    """Let the clients work without faults for a while. Then stop them, and return their exit codes."""
+    history.add("quiet", "ok")
+    time.sleep(quiet_s)
+    codes = world.end_clients()
+    history.add("ended", "ok", codes=codes)
+    return codes
 
 
 def note(history: History, line: str) -> None:
@@ -243,7 +293,9 @@ def topic_of(kind: str) -> str:
 
 
 def topics_of(plan: Plan) -> dict[str, int]:
-    """The topics of a run, and their numbers of partitions."""
+    """The topics that a run creates, and their numbers of partitions. Services create their own."""
+    if plan.clients == SERVICES:
+        return {}
     partitions = {ALL: plan.partitions, ONE: 3, PAYMENTS: 4, ORDERS: 4, JOBS: 2, TASKS: 4, BURIED: 1}
     names = {name: partitions[name] for name in sorted({topic_of(kind) for kind in plan.clients})}
     outputs = {PAYMENTS: RECEIPTS, ORDERS: COPIES, TASKS: BURIED}

@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 import hiredis
@@ -33,6 +33,10 @@ from tests.system.faults.disk import Disk, a_disk
 from tests.system.faults.late import LateRequests
 from tests.system.faults.shards import TIMEOUT_S, Shards
 from tests.system.faults.versions import TODAY, Version
+
+if TYPE_CHECKING:
+    from tests.system.faults.lossy_kafka import LossyKafka
+    from tests.system.faults.lossy_redis import LossyRedis
 
 log = logging.getLogger(__name__)
 
@@ -71,6 +75,16 @@ def joined(network: Network | str | None, party: Party) -> int | None:
         return None
     network.join(party)
     return party.group
+
+
+def wait_or_kill(process: subprocess.Popen[bytes], timeout_s: float) -> int | None:
+    """Return the exit code of a process. If it does not end in time, kill it and return None."""
+    try:
+        return process.wait(timeout_s)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()
+        return None
 
 
 class Worker:
@@ -180,7 +194,7 @@ class World:
 
     def __init__(
         self,
-        storage: Cluster | Pair | Service | Shards | Watched,
+        storage: Cluster | Pair | Service | Shards | Watched | LossyRedis | LossyKafka,
         history: Path,
         network: Network | str,
         disks: dict[int, Disk] | str,
@@ -193,6 +207,7 @@ class World:
         self.workers: list[Worker] = []
         self.clients: dict[str, subprocess.Popen[bytes]] = {}
         self._words: dict[str, list[str]] = {}  # the commands that start the clients
+        self._codes: dict[str, int | None] = {}  # of the clients that were stopped during the run
         self.versions: dict[str, Version] = {}
         self.parties: dict[str, Party] = {}
         self.late = LateRequests()
@@ -260,6 +275,11 @@ class World:
         bootstrap = self.late_bootstrap if late else self.bootstrap
         self._new_client(kind, [self.history.absolute(), bootstrap, self.storage.url, topic, partitions, rate], version)
 
+    def topic_of(self, name: str) -> str:
+        """Return the topic of a client."""
+        _, _, _, topic, *_ = self._words[name]
+        return str(topic)
+
     def _new_client(self, kind: str, words: list[Any], version: Version) -> str:
         name = f"{kind}-{len(self._words)}"
         self._words[name] = words
@@ -276,14 +296,27 @@ class World:
         words = [version.python, "-m", "tests.system.faults.clients", kind, name, *map(str, self._words[name])]
         self.clients[name] = subprocess.Popen(words, stdin=subprocess.PIPE, group=group, cwd=version.clients)
 
+    def stop_clients(self, names: Sequence[str]) -> None:
+        """Stop clients cleanly, all at once. Others continue their work. Their exit codes count at the end."""
+        for name in names:
+            stdin = self.clients[name].stdin
+            assert stdin
+            stdin.write(b"replaced")
+            stdin.close()
+        for name in names:
+            self._codes[name] = wait_or_kill(self.clients[name], CLIENT_END_S)
+
+    def replace_client(self, name: str, version: Version) -> str:
+        """Start the successor of a client that has ended, and return its name."""
+        del self.clients[name]
+        return self._new_client(name.rpartition("-")[0], self._words[name], version)
+
     def update_client(self, name: str, version: Version) -> None:
         """Stop a client cleanly, and start one of another version. Return when it works."""
-        process = self.clients[name]
         before = self.history.stat().st_size
-        process.communicate(b"replaced", timeout=CLIENT_END_S)
-        assert process.returncode == 0, f"{name} ended with {process.returncode}"
-        del self.clients[name]
-        new = self._new_client(name.rpartition("-")[0], self._words[name], version)
+        self.stop_clients([name])
+        assert self._codes[name] == 0, f"{name} ended with {self._codes[name]}"
+        new = self.replace_client(name, version)
 
         def works() -> bool:
             """Whether it has written how it works, and what it did first."""
@@ -298,8 +331,8 @@ class World:
 
         Returns name -> exit code; None for one that had to be killed.
         """
-        codes: dict[str, int | None] = {}
-        last = ("-members-", "-handlers-")
+        codes = dict(self._codes)
+        last = ("-members-", "-handlers-", "-runs-")
         members = {name: process for name, process in self.clients.items() if any(each in name for each in last)}
         others = {name: process for name, process in self.clients.items() if name not in members}
         for clients in (others, members):
@@ -308,12 +341,7 @@ class World:
                 process.stdin.close()
             deadline = time.monotonic() + CLIENT_END_S
             for name, process in clients.items():
-                try:
-                    codes[name] = process.wait(max(0.1, deadline - time.monotonic()))
-                except subprocess.TimeoutExpired:
-                    process.kill()
-                    process.wait()
-                    codes[name] = None
+                codes[name] = wait_or_kill(process, max(0.1, deadline - time.monotonic()))
         self.clients.clear()
         return codes
 
@@ -331,6 +359,16 @@ class World:
             node.command("CONFIG", "SET", "maxmemory", self.maxmemory)
         for worker in self.workers:
             worker.heal()
+
+    def close(self) -> None:
+        """Kill the clients, and stop the workers."""
+        for process in self.clients.values():
+            process.kill()
+            process.wait()
+        for worker in self.workers:
+            if worker.paused:
+                worker.process.running.send_signal(signal.SIGCONT)
+        stop_all([worker.process for worker in self.workers])
 
 
 @contextlib.contextmanager
@@ -402,7 +440,6 @@ def a_world(
             storage = Pair(master, replica)
             wait_until(storage.healthy, what="replica connects")
         world = World(storage, history, network, no_disks or disks)
-        stack.callback(lambda: stop_all([worker.process for worker in world.workers]))
         stack.callback(world.late.close)
         environment = SHARE_SETTINGS if version.has("engine/shares") else {}
         if tier:
@@ -410,14 +447,7 @@ def a_world(
             world.bucket = stack.enter_context(BadBucket(s3))
             addresses = {"AWS_ENDPOINT_URL": world.bucket.endpoint, "REDBROKER_TIER_URL": s3.url}
             environment = {**SHARE_SETTINGS, **s3.environment, **TIER_SETTINGS, **addresses}
+        stack.callback(world.close)
         for _ in range(workers):
             world.workers.append(Worker(storage.url, world.late, own, environment, version, listener))
-        try:
-            yield world
-        finally:
-            for process in world.clients.values():
-                process.kill()
-                process.wait()
-            for worker in world.workers:
-                if worker.paused:
-                    worker.process.running.send_signal(signal.SIGCONT)
+        yield world
