@@ -521,7 +521,7 @@ class StreamRunner(Runner, RebalanceListener):
             end,
             remembered_end,
         )
-        self.consumer.commits.reruns["truncation"] += 1
+        self.consumer.commits.count_truncation(topic_partition, position.leader_epoch, end)
         task.rewind(topic_partition.topic, end)
         return min(position.offset, end)
 

@@ -79,6 +79,7 @@ class Commits:
         """Held during each commit, also that of a transaction."""
         self.reruns = Counter[RerunCause]()
         """The events of this consumer after which records may be handled again, by cause."""
+        self._last_truncations: dict[TopicPartition, tuple[int, int]] = {}
         self.last_error: KafkaError | None = None
         """Why the last attempt at a commit or transaction has failed; None if it has succeeded."""
         self.in_transaction = False
@@ -168,6 +169,12 @@ class Commits:
         """Count a commit or transaction that has failed, and remember why."""
         self.reruns[cause] += 1
         self.last_error = error
+
+    def count_truncation(self, partition: TopicPartition, lost_epoch: int, end_offset: int) -> None:
+        """Count a truncation once. It is found again if reading restarts at a commit behind it."""
+        if self._last_truncations.get(partition) != (lost_epoch, end_offset):
+            self._last_truncations[partition] = (lost_epoch, end_offset)
+            self.reruns["truncation"] += 1
 
     def list_due_steps(self, done_offsets: Mapping[TopicPartition, int]) -> list[DueStep]:
         """Return the step `commit` for each partition whose records are done up to an offset that is not committed."""

@@ -156,7 +156,7 @@ class Consumer:
             self._partitions,
             self.commits.fetch_start_offsets,
             self._buffer.discard,
-            reruns=self.commits.reruns,
+            count_truncation=self.commits.count_truncation,
         )
         if self.config.group_id is not None and self.config._reset_skips_records:
             self._open_fetcher.is_group_new = self.commits.is_group_new

@@ -15,13 +15,12 @@ import logging
 import math
 import random
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from redbroker.base.background import run_all
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.progress import DueStep, RerunCause
+from redbroker.base.progress import DueStep
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.client.consumer.partition_state import (
@@ -62,7 +61,7 @@ class Fetcher:
     """Fills the buffers of `partitions`.
 
     fetch_committed   returns the committed offsets
-    reruns            counts the truncations of logs
+    count_truncation  is called with the partition, the epoch of the lost records, and the new end of the log
     discard           discards the decoded records of a partition
     in_group          whether a group assigns the partitions. It also handles topics that are deleted and created again
     arrived           an event that is set when the caller may find new records or an error
@@ -76,14 +75,14 @@ class Fetcher:
         fetch_committed: FetchCommitted,
         discard: Callable[[PartitionState], None],
         *,
-        reruns: Counter[RerunCause],
+        count_truncation: Callable[[TopicPartition, int, int], None],
     ) -> None:
         self._engine = engine
         self._config = config
         self._partitions = partitions
         self._fetch_committed = fetch_committed
         self._discard = discard
-        self._reruns = reruns
+        self._count_truncation = count_truncation
         self._fetches = engine.log.create_fetches()
         self.in_group = False
         self.reassign: Callable[[TopicPartition], None] | None = None
@@ -519,7 +518,7 @@ class Fetcher:
             return
         state.leader_epoch = end.leader_epoch
         if is_truncated:
-            self._reruns["truncation"] += 1
+            self._count_truncation(state.partition, state.record_epoch, end.end_offset)
             await self._handle_truncation(state, end)
 
     async def _handle_truncation(self, state: PartitionState, end: EpochEnd) -> None:

@@ -15,19 +15,22 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
-from redbroker import RedBroker
+from redbroker import RedBroker, TopicPartition
 from redbroker.app.handlers.runner import SubscriptionRunner
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine import Engine
 from redbroker.engine.groups.groups import Groups
 from redbroker.engine.groups.offsets import Offsets
 from redbroker.engine.log.log import Log
 from redbroker.engine.shares.shares import SharePartition
 from redbroker.engine.streams.stored_task import StoredTask
 from redbroker.engine.transactions.transactions import Transactions
+from redbroker.settings.config import Settings
 from tests.support.apps import instance_of
 from tests.support.remote_engines import redirect
 from tests.support.repetitions import in_long
 from tests.support.servers import Server
+from tests.support.truncation import save_log, truncate_log
 from tests.support.virtual_redis import block_loop
 from tests.support.waiting import until
 
@@ -379,3 +382,33 @@ async def test_each_lost_lock_is_counted_and_logged(
             assert blocked.health()["queues"][0]["reruns"]["lost_lock"] == count
     warnings = [message for message in caplog.messages if "may run twice" in message]
     assert [message.endswith("(and 1 more like this)") for message in warnings] == [False, True, True]
+
+
+@pytest.mark.parametrize("kind", ["handler", "stream"])
+async def test_a_truncated_log_is_counted(valkey: Server, kind: str) -> None:
+    service = Service(valkey.url, kind)
+    partition = TopicPartition("orders", 0)
+    async with service.app, Engine.open(Settings(storage_url=valkey.url)) as engine:
+        await service.run_for(2)
+        await save_log(engine.storage, partition)
+        for count in (1, 2):
+            await service.run_for(2)
+            await truncate_log(engine.storage, partition)
+            await service.run_for(10)
+            assert service.scrape("reruns_total", cause="truncation") == count
+
+
+async def test_an_aborted_transaction_is_counted(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    end = Transactions.end
+
+    async def time_out(transactions: Transactions, name: str, producer: Any, *, commit: bool) -> None:
+        monkeypatch.setattr(Transactions, "end", end)
+        await end(transactions, name, producer, commit=False)
+        raise KafkaError(ErrorCode.INVALID_PRODUCER_EPOCH, "The test has aborted it.")
+
+    monkeypatch.setattr(Transactions, "end", time_out)
+    service = Service(valkey.url, "exactly_once")
+    async with service.app:
+        await service.run_for(3)
+        assert service.has_done_all()
+        assert service.scrape("reruns_total", cause="aborted_transaction") == 1

@@ -7,7 +7,6 @@ import contextlib
 import itertools
 import random
 import time
-from collections import Counter
 from typing import Any
 from unittest import mock
 from unittest.mock import MagicMock
@@ -34,7 +33,7 @@ def test_a_buffer_is_filled_again_when_it_is_half_empty() -> None:
     partitions = [TopicPartition("orders", number) for number in range(4)]
     states = {each: PartitionState(each, None) for each in partitions}
     unused: Any = None
-    fetcher = Fetcher(MagicMock(), ConsumerConfig(prefetch_bytes=400), states, unused, unused, reruns=Counter())
+    fetcher = Fetcher(MagicMock(), ConsumerConfig(prefetch_bytes=400), states, unused, unused, count_truncation=unused)
     assert fetcher.partition_bytes == 100
     woken: list[int] = []
     fetcher.wakeup.wake = lambda: woken.append(1)  # type: ignore[method-assign]
