@@ -325,7 +325,8 @@ class TypedTopic(Generic[K, V]):
         The handler is called with the value of each record, and with a `Context` if it has a parameter for one.
 
         group            the consumer group. Its processes share the partitions; each group gets every record
-        parallel_by_key  handlers that run at once per partition, in order per key. 1: the partition is in order
+        parallel_by_key  handlers that run at once per partition, in order per key. 1: the partition is in order,
+                         except for retries
         concurrency      handlers that run at once over all partitions of this process. Default: 16, or
                          `parallel_by_key` if that is larger
         timeout_s        time limit of a handler. After it, the handler is cancelled and fails with a TimeoutError
@@ -364,7 +365,8 @@ class TypedTopic(Generic[K, V]):
         - If a partition has moved while this process was blocked, its handler is cancelled, and its commit is rejected.
           The log names the cause. No other record starts until the group has responded.
         - After a process has died, the records that it had run one at a time, to find the one that kills it. The app
-          commits before each of the next 1,000 records of the partition, which is several times slower.
+          commits before each of the next 1,000 records of the partition, or 11,000 with `keep_order`. That is several
+          times slower.
         """
         options = SubscribeOptions(
             parallel_by_key=parallel_by_key,

@@ -61,20 +61,24 @@ class Backoff:
 class Delays:
     """What failed records hold back in one partition.
 
-    keys          those with a failed record. A key stays here until it has no record left
-    backoffs      of the keys whose first record waits for its next attempt
-    record_bytes  the size of each record of `keys` that is not done, by offset
-    result_bytes  a heap with the offset and size of results that wait until an earlier record is done
-    nbytes        the sum of both
+    keys           those with a failed record. A key stays here until it has no record left
+    backoffs       of the keys whose first record waits for its next attempt
+    failed_s       when each failed record that is not done has first failed, by offset, the oldest first
+    record_bytes   the size of each record of `keys` that is not done, by offset
+    result_bytes   a heap with the offset and size of results that wait until an earlier record is done
+    nbytes         the sum of both
+    is_removed     whether `remove` has begun, so that no backoff begins any more
+    warned_offset  the last record for which the log has said that all keys wait
     """
 
     keys: set[Hashable] = field(default_factory=set)
     backoffs: dict[Hashable, Backoff] = field(default_factory=dict)
+    failed_s: dict[int, float] = field(default_factory=dict)
     record_bytes: dict[int, int] = field(default_factory=dict)
     result_bytes: list[tuple[int, int]] = field(default_factory=list)
     nbytes: int = 0
     is_removed: bool = False
-    logged_offset: int | None = None
+    warned_offset: int | None = None
 
     def hold_record(self, offset: int, record: ConsumerRecord) -> None:
         """Count a record of a delayed key, until `forget_record`."""
@@ -84,6 +88,7 @@ class Delays:
 
     def forget_record(self, offset: int) -> None:
         """Stop counting a record, if it was counted."""
+        self.failed_s.pop(offset, None)
         self.nbytes -= self.record_bytes.pop(offset, 0)
 
     def hold_results(self, offset: int, size: int) -> None:
@@ -132,11 +137,19 @@ class OrderedExecutor(KeyedExecutor[ConsumerRecord]):
         self._measure_results = measure_results
         self._clock = clock
         self._delays: dict[Queue, Delays] = {}
+        self.given_up_count = 0
+        """How often a failed record was left to the next owner of its partition."""
 
     @property
     def held_back(self) -> int:
         """The number of records in flight whose key is delayed, over all partitions."""
         return sum(len(delays.record_bytes) for delays in self._delays.values())
+
+    @property
+    def retrying_s(self) -> float:
+        """How long ago the oldest failed record that is not done has first failed; 0 if there is none."""
+        first_failures_s = [next(iter(delays.failed_s.values())) for delays in self._delays.values() if delays.failed_s]
+        return self._now_s() - min(first_failures_s) if first_failures_s else 0.0
 
     @property
     def is_idle(self) -> bool:
@@ -171,10 +184,10 @@ class OrderedExecutor(KeyedExecutor[ConsumerRecord]):
             delays.is_removed = True
             if delays.backoffs:
                 self._give_up(queue, min(backoff.offset for backoff in delays.backoffs.values()))
-            timers += [backoff.timer for backoff in delays.backoffs.values()]
+            for backoff in delays.backoffs.values():
+                backoff.timer.cancel()
+                timers.append(backoff.timer)
             delays.backoffs.clear()
-        for timer in timers:
-            timer.cancel()
         offsets = await super().remove(partitions, drain_s)
         for queue in queues:
             self._delays.pop(queue, None)
@@ -214,6 +227,7 @@ class OrderedExecutor(KeyedExecutor[ConsumerRecord]):
         delays = self._delays[queue]
         items = queue.items_by_key[key]
         items.appendleft(item)
+        delays.failed_s.setdefault(item.offset, self._now_s())
         if key not in delays.keys:
             delays.keys.add(key)
             for offset, record in items:
@@ -247,7 +261,8 @@ class OrderedExecutor(KeyedExecutor[ConsumerRecord]):
     def _give_up(self, queue: Queue, offset: int) -> None:
         """Leave the failed record at `offset` to the partition's next owner, and so all later ones, too."""
         self.in_flight -= queue.drop_after(offset - 1)
-        log.info(
+        self.given_up_count += 1
+        log.warning(
             "%s waits for a retry. The next owner of the partition handles it again, and all records after it.",
             format_record_position(queue.partition.topic, queue.partition.partition, offset),
         )
@@ -280,11 +295,11 @@ class OrderedExecutor(KeyedExecutor[ConsumerRecord]):
         if not delays.backoffs:
             return
         oldest_offset = queue.offsets.oldest
-        if oldest_offset == delays.logged_offset:
+        if oldest_offset == delays.warned_offset:
             return
         oldest_record_waits = any(backoff.offset == oldest_offset for backoff in delays.backoffs.values())
         if oldest_record_waits:
-            delays.logged_offset = oldest_offset
+            delays.warned_offset = oldest_offset
             log.warning(
                 "%s waits for a retry, and its partition has reached the limit of keep_order: %d records or %d MiB."
                 " So its other keys wait, too.",

@@ -243,7 +243,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         consumer = self.consumer
         done_offsets = self.executor.committable()
         due_steps = consumer._list_due_steps() + consumer.commits.list_due_steps(done_offsets)
-        if self.executor.is_idle:
+        if self.executor.is_idle and not self.executor.held_back:
             return due_steps
         limit_s = max(STALLED_S, self.subscription.stuck_after_s)
         for partition, owned in self.commits.partitions.items():
@@ -257,7 +257,14 @@ class SubscriptionRunner(Runner, RebalanceListener):
         """Return how often records may be handled twice, by cause."""
         reruns = self.consumer.commits.reruns.copy()
         reruns["interrupted"] = self.counts.interrupted
+        if isinstance(self.executor, OrderedExecutor):
+            reruns["interrupted"] += self.executor.given_up_count
         return reruns
+
+    @property
+    def retrying_s(self) -> float:
+        """How long ago the oldest record that is retried in memory has first failed; 0 if there is none."""
+        return self.executor.retrying_s if isinstance(self.executor, OrderedExecutor) else 0.0
 
     # --- for tests without a server ------------------------------------------------------------------------------
 

@@ -114,6 +114,7 @@ class RestartableRunner:
                 worked_s = 0.0
             else:
                 worked_s += HEALTH_POLL_S
-            # It must have worked for longer than its oldest handler runs: that handler may yet fail again.
-            if worked_s > WORKED_S + health.get("oldest_s", 0.0):
+            # It must have worked for longer than its oldest record is handled or retried: that may yet fail again.
+            oldest_s = max(health.get("oldest_s", 0.0), self.runner.retrying_s)
+            if worked_s > WORKED_S + oldest_s:
                 self.failure = None

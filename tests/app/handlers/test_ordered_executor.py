@@ -131,6 +131,7 @@ async def test_a_long_backoff_costs_neither_the_partition_nor_the_health(
         await asyncio.sleep(90)
         assert bank.app.health()["healthy"]
         assert bank.health["state"] == "joined"
+        assert [stall["reason"] for stall in bank.health["stalls"]] == ["the record at offset 0 is not done"]
         assert await committed(connection, "bank") == {FIRST: 0}
         await until(lambda: len(bank.done) == 3)
     assert bank.calls == [("bad", 1), ("other", 1), ("bad", 2), ("second", 1)]
@@ -171,6 +172,41 @@ async def test_a_rebalance_does_not_wait_for_the_backoff(valkey: Server) -> None
         async with second.app:
             await until(lambda: second.done, timeout_s=20)
             assert (first.health["held_back"], first.health["in_flight"]) == (1, 1)
+            assert first.health["reruns"]["interrupted"] == 1
+
+
+@pytest.mark.virtual_time
+async def test_an_attempt_that_fails_during_a_stop_is_not_repeated_and_its_key_does_not_go_on(
+    valkey: Server, connection: Connection
+) -> None:
+    app = RedBroker(valkey.url)
+    orders = app.topic("orders", key=str, value=int, partitions=1)
+    calls = list[int]()
+
+    @orders.subscribe(group="bank", parallel_by_key=2, retry=Retry(backoff_s=0, keep_order=True))
+    async def book(number: int) -> None:
+        calls.append(number)
+        await asyncio.sleep(1 + number)
+        if number == 0:
+            raise ConnectionError
+
+    async with app:
+        for number, key in enumerate(("ann", "ann", "bob")):
+            await orders.send(number, key=key)
+        await until(lambda: calls == [0, 2])
+    assert calls == [0, 2]
+    assert await committed(connection, "bank") == {FIRST: 0}
+
+
+@pytest.mark.virtual_time
+async def test_after_a_restart_the_app_is_unhealthy_while_the_record_is_retried(valkey: Server) -> None:
+    bank = Bank(valkey.url, failures=3, dlq=None)
+    async with bank.app:
+        await bank.topic.send("bad", key="ann")
+        await bank.topic.send("other", key="bob")
+        await until(lambda: bank.calls.count(("bad", 2)) == 2, timeout_s=60)
+        assert bank.done == ["other", "other"]
+        assert not bank.app.health()["healthy"]
 
 
 @pytest.mark.virtual_time
