@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from redbroker.engine.health.status import ClusterStatus
     from redbroker.engine.janitor.janitor import Janitor
     from redbroker.engine.log.log import Log
+    from redbroker.engine.log.lost_writes import LostWrites
     from redbroker.engine.metadata.durability import Durability
     from redbroker.engine.metadata.own_rules import OwnRules
     from redbroker.engine.metadata.producer_ids import ProducerIds
@@ -79,6 +80,7 @@ class Engine:
     notifications: Notifications
     topics: Topics
     log: Log
+    lost_writes: LostWrites
     workers: Workers
     security: Security
     changes: Changes

@@ -28,6 +28,7 @@ from redbroker.engine.janitor.janitor import Janitor
 from redbroker.engine.janitor.other_groups import OtherGroups
 from redbroker.engine.keys import MetaKeys, SecurityKeys
 from redbroker.engine.log.log import Log
+from redbroker.engine.log.lost_writes import LostWrites
 from redbroker.engine.metadata.durability import Durability
 from redbroker.engine.metadata.own_rules import OwnRules
 from redbroker.engine.metadata.producer_ids import ProducerIds
@@ -334,6 +335,8 @@ async def assemble(
         trim=janitor.retention.run,
     )
     lifetime.at_end(tier.close)
+    lost_writes = LostWrites(topics, log)
+    lifetime.run(lost_writes.run())
     for part in (topics, workers, group_maintenance, transaction_maintenance, held_up, pressure, janitor, expiry):
         lifetime.run(part.run())
     return Engine(
@@ -342,6 +345,7 @@ async def assemble(
         notifications=notifications,
         topics=topics,
         log=log,
+        lost_writes=lost_writes,
         workers=workers,
         security=security,
         changes=changes,

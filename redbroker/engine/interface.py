@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.offsets import Commit, Committed
     from redbroker.engine.groups.pauses import Pauses
     from redbroker.engine.log.log import Append, Appended, Bounds, EpochEnd, Read, ReadResult
+    from redbroker.engine.log.lost_writes import LostWrites
     from redbroker.engine.metadata.topic import Topic
     from redbroker.machines.assigned_group import HeartbeatResponse
     from redbroker.machines.consumer_group import ConsumerHeartbeat
@@ -182,6 +183,8 @@ class ClientEngine(Protocol):
     def topics(self) -> ClientTopics: ...
     @property
     def log(self) -> ClientLog: ...
+    @property
+    def lost_writes(self) -> LostWrites: ...
     @property
     def producer_ids(self) -> ClientProducerIds: ...
     @property

@@ -13,6 +13,7 @@ import orjson
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import KafkaError
 from redbroker.engine.lifetime import Lifetime
+from redbroker.engine.log.lost_writes import LostWrites
 from redbroker.remote.appends import RemoteProducerIds
 from redbroker.remote.brokers import SERVER, Brokers
 from redbroker.remote.channel import load_api
@@ -75,6 +76,7 @@ class RemoteEngine:
         self.topics = RemoteTopics(brokers, settings)
         self.leaders = Leaders(brokers, self.topics)
         self.log = RemoteLog(self.leaders, self.tasks)
+        self.lost_writes = LostWrites(self.topics, self.log)
         self.producer_ids = RemoteProducerIds(brokers)
         self.groups = RemoteGroups(brokers, self.topics, settings)
         self.offsets = RemoteOffsets(brokers, self.topics)
@@ -94,6 +96,7 @@ class RemoteEngine:
             lifetime.at_end(engine.tasks.stop)
             await engine.topics.reload()
             lifetime.run(engine.topics.run())
+            lifetime.run(engine.lost_writes.run())
             lifetime.run(engine.groups.pauses.run())
             yield engine
 

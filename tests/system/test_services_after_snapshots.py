@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import random
 from collections import Counter
 from typing import Any
 
 import pytest
+from prometheus_client import CollectorRegistry
 
 from redbroker import RedBroker, Retry
 from redbroker.app.handlers.runner import SubscriptionRunner
@@ -17,6 +19,7 @@ from redbroker.engine.memory.storage import MemoryStorage
 from tests.client.conftest import connection as connection
 from tests.support.apps import instance_of
 from tests.support.reading import FIRST, committed, orders
+from tests.support.remote_engines import redirect
 from tests.support.repetitions import in_long
 from tests.support.snapshots import Snapshot, after_scripts
 from tests.support.virtual_redis import VirtualRedis
@@ -34,6 +37,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "exactly once, retry": {"exactly_once": True, "retry": RETRY},
 }
 MASTERS = {"input": "*{orders:0}*", "output": "*{invoices:0}*", "group": "*{g:billing}*"}
+LOST_RECORDS = "has lost records that this process has sent"
 LOST_COMMIT = "has lost the commit"
 QUICK_RUNS = [("at least once", "input"), ("retry", "output"), ("exactly once", "output"), ("exactly once", "group")]
 FURTHER_RUNS = [run for run in itertools.product(OPTIONS, MASTERS) if run not in QUICK_RUNS]
@@ -81,6 +85,8 @@ async def test_one_master_goes_back(
 ) -> None:
     await orders(connection)
     async with billing(valkey.url, **OPTIONS[options]) as app:
+        registry = CollectorRegistry()
+        app.metrics(registry)
         await send(connection, "early", 2)
         await asyncio.sleep(2)
         snapshot = Snapshot(valkey, MASTERS[master])
@@ -89,12 +95,15 @@ async def test_one_master_goes_back(
         snapshot.restore()
         await send(connection, "later", later_count)
         await asyncio.sleep(SETTLED_S)
-        reruns = instance_of(app).handlers[0].consumer.commits.reruns
+        reruns = app.health()["subscriptions"][0]["reruns"]
+        lost_writes = registry.get_sample_value("redbroker_client_write_losses_total", {"topic": "invoices"})
         assert (await committed(connection, "billing"))[FIRST] == len(await read_all(connection, "orders"))
 
     counts = await count_invoices(connection)
     missing = [order for order, count in counts.items() if not count]
     assert missing == ([f"after the snapshot {number}" for number in range(4)] if master == "output" else [])
+    assert lost_writes == (master == "output")
+    assert caplog.text.count(LOST_RECORDS) == (master == "output")
     assert bool(reruns["truncation"]) == (master == "input")
     assert reruns["lost_commit"] == caplog.text.count(LOST_COMMIT)
     if master != "group":
@@ -103,6 +112,23 @@ async def test_one_master_goes_back(
         assert max(counts.values()) == 1
     elif max(counts.values()) > 1:
         assert master == "input" or LOST_COMMIT in caplog.text
+
+
+@pytest.mark.usefixtures("cluster")
+async def test_results_that_are_lost_with_their_commit_are_made_again(
+    valkey: VirtualRedis, connection: Connection
+) -> None:
+    await orders(connection)
+    async with billing(valkey.url, exactly_once=True):
+        await send(connection, "early", 2)
+        await asyncio.sleep(2)
+        snapshots = [Snapshot(valkey, MASTERS[master]) for master in ("output", "group")]
+        await send(connection, "after the snapshot", 4)
+        await asyncio.sleep(2)
+        for snapshot in snapshots:
+            snapshot.restore()
+        await asyncio.sleep(SETTLED_S)
+    assert set((await count_invoices(connection)).values()) == {1}
 
 
 @pytest.mark.usefixtures("cluster")
@@ -118,7 +144,7 @@ async def test_a_member_that_joins_again_reports_the_commits_that_its_group_has_
         await send(connection, "later", 1)
         await asyncio.sleep(SETTLED_S)
         assert (await count_invoices(connection))["early 0"] == 2
-        assert instance_of(app).handlers[0].consumer.commits.reruns["lost_commit"] == 1
+        assert app.health()["subscriptions"][0]["reruns"]["lost_commit"] == 1
     assert "orders:0: Redis has lost the commit of offset 2" in caplog.text
 
 
@@ -136,6 +162,82 @@ async def test_a_snapshot_brings_back_a_transaction_that_has_ended(
         await asyncio.sleep(2)
         snapshot.restore()
         await asyncio.sleep(SETTLED_S)  # less than the timeout of a transaction
+        assert set((await count_invoices(connection)).values()) == {1}
+
+
+@pytest.mark.parametrize("seed", [9, *in_long(*range(10, 60))])
+async def test_a_transaction_that_loses_a_part_while_it_is_open_is_reported(
+    valkey: VirtualRedis, connection: Connection, caplog: pytest.LogCaptureFixture, seed: int
+) -> None:
+    chance = random.Random(seed)
+    await orders(connection)
+    async with billing(valkey.url, exactly_once=True, retry=RETRY):
+        await send(connection, "early", 1)
+        await asyncio.sleep(2)
+        snapshot = Snapshot(valkey)
+        taken_after = chance.randint(3, 25)
+        after_scripts(valkey, taken_after, snapshot.take)
+        restored = after_scripts(valkey, taken_after + chance.choice([1, 2, 3, 5, 8, 13, 40]), snapshot.restore)
+        await send(connection, "order", 3)
+        await restored.wait()
+        await asyncio.sleep(SETTLED_S)
+        counts = (await count_invoices(connection)).values()
+    assert min(counts) == 1 or LOST_RECORDS in caplog.text
+    assert max(counts) == 1 or LOST_COMMIT in caplog.text
+
+
+async def test_a_stop_reports_records_that_were_just_lost(
+    valkey: VirtualRedis, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = RedBroker(valkey.url)
+    invoices = app.topic("invoices", value=str, partitions=1)
+    async with app:
+        await invoices.send("kept")
+        snapshot = Snapshot(valkey)
+        await invoices.send("lost")
+        snapshot.restore()
+    assert LOST_RECORDS in caplog.text and "the offsets 1 to 1" in caplog.text
+
+
+@pytest.mark.parametrize("later_count", [0, 3], ids=["the log is shorter", "its offsets are used again"])
+async def test_lost_records_are_reported_with_kafkas_protocol(
+    valkey: VirtualRedis, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, later_count: int
+) -> None:
+    redirect(monkeypatch, valkey, None)
+    app = RedBroker(valkey.url)
+    invoices = app.topic("invoices", value=str, partitions=1)
+    async with app:
+        await invoices.send("kept")
+        Snapshot(valkey, MASTERS["output"]).restore()  # a new leader epoch, without a loss
+        await invoices.send("kept")
+        await asyncio.sleep(SETTLED_S + 1)
+        assert LOST_RECORDS not in caplog.text
+        snapshot = Snapshot(valkey, MASTERS["output"])
+        await invoices.send("lost")
+        snapshot.restore()
+        for _ in range(later_count):
+            await invoices.send("new")
+        await asyncio.sleep(2 * SETTLED_S)
+    assert caplog.text.count(LOST_RECORDS) == 1
+    assert "the offsets 2 to 2" in caplog.text
+
+
+@pytest.mark.parametrize("options", ["exactly once", *in_long("at least once")])
+async def test_results_are_made_again_with_kafkas_protocol(
+    valkey: VirtualRedis, monkeypatch: pytest.MonkeyPatch, options: str
+) -> None:
+    redirect(monkeypatch, valkey, None)
+    async with Connection(valkey.url) as connection:
+        await orders(connection)
+        async with billing(valkey.url, **OPTIONS[options]):
+            await send(connection, "early", 1)
+            await asyncio.sleep(2)
+            snapshots = [Snapshot(valkey, pattern) for pattern in (MASTERS["output"], MASTERS["group"], "*{x:*")]
+            await send(connection, "after the snapshot", 3)
+            await asyncio.sleep(2)
+            for snapshot in snapshots:
+                snapshot.restore()
+            await asyncio.sleep(SETTLED_S)
         assert set((await count_invoices(connection)).values()) == {1}
 
 

@@ -149,6 +149,7 @@ async def test_records_that_are_deleted_before_the_first_is_processed_are_report
     ("masters", "report"),
     [
         ([INPUT, TASKS], "invoices:0 has 2 outputs of a stream task whose commits Redis has lost"),
+        (["*{invoices:0}*"], "invoices:0 has lost records that this process has sent"),
     ],
 )
 async def test_a_loss_that_cannot_be_repaired_is_reported(

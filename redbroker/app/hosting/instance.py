@@ -29,6 +29,7 @@ from redbroker.base.background import cancel_and_wait
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import format_error
 from redbroker.base.errors import KafkaError
+from redbroker.base.timeouts import timeout
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
 from redbroker.client.producer.producer import Producer
@@ -49,6 +50,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
 
+LAST_CHECK_S = 0.5
+"""How long a stop waits to find out whether records that the app has sent are lost."""
 NO_STREAMS = (
     "The app has streams, which keep their state in Redis, but its URL begins with kafka://. Fix: use the URL of Redis,"
     " or move the streams into an app of their own."
@@ -374,6 +377,9 @@ class Instance:
         left_s = await calls.finish_calls(max(drain_times_s, default=DRAIN_S))
         await self.producer.close(left_s)
         await calls.cancel_calls()
+        with contextlib.suppress(TimeoutError):
+            async with timeout(LAST_CHECK_S):
+                await self.connection.engine.lost_writes.check()
 
 
 def log_failure(message: str, task: asyncio.Task[None]) -> None:

@@ -35,6 +35,7 @@ class Snapshot(NamedTuple):
     sent: dict[str, int]
     failed: dict[str, int]
     redis_losses: int
+    write_losses: dict[str, int]
 
 
 RESPONSE_S = 2.0
@@ -105,11 +106,13 @@ class AppMetrics(Collector):
         existing_topics = [name for name in sent if instance.connection.engine.topics.get(name)]
         topics = sorted({*self._host.declared.topics, *existing_topics, *failed})
         redis_losses = instance.connection.engine.topics.losses if instance.is_running else 0
+        write_losses = dict(instance.connection.engine.lost_writes.counts) if instance.is_running else {}
         return Snapshot(
             health=instance.health(),
             sent={topic: sent.get(topic, 0) for topic in topics},
             failed={topic: failed.get(topic, 0) for topic in topics},
             redis_losses=redis_losses,
+            write_losses=dict.fromkeys(topics, 0) | write_losses,
         )
 
     def _build_metrics(self, snapshot: Snapshot | None) -> list[Metric]:
@@ -118,6 +121,11 @@ class AppMetrics(Collector):
         up.add_metric((), float(snapshot is not None))
         healthy = GaugeMetricFamily("redbroker_client_healthy", "1 if nothing has failed, is stuck, or cannot commit.")
         losses = CounterMetricFamily("redbroker_client_redis_losses", "How often Redis has lost all topics.")
+        write_losses = CounterMetricFamily(
+            "redbroker_client_write_losses",
+            "How often a partition has lost records that the app had sent, although they were acknowledged.",
+            labels=("topic",),
+        )
         sent = CounterMetricFamily("redbroker_client_records_sent", "Records stored.", labels=("topic",))
         failed = CounterMetricFamily(
             "redbroker_client_records_failed", "Records that could not be delivered.", labels=("topic",)
@@ -132,6 +140,8 @@ class AppMetrics(Collector):
             losses.add_metric((), snapshot.redis_losses)
             healthy.add_metric((), float(health["healthy"]))
             send_stalled.add_metric((), find_longest_stall_s(health["sending"]["stalls"], "send"))
+            for topic, count in snapshot.write_losses.items():
+                write_losses.add_metric((topic,), count)
             for topic, count in snapshot.sent.items():
                 sent.add_metric((topic,), count)
             for topic, count in snapshot.failed.items():
@@ -142,6 +152,7 @@ class AppMetrics(Collector):
             up,
             healthy,
             losses,
+            write_losses,
             sent,
             failed,
             send_stalled,

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("redbroker.client.consumer.commits")
 
 CHECK_S = 5.0
+SAME_LOSS_S = 60.0
+"""Records and commits whose loss is found within this time count as lost together."""
 
 
 class KnownCommit(NamedTuple):
@@ -136,6 +138,11 @@ class LostCommits:
         """Let the partition be assigned again, so that reading starts at the stored commit. Or commit again."""
         partition = state.partition
         handles_again = self.always_handles_again
+        if not handles_again:
+            lost_writes = self._engine().lost_writes
+            if not await lost_writes.check():
+                return  # the next check decides
+            handles_again = asyncio.get_running_loop().time() - lost_writes.found_s < SAME_LOSS_S
         membership = self._commits.membership
         is_unchanged = self._partitions.get(partition) is state and not state.rebalancing
         if membership is None or not is_unchanged or self._commits.is_deleted(state.topic):

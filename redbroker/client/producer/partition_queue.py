@@ -192,6 +192,8 @@ class PartitionQueue:
         self._failure: KafkaError | None = None  # why batches are sent again
         self._last_error: KafkaError | None = None  # since the last batch was stored
         self._stored_count = 0  # of batches
+        self._newest_stored_number = -1
+        self._newest_stored_end = 0  # the offset after that batch
         self._backoff = Backoff(self._config.retry_backoff_ms / 1000, self._config.retry_backoff_max_ms / 1000)
         self._throttled = False
         self._has_expiry_timer = False
@@ -434,6 +436,7 @@ class PartitionQueue:
             self._backoff.failures = 0
             self._last_error = None
             self._stored_count += 1
+            self._note_stored(batch, result)
             if result.append_ms >= 0:
                 batch.stamp(result.append_ms)
             self._complete(batch, result.base_offset)
@@ -446,6 +449,15 @@ class PartitionQueue:
             self.send_due()
         elif not self._in_flight:
             self._recover()
+
+    def _note_stored(self, batch: Batch, appended: Appended) -> None:
+        """Remember where the log has a batch, so that this process notices if a failover loses it."""
+        earlier_end = 0
+        if batch.number > self._newest_stored_number:  # otherwise its reply is late, and it may have a lower offset
+            earlier_end = self._newest_stored_end
+            self._newest_stored_number = batch.number
+            self._newest_stored_end = appended.base_offset + len(batch)
+        self._state.engine.lost_writes.of(self.topic, self.partition).note_stored(appended, len(batch), earlier_end)
 
     def _throttle(self) -> None:
         """Stop sending for a while if the memory of the partition's Redis master is filling up.

@@ -173,11 +173,13 @@ class Delivery:
             partitions += [partition] * len(partition_batches)
         timeout_ms = self._engine.settings.storage_timeout_ms
         results = await self._engine.log.append(appends, acks=-1, timeout_ms=timeout_ms)  # -1: all in-sync copies
-        for partition, result in zip(partitions, results, strict=True):
+        for partition, append, result in zip(partitions, appends, results, strict=True):
             if isinstance(result, KafkaError):
                 if not result.retriable and result.code not in SEQUENCE_ERRORS:
                     raise result
                 errors.setdefault(partition, result)
+            else:
+                self._engine.lost_writes.of(append.topic, append.partition).note_stored(result, append.header.count)
         return errors
 
     async def _retry(self, partition: TopicPartition, batches: list[bytes]) -> None:

@@ -79,6 +79,9 @@ async def test_records_are_counted_by_result() -> None:
             "records_failed_total dead": 0,
             "records_failed_total orders.billing.retry-1": 0,
             "redis_losses_total": 0,
+            "write_losses_total orders": 0,
+            "write_losses_total dead": 0,
+            "write_losses_total orders.billing.retry-1": 0,
         }
         assert await asyncio.to_thread(samples, registry) == samples(registry)
 

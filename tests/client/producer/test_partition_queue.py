@@ -21,6 +21,7 @@ from redbroker.client.producer.config import ProducerConfig
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
 from redbroker.engine.log.appends import Appended
 from redbroker.engine.log.log import Append
+from redbroker.engine.log.lost_writes import LostWrites
 from redbroker.engine.metadata.topic import Topic
 from redbroker.wire.records import iter_records
 from tests.support.repetitions import quick_and_long
@@ -106,6 +107,7 @@ def state_for(log: ScriptedLog, **settings: Any) -> ProducerState:
     engine: Any = SimpleNamespace(log=log, topics=topics, producer_ids=producer_ids, server="Redis", is_remote=False)
     config = ProducerConfig(compression="none", batch_bytes=60, **settings)
     config = config.model_copy(update={"retry_backoff_ms": 0})
+    engine.lost_writes = LostWrites(engine.topics, engine.log)
     return ProducerState(engine, config, BufferPool(1_000_000), Clock())
 
 
