@@ -12,8 +12,9 @@ from redbroker import Admin, RedBroker
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
 from redbroker.engine.groups.offsets import Commit
+from redbroker.machines.consumer_group import ConsumerHeartbeat
 from tests.client.conftest import connection as connection
-from tests.support.reading import append, orders, reader
+from tests.support.reading import FIRST, append, committed, orders, reader
 
 pytestmark = [
     pytest.mark.virtual_time,
@@ -88,3 +89,24 @@ async def test_a_group_that_is_not_new_warns_and_names_the_way_back(
         await admin.seek("g", {TopicPartition("orders", 1): 0})
     assert await run_group(connection, policy, kind) == [b"a", b"b"]
     assert len(list_skips(caplog)) == 1
+
+
+@pytest.mark.parametrize("run_s", [None, 0, 0.001])
+async def test_a_stop_right_after_the_start_commits_the_position(
+    connection: Connection, policy: str, run_s: float | None
+) -> None:
+    topic = await orders(connection, b"old")
+    await run_group(connection, policy, run_s=run_s)
+    assert await committed(connection, "g") == {FIRST: 1}
+    await append(connection, topic, b"meanwhile")
+    assert await run_group(connection, policy) == [b"meanwhile"]
+
+
+async def test_a_stop_does_not_wait_long_for_partitions_of_another_member(connection: Connection, policy: str) -> None:
+    await orders(connection, partitions=2)
+    hanging_member = ConsumerHeartbeat("ann", 0, rebalance_timeout_ms=60_000, topics=("orders",))
+    await connection.engine.groups.consumer_heartbeat("g", hanging_member)
+    now_s = asyncio.get_running_loop().time
+    began_s = now_s()
+    await run_group(connection, policy, run_s=0)
+    assert now_s() - began_s < 2

@@ -39,6 +39,14 @@ class Runner(ABC):
         if isinstance(self._member, Consumer) and isinstance(failed._member, Consumer):
             self._member._member_ids_to_remove = failed._member._member_ids_to_remove
 
+    @property
+    def needs_positions(self) -> bool:
+        """Whether a stop now could skip records, because the runner does not know yet where it begins."""
+        consumer = self._member
+        if self.is_stopping or not isinstance(consumer, Consumer):
+            return False
+        return consumer.config._reset_skips_records and not consumer._has_found_positions()
+
     async def run(self) -> None:
         """Work until cancelled or until a task fails. Then finish the work that has begun, and leave the group.
 

@@ -19,7 +19,7 @@ from redbroker.app.declarations.result_keys import check_result_keys
 from redbroker.app.declarations.typed_topic import DRAIN_S
 from redbroker.app.handlers.orphaned_retries import warn_of_orphaned_retries
 from redbroker.app.handlers.runner import SubscriptionRunner
-from redbroker.app.hosting.restarts import RestartableRunner
+from redbroker.app.hosting.restarts import RestartableRunner, wait_for_positions
 from redbroker.app.hosting.stalls import StallWatch
 from redbroker.app.jobs.own_process import OwnProcesses
 from redbroker.app.jobs.runner import QueueRunner
@@ -243,6 +243,7 @@ class Instance:
         stack.push_async_callback(self._stop_runners)
         self.on_work()
         self._start_runners()
+        stack.push_async_callback(wait_for_positions, self._restartable_runners)
 
     def _check_result_keys(self) -> None:
         """Warn of each `to` that cannot take the keys of its handler. Raises TypeError if records must have keys."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any
 
 from redbroker.app.calls.handler import LATE_CALLS_MAX
@@ -24,6 +24,9 @@ BACKOFF_S_MAX = 60.0
 HEALTH_POLL_S = 0.5
 WORKED_S = 1.0
 JOINING = ("joining", "rebalancing")
+POSITIONS_S = 1.0
+"""A stop waits up to so long for runners that have just begun to find their first positions."""
+POSITIONS_POLL_S = 0.01
 
 
 class RestartableRunner:
@@ -118,3 +121,11 @@ class RestartableRunner:
             oldest_s = max(health.get("oldest_s", 0.0), self.runner.retrying_s)
             if worked_s > WORKED_S + oldest_s:
                 self.failure = None
+
+
+async def wait_for_positions(restartables: Collection[RestartableRunner]) -> None:
+    """Wait up to `POSITIONS_S` until each runner knows where it begins, so that its stop can commit that."""
+    now_s = asyncio.get_running_loop().time
+    deadline_s = now_s() + POSITIONS_S
+    while now_s() < deadline_s and any(restartable.runner.needs_positions for restartable in restartables):
+        await asyncio.sleep(POSITIONS_POLL_S)
