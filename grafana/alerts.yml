@@ -197,6 +197,16 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations: {summary: "App {{ $labels.instance }} has stopped with an error, or a handler is stuck.", runbook: docs/guides/runbooks.md#appunhealthy}
+      - alert: AppStalls
+        expr: "max by (instance) (redbroker_client_stalled_seconds) > 60 or max by (instance) (redbroker_client_send_stalled_seconds) > 60 or max by (instance) (redbroker_streams_stalled_seconds) > 60"
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "App {{ $labels.instance }} has made no progress in one of its steps for {{ $value | humanizeDuration }}.", runbook: docs/guides/runbooks.md#appstalls}
+      - alert: AppRepeatsWork
+        expr: "sum by (instance, cause) (increase(redbroker_client_reruns_total{cause=~\"lost_lock|lost_partition|lost_commit|truncation\"}[10m])) > 0 or sum by (instance, cause) (max_over_time((redbroker_client_reruns_total{cause=~\"lost_lock|lost_partition|lost_commit|truncation\"} unless last_over_time(redbroker_client_reruns_total{cause=~\"lost_lock|lost_partition|lost_commit|truncation\"}[1h] offset 2m) and on () (group((up offset 4m) == 1) or absent(up)))[10m:30s])) > 0 or sum by (instance, cause) (increase(redbroker_streams_reruns_total{cause=~\"lost_lock|lost_partition|lost_commit|truncation\"}[10m])) > 0 or sum by (instance, cause) (max_over_time((redbroker_streams_reruns_total{cause=~\"lost_lock|lost_partition|lost_commit|truncation\"} unless last_over_time(redbroker_streams_reruns_total{cause=~\"lost_lock|lost_partition|lost_commit|truncation\"}[1h] offset 2m) and on () (group((up offset 4m) == 1) or absent(up)))[10m:30s])) > 0"
+        for: 0m
+        labels: {severity: warning}
+        annotations: {summary: "App {{ $labels.instance }} may have run work twice: {{ $labels.cause }}.", runbook: docs/guides/runbooks.md#apprepeatswork}
       - alert: AppLagsBehind
         expr: "max by (group, topic) (redbroker_client_lag_seconds) > 300"
         for: 10m

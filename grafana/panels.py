@@ -89,6 +89,8 @@ GROUP = 'group=~"$group"'
 INSTANCE = 'instance=~"$instance"'
 QUEUE = f'queue=~"$group", {INSTANCE}'
 HANDLED = f"{TOPIC}, {GROUP}, {INSTANCE}"
+LOSSES = 'cause=~"lost_lock|lost_partition|lost_commit|truncation"'
+"""The causes of repeated work that no deployment or short outage has."""
 STREAMS = f'application=~"$application", {INSTANCE}'
 LAG = f"max by (group, topic, partition) (redbroker_group_lag_records{{{GROUP}}})"
 MEMORY_LIMIT = "((redbroker_redis_memory_max_bytes > 0) or redbroker_redis_memory_system_bytes)"
@@ -466,6 +468,21 @@ DASHBOARDS: dict[str, list[Panel]] = {
             {"{{topic}}": rate("redbroker_client_records_failed_total", "topic", f"{TOPIC}, {INSTANCE}")},
         ),
         Panel(
+            "Stalled steps",
+            "s",
+            {
+                "{{group}} {{topic}} {{step}}": (
+                    f"max by (group, topic, step) (redbroker_client_stalled_seconds{{{HANDLED}}})"
+                ),
+                "{{instance}} send": f"max by (instance) (redbroker_client_send_stalled_seconds{{{INSTANCE}}})",
+            },
+        ),
+        Panel(
+            "Causes of repeated work",
+            "short",
+            {"{{group}} {{cause}}": rate("redbroker_client_reruns_total", "group, cause", HANDLED)},
+        ),
+        Panel(
             "Longest-running handler",
             "s",
             {
@@ -536,6 +553,20 @@ DASHBOARDS: dict[str, list[Panel]] = {
             "Commits of tasks",
             "short",
             {"{{application}}": rate("redbroker_streams_commits_total", "application", STREAMS)},
+        ),
+        Panel(
+            "Stalled steps of streams",
+            "s",
+            {
+                "{{application}} {{step}}": (
+                    f"max by (application, step) (redbroker_streams_stalled_seconds{{{STREAMS}}})"
+                )
+            },
+        ),
+        Panel(
+            "Causes of repeated work in streams",
+            "short",
+            {"{{application}} {{cause}}": rate("redbroker_streams_reruns_total", "application, cause", STREAMS)},
         ),
         Panel(
             "Undelivered outputs",
@@ -865,6 +896,24 @@ ALERTS = [
         "1m",
         "critical",
         "App {{ $labels.instance }} has stopped with an error, or a handler is stuck.",
+    ),
+    Alert(
+        "AppStalls",
+        "max by (instance) (redbroker_client_stalled_seconds) > 60"
+        " or max by (instance) (redbroker_client_send_stalled_seconds) > 60"
+        " or max by (instance) (redbroker_streams_stalled_seconds) > 60",
+        "1m",
+        "critical",
+        "App {{ $labels.instance }} has made no progress in one of its steps for {{ $value | humanizeDuration }}.",
+    ),
+    Alert(
+        "AppRepeatsWork",
+        events(f"redbroker_client_reruns_total{{{LOSSES}}}", "instance, cause")
+        + " or "
+        + events(f"redbroker_streams_reruns_total{{{LOSSES}}}", "instance, cause"),
+        "0m",
+        "warning",
+        "App {{ $labels.instance }} may have run work twice: {{ $labels.cause }}.",
     ),
     Alert(
         "AppLagsBehind",

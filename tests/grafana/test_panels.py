@@ -243,6 +243,11 @@ FIRING = [
     ("AppDown", ['up{job="redbroker-apps", instance="a"} 1 0x20'], 5),
     ("AppDown", ['redbroker_client_up{instance="a"} 1 0x20'], 5),
     ("AppUnhealthy", ['redbroker_client_healthy{instance="a"} 1 0x20'], 5),
+    ("AppStalls", ['redbroker_client_stalled_seconds{instance="a", step="read"} 0+60x20'], 5),
+    ("AppStalls", ['redbroker_client_send_stalled_seconds{instance="a"} 0+60x20'], 5),
+    ("AppStalls", ['redbroker_streams_stalled_seconds{instance="a", step="commit"} 0+60x20'], 5),
+    ("AppRepeatsWork", ['redbroker_client_reruns_total{instance="a", cause="lost_lock"} 0x5 1x20'], 8),
+    ("AppRepeatsWork", ['redbroker_streams_reruns_total{instance="a", cause="truncation"} 0x5 1x20'], 8),
     ("AppLagsBehind", ['redbroker_client_lag_seconds{topic="t", group="g"} 0+60x40'], 30),
     ("StreamsLagBehind", ['redbroker_streams_lag_seconds{application="a"} 0+60x40'], 30),
     ("AppBuriesRecords", ['redbroker_client_records_dead_total{topic="t", group="g"} 0x5 1x20'], 8),
@@ -252,6 +257,9 @@ FIRING = [
 ]
 """An alert, the series that cause it, and the minute in which it fires."""
 SILENT = [
+    # a deployment, in which a member waits for the session of a killed one
+    ("AppStalls", ['redbroker_client_stalled_seconds{instance="a", step="join"} 0x5 45 0x55']),
+    ("AppRepeatsWork", ['redbroker_client_reruns_total{instance="a", cause="interrupted"} 0x5 1x55']),
     # a cache
     ("RedisMemoryHigh", [*FULL, CACHE]),
     ("RedisEvicts", ['redbroker_redis_evicted_keys_total{node="a"} 0+9x60', CACHE]),
