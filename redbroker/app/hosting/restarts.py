@@ -127,5 +127,7 @@ async def wait_for_positions(restartables: Collection[RestartableRunner]) -> Non
     """Wait up to `POSITIONS_S` until each runner knows where it begins, so that its stop can commit that."""
     now_s = asyncio.get_running_loop().time
     deadline_s = now_s() + POSITIONS_S
-    while now_s() < deadline_s and any(restartable.runner.needs_positions for restartable in restartables):
+    while now_s() < deadline_s:
+        if not any(restartable.runner.needs_positions for restartable in restartables):
+            return
         await asyncio.sleep(POSITIONS_POLL_S)
