@@ -146,6 +146,7 @@ def test_a_lost_retry_excuses_only_the_record_that_has_failed() -> None:
     ops = sent(A) + called(A, "r#1", "fail") + went_back(["s.s.retry-1"], [])
     assert find(ops, records=[A]) == {}
     assert find(ops + sent(B), records=[A, B]) == {"record-unhandled": 1}
+    assert find(ops, HandlerOptions(keeps_order=True), records=[A]) == {"record-unhandled": 1}
 
 
 @pytest.mark.parametrize(

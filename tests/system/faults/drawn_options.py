@@ -37,6 +37,8 @@ class HandlerOptions:
     sends: Literal["nothing", "record", "job", "delayed job"] = "nothing"
     drain_s: float = 5
     exactly_once: bool = False
+    keeps_order: bool = False
+    session_timeout_ms: int | None = None
 
 
 @dataclass(frozen=True)
@@ -117,6 +119,9 @@ def draw_handler(dice: Random, surroundings: str) -> HandlerOptions:
         sends=dice.choice(sends),
         drain_s=dice.choice([0.05, 5]),
         exactly_once=dice.random() < 0.5,
+        keeps_order=not batch and dice.random() < 0.4,
+        # With the default, the partitions of a killed process rest during most faults. Kafka's brokers set it.
+        session_timeout_ms=None if surroundings == "kafka" else dice.choice([6_000, 6_000, 6_000, None]),
     )
 
 

@@ -13,7 +13,7 @@ import random
 import re
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
 from zlib import crc32
 
@@ -71,11 +71,16 @@ class DrawnService:
         if handler.batch:
             arguments = {"batch": handler.batch, "batch_wait": handler.batch_wait_s}
             function = self._handle_batch if handler.is_async else self._handle_batch_in_thread
+        if handler.session_timeout_ms is not None:
+            arguments["session_timeout_ms"] = handler.session_timeout_ms
+        retry = Retry(attempts=handler.attempts, backoff_s=handler.backoff_s)
+        if handler.keeps_order and hasattr(retry, "keep_order"):  # 0.8.0 lacks it
+            retry = replace(retry, keep_order=True)
         subscribe = self.records.subscribe(
             group=name,
             concurrency=handler.concurrency,
             timeout_s=handler.timeout_s,
-            retry=Retry(attempts=handler.attempts, backoff_s=handler.backoff_s),
+            retry=retry,
             dlq=f"{name}.dlq" if handler.has_dlq else None,
             to=f"{name}.results" if handler.has_results else None,
             drain_s=handler.drain_s,

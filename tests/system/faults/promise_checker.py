@@ -78,10 +78,12 @@ class Loss:
     def takes_group(self, group: str) -> bool:
         return self.groups is None or group in self.groups
 
-    def takes_retries(self, service: str) -> bool:
+    def takes_retries(self, service: ServiceOptions) -> bool:
+        if service.handler.keeps_order:  # they wait in memory
+            return False
         if self.topics is None:
             return True
-        return any(topic.startswith(f"{service}.") and ".retry-" in topic for topic in self.topics)
+        return any(topic.startswith(f"{service.name}.") and ".retry-" in topic for topic in self.topics)
 
     def meets(self, span: Span, longer_by_s: float = 0) -> bool:
         return span.began_s <= self.until_s and span.ended_s + longer_by_s >= self.since_s
@@ -194,7 +196,7 @@ class PromiseChecker:
         """Return whether the storage may have lost what a call wrote to `topic`, or its retry, and kept its commit."""
         for call in calls:
             for loss in self._losses:
-                has_lost_retry = call.outcome != "ok" and loss.takes_retries(service.name)
+                has_lost_retry = call.outcome != "ok" and loss.takes_retries(service)
                 is_partial = (loss.takes_topic(topic) or has_lost_retry) and not loss.takes_group(service.name)
                 if is_partial and loss.meets(call, STORED_WITHIN_S):
                     return True
