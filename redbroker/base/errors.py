@@ -211,6 +211,17 @@ UNCONFIRMED = frozenset(
 """Errors after which a change may be stored nevertheless."""
 
 
+RECORD_ERRORS = frozenset(
+    {
+        ErrorCode.MESSAGE_TOO_LARGE,
+        ErrorCode.RECORD_LIST_TOO_LARGE,
+        ErrorCode.INVALID_RECORD,
+        ErrorCode.INVALID_TIMESTAMP,
+    }
+)
+"""Errors with which a broker rejects a whole batch for its size, or for one record. Parts of it may be accepted."""
+
+
 MESSAGES: Mapping[ErrorCode, str] = {
     ErrorCode.OFFSET_OUT_OF_RANGE: "There is no record at this offset: it was deleted, or never written.",
     ErrorCode.UNKNOWN_TOPIC_OR_PARTITION: "There is no such topic or partition.",

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.admin.remote.connection import RETRY_S
 from redbroker.base.backoff import Backoff
 from redbroker.base.earlier_names import get_earlier_logger_name
-from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.errors import RECORD_ERRORS, ErrorCode, KafkaError
 from redbroker.engine.log.compression import AutoCompression, build_compressed_batch
 from redbroker.remote.appends import PRODUCE
 from redbroker.remote.brokers import is_lost, raise_if_error
@@ -38,8 +38,6 @@ RECORD_OVERHEAD_BYTES = 20
 SEQUENCE_MODULUS = 1 << 31
 """Kafka's sequence numbers begin again at 0 here."""
 ACKS_ALL = -1
-RECORD_ERRORS = {ErrorCode.MESSAGE_TOO_LARGE, ErrorCode.INVALID_RECORD, ErrorCode.INVALID_TIMESTAMP}
-"""Errors that one record of a batch can cause."""
 
 PendingRecord = tuple[Record, asyncio.Future[None]]
 """A record that is not sent yet, and the future that ends when it is stored."""
@@ -53,8 +51,8 @@ class PortProducer:
     If a topic rejects a record, the later records of that partition fail, too, so that the order is kept. With
     `skip_rejected`, only the rejected record fails.
 
-    The SDK's producer cannot do either for a user who may not see the topic's configs: it cannot check records in
-    advance then, so it fails a whole batch, and goes on with the next one.
+    The SDK's producer cannot stop like that for a user who may not see the topic's configs. It cannot check records in
+    advance then, so it learns of a rejected record only when it has sent later ones.
     """
 
     def __init__(

@@ -13,13 +13,16 @@ import contextlib
 import copy
 import itertools
 from collections.abc import Coroutine, Iterable
+from functools import partial
 from typing import Any, NamedTuple
 
 from redbroker.app.calls.log_fields import LogFields, describe_record
 from redbroker.app.handlers.batch_context import BatchContext, BatchRecord
 from redbroker.app.handlers.batch_results import BatchResults
 from redbroker.app.handlers.processor import RecordProcessor
+from redbroker.app.sending.result_buffer import Source
 from redbroker.base.types import TopicPartition
+from redbroker.client.consumer.rejected_records import RejectedRecords
 from redbroker.client.tracing import record_error
 from redbroker.client.types import ConsumerRecord
 
@@ -139,9 +142,14 @@ class BatchProcessor(RecordProcessor):
             # results, and repeat the call with the other records.
             if failures and results.records:
                 return [entry for entry, record in zip(batch, records, strict=True) if record.error is None]
-            results.move_to_buffer()
+            results.move_to_buffer(Source([stored for stored, _ in batch], partial(self._fail_rejected_of, results)))
         self._counts.handled += len(batch) - len(failures)
         return []
+
+    async def _fail_rejected_of(self, results: BatchResults, rejected: RejectedRecords) -> None:
+        """Retry those records of a batch that was done whose results a broker has rejected."""
+        if failures := _collect_failures(results.withdraw(rejected), batch_error=None):
+            await self._retry_all(failures)
 
     async def _send_results(
         self, topic: str, records: tuple[BatchRecord, ...], returned: Any, results: BatchResults | None

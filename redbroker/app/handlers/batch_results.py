@@ -10,9 +10,10 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.app.handlers.batch_context import CURRENT_BLOCK, BatchRecord
-from redbroker.app.sending.result_buffer import DelayedJob, Encoder, ResultBuffer, Results
+from redbroker.app.sending.result_buffer import DelayedJob, Encoder, ResultBuffer, Results, Source
 
 if TYPE_CHECKING:
+    from redbroker.client.consumer.rejected_records import RejectedRecords
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.client.types import Sent
 
@@ -78,7 +79,7 @@ class BatchResults(Results):
         else:
             super().add_delayed_job(job)
 
-    def move_to_buffer(self) -> None:
+    def move_to_buffer(self, source: Source) -> None:
         """Give the buffer the results of the records that have not failed, and then those of the batch.
 
         They all go to the last record, so they are stored when the offset after the batch is committed.
@@ -90,6 +91,29 @@ class BatchResults(Results):
         for results in (*successful, self):
             buffered.records += results.records
             buffered.jobs += results.jobs
+        buffered.keep_source(source)
+
+    def withdraw(self, rejected: RejectedRecords) -> list[BatchRecord]:
+        """Take the results of records out of the buffer again if one was rejected. Fail these records, and return them.
+
+        If the batch has results of its own, all records fail, because those may stem from any of them.
+        """
+        errors = {}
+        for record, results in self._results_by_record.items():
+            if results is not None and (error := rejected.find_error(results.records)):
+                errors[record] = error
+        withdrawn: list[EncodedRecord] = []
+        batch_error = rejected.find_error(self.records) or next(iter(errors.values()), None)
+        if self.records and batch_error is not None:
+            errors = {record: errors.get(record, batch_error) for record in self._batch if record.error is None}
+            withdrawn += self.records
+        for record, error in errors.items():
+            record.error = error
+            withdrawn += self.results_of(record).records
+        withdrawn_ids = set(map(id, withdrawn))
+        buffered = self._buffer.results_of(self._batch[-1].record)
+        buffered.records = [result for result in buffered.records if id(result) not in withdrawn_ids]
+        return list(errors)
 
     def _results_of_current_block(self) -> Results | None:
         """Return the results of the record whose `with` runs, or None. Raises RuntimeError if the handler has ended."""

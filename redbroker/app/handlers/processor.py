@@ -12,11 +12,13 @@ With `keep_order`, there is no retry topic: `process` raises `RetryLater`, and t
 from __future__ import annotations
 
 import logging
+from functools import partial
 from typing import Any
 
 from redbroker.app.calls.chain import Chain
 from redbroker.app.calls.context import Context
 from redbroker.app.calls.handler import Handler
+from redbroker.app.calls.log_fields import LogFields, describe_record
 from redbroker.app.handlers.commits import SubscriptionCommits
 from redbroker.app.handlers.event_group import EventGroup
 from redbroker.app.handlers.key_guard import KeyGuard
@@ -25,7 +27,7 @@ from redbroker.app.handlers.result_sender import PendingResult, ResultSender
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.retries import History, RetriedRecord, build_failure_headers, find_earlier_attempts, parse_history
 from redbroker.app.sending.copies import ByteSender, send_copy, send_to_dlq
-from redbroker.app.sending.result_buffer import ResultBuffer
+from redbroker.app.sending.result_buffer import ResultBuffer, Results, Source
 from redbroker.app.sending.sender import Sender
 from redbroker.app.values.value_types import format_type
 from redbroker.base.earlier_names import get_earlier_logger_name
@@ -34,6 +36,7 @@ from redbroker.base.folded_log import Reminders
 from redbroker.base.retry_topics import choose_retry_topic
 from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.client.consumer.consumer import Consumer
+from redbroker.client.consumer.rejected_records import RejectedRecords
 from redbroker.client.errors import BrokenBatchError, DeserializationError
 from redbroker.client.tracing import record_error
 from redbroker.client.types import ConsumerRecord
@@ -154,6 +157,7 @@ class RecordProcessor:
                     await context.send(result_topic, result, key=decoded.key)
             if results is not None:
                 results.close()
+                results.keep_source(Source([record], partial(self._fail_rejected, record, context.attempt, results)))
         except Exception as error:
             if self._buffer is not None:
                 self._buffer.begin(record)  # discards what the failed attempt has sent
@@ -167,6 +171,21 @@ class RecordProcessor:
             if pending_result is not None:
                 self.result_sender.end(pending_result)
         self._counts.handled += 1
+
+    async def _fail_rejected(
+        self, record: ConsumerRecord, attempt: int, results: Results, rejected: RejectedRecords
+    ) -> None:
+        """Replace the results of a record that was done by its retry or dead letter, because one was rejected.
+
+        With `keep_order` it has no further attempt, because later records of its key may have run.
+        """
+        assert self._buffer is not None
+        error = rejected.find_error(results.records)
+        assert error is not None
+        subscription = self._subscription
+        self._buffer.begin(record)
+        with LogFields(describe_record, record, subscription.topic.name, subscription.group):
+            await self._retry(record, attempt, error, is_last=subscription.options["retry"].keep_order)
 
     async def _decode(self, record: ConsumerRecord, span: Any) -> tuple[Handler, ConsumerRecord] | None:
         """Return the handler for a record, and the record with the types of its topic.
@@ -223,7 +242,9 @@ class RecordProcessor:
         if membership is not None and membership.is_session_overdue:
             await membership.confirm_session()
 
-    async def _retry(self, record: ConsumerRecord, attempt: int, error: Exception) -> RetryLater | None:
+    async def _retry(
+        self, record: ConsumerRecord, attempt: int, error: Exception, *, is_last: bool = False
+    ) -> RetryLater | None:
         """Send a failed record to the next retry topic, or to the dead-letter topic, or raise its error.
 
         If it has another attempt with `keep_order`, send nothing, and return what the caller must raise for that.
@@ -232,7 +253,7 @@ class RecordProcessor:
         retry = subscription.options["retry"]
         self._chain.note_failure(record, error)
         retry_later = None
-        if retry.again(attempt, error):
+        if not is_last and retry.again(attempt, error):
             due_ms = self._sender.clock.now_ms() + round(retry.pause_s(attempt) * 1000)
             history = find_earlier_attempts(record, subscription.topic.name)
             headers = build_failure_headers(record, error, subscription.group, due_ms, history)

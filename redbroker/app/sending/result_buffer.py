@@ -6,6 +6,9 @@
 Results wait in memory until all earlier records of their partition are done. So a slow handler keeps no transaction
 open, and an aborted one is repeated without calling a handler again. If the process dies, neither results nor offsets
 are stored, and the next member handles the records again.
+
+A login that may not see the configs of a topic cannot check results in advance. If a broker then rejects one, the
+transaction is aborted, the record of that result fails after all, and the transaction is repeated.
 """
 
 from __future__ import annotations
@@ -14,12 +17,13 @@ import asyncio
 import contextlib
 import hashlib
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
+from redbroker.client.consumer.rejected_records import RejectedRecords
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata, Sent
 from redbroker.engine.shares.delayed import ID_CHARACTERS
 
@@ -63,6 +67,16 @@ class DelayedJob(NamedTuple):
     store: Callable[[], Awaitable[Any]]
 
 
+class Source(NamedTuple):
+    """The handled `records` that some results were made from, in the order of their offsets.
+
+    `fail` replaces the results that a broker has rejected by retries or dead letters, or raises if it cannot.
+    """
+
+    records: Sequence[ConsumerRecord]
+    fail: Callable[[RejectedRecords], Awaitable[None]]
+
+
 class Results:
     """Collects what the handler of one record sends with `exactly_once`, until a transaction stores it.
 
@@ -78,7 +92,18 @@ class Results:
         self.jobs: list[DelayedJob] = []
         self.job_ids: set[str] = set()
         """The ids of jobs, which cannot run before the transaction is committed."""
+        self.source: Source | None = None
+        self._source_bytes = 0
         self._closed_reason = ""
+
+    def keep_source(self, source: Source) -> None:
+        """Keep the handled records until the commit, if a broker may still reject one of these results.
+
+        On Redis it cannot, because each result was checked against the configs of its topic.
+        """
+        if self.records and self.engine.is_remote:
+            self.source = source
+            self._source_bytes = sum(len(record.key or b"") + len(record.value or b"") for record in source.records)
 
     def close(self, reason: str = SENT_TOO_LATE) -> None:
         """Accept nothing more. Later calls raise a RuntimeError with `reason` as its message."""
@@ -127,14 +152,18 @@ class Results:
 
     @property
     def nbytes(self) -> int:
-        """The memory of the records and jobs that are not stored yet."""
-        records_bytes = sum(record.nbytes for record in self.records)
+        """The memory of the records and jobs that are not stored yet, and of their `source`."""
+        records_bytes = self._source_bytes + sum(record.nbytes for record in self.records)
         jobs_bytes = sum(job.nbytes for job in self.jobs)
         return records_bytes + jobs_bytes + OBJECTS_BYTES * (len(self.records) + len(self.jobs))
 
     def _check_open(self) -> None:
         if self._closed_reason:
             raise RuntimeError(self._closed_reason)
+
+
+Finished = tuple[TopicPartition, int, Results]
+"""The partition and offset of a record that is done, and its results."""
 
 
 class ResultBuffer:
@@ -153,6 +182,8 @@ class ResultBuffer:
         self._results: dict[TopicPartition, dict[int, Results]] = {}
         self._committing: asyncio.Task[None] | None = None
         self._forgotten_count = 0  # calls of `forget`: shows `commit` whether a partition was lost during its wait
+        # For each partition that must stop: the offset of the record with a rejected result, and its error.
+        self._stops: dict[TopicPartition, tuple[int, KafkaError]] = {}
         self._space_freed = asyncio.Event()
         self.finished = asyncio.Event()
         self.get_committable_offsets: Callable[[], Mapping[TopicPartition, int]] | None = None
@@ -227,16 +258,71 @@ class ResultBuffer:
         await self._wait_for_commit(self._committing, timeout_ms)
 
     async def _store(self, offsets: Mapping[TopicPartition, OffsetAndMetadata]) -> None:
+        """Store results and offsets. If results are rejected, fail their records, and try again.
+
+        If such a record gets neither a retry nor a dead letter, commit the records before it, and raise its error.
+        The loop ends, because each round removes a result, and a rejected retry or dead letter is raised.
+        """
+        forgotten_before = self._forgotten_count
+        while True:
+            try:
+                await self._store_once(self._limit_to_stops(offsets))
+                break
+            except RejectedRecords as rejected:
+                await self._fail_sources(self._list_finished(self._limit_to_stops(offsets)), rejected)
+                if self._forgotten_count != forgotten_before:  # an offset would be committed without its results
+                    raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, "A partition was lost during a commit.") from None
+                remaining = self._list_finished(self._limit_to_stops(offsets))
+                if any(rejected.find_error(results.records) for _, _, results in remaining):
+                    raise
+        for _, error in self._stops.values():
+            raise error
+
+    def _limit_to_stops(
+        self, offsets: Mapping[TopicPartition, OffsetAndMetadata]
+    ) -> dict[TopicPartition, OffsetAndMetadata]:
+        """Return these offsets, but none behind a record at which its partition must stop."""
+        limited = dict(offsets)
+        for partition, (stop_offset, _) in self._stops.items():
+            commit = offsets.get(partition)
+            if commit is not None and commit.offset > stop_offset:
+                limited[partition] = OffsetAndMetadata(stop_offset, leader_epoch=commit.leader_epoch)
+        return limited
+
+    async def _fail_sources(self, finished: list[Finished], rejected: RejectedRecords) -> None:
+        """Fail the records whose results were rejected. If that raises, note that their partition stops at them."""
+        for partition, offset, results in finished:
+            error = rejected.find_error(results.records)
+            source = results.source
+            if error is None or source is None or not self._is_buffered(partition, offset, results):
+                continue
+            if partition in self._stops and offset >= self._stops[partition][0]:
+                continue
+            results_by_offset = self._results[partition]
+            try:
+                await source.fail(rejected)
+            except Exception as failure:
+                if failure is not error:
+                    error.__cause__ = failure
+                if self._results.get(partition) is results_by_offset:  # the partition was not lost meanwhile
+                    self._stops[partition] = source.records[0].offset, error
+
+    def _list_finished(self, offsets: Mapping[TopicPartition, OffsetAndMetadata]) -> list[Finished]:
+        """Return the results of all records before these offsets, in order."""
+        finished: list[Finished] = []
+        for partition, commit in offsets.items():
+            for offset, results in sorted(self._results.get(partition, {}).items()):
+                if offset < commit.offset:
+                    finished.append((partition, offset, results))
+        return finished
+
+    async def _store_once(self, offsets: Mapping[TopicPartition, OffsetAndMetadata]) -> None:
         """Store the results of all records before these offsets, commit the offsets, and drop those results.
 
         Delayed jobs are stored first, because they cannot be part of a transaction. Then records and offsets are
         committed together. Raises `KafkaError` if a partition was lost in between.
         """
-        finished: list[tuple[TopicPartition, int, Results]] = []
-        for partition, commit in offsets.items():
-            for offset, results in sorted(self._results.get(partition, {}).items()):
-                if offset < commit.offset:
-                    finished.append((partition, offset, results))
+        finished = self._list_finished(offsets)
         for _, _, results in finished:
             await results.store_jobs()
         if not all(self._is_buffered(partition, offset, results) for partition, offset, results in finished):
@@ -269,6 +355,7 @@ class ResultBuffer:
     def forget(self, partition: TopicPartition) -> None:
         """Discard the results of a partition that another member owns now."""
         self._results.pop(partition, None)
+        self._stops.pop(partition, None)
         self._forgotten_count += 1
         self._space_freed.set()
 

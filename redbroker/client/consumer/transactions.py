@@ -15,9 +15,10 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 from uuid import uuid4
 
-from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.errors import RECORD_ERRORS, ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.commits import NO_MEMBER_EPOCH, NO_MEMBER_ID
+from redbroker.client.consumer.rejected_records import RejectedRecords
 from redbroker.client.errors import Aborted, BufferFullError
 from redbroker.client.producer.transactions import EncodedRecord, GroupOffsets, TransactionalSession
 from redbroker.client.types import OffsetAndMetadata
@@ -26,6 +27,7 @@ from redbroker.engine.transactions.members import transactional_id_of
 if TYPE_CHECKING:
     from redbroker.client.consumer.commits import Commits
     from redbroker.client.consumer.config import ConsumerConfig
+    from redbroker.client.producer.delivery import Delivery
     from redbroker.client.producer.producer import Producer
 
 
@@ -65,7 +67,7 @@ class MemberTransactions:
         """Store records and offsets. Returns when that is certain. While Redis is unreachable, it waits.
 
         Raises an error in `PARTITION_LOST_ERRORS` if the group has given a partition to another member, `Fenced`,
-        and the error of a record that can never be stored. Then nothing is stored.
+        `RejectedRecords`, and the error of a record that can never be stored. Then nothing is stored.
         """
         membership = self._consumer_commits.membership
         if membership is None:
@@ -128,22 +130,28 @@ class MemberTransactions:
         self, session: TransactionalSession, records: Sequence[EncodedRecord], offsets: GroupOffsets
     ) -> None:
         """Make one attempt: begin a transaction, send the records as space allows, and commit with the offsets."""
+        deliveries = []
         await session.begin(offsets.group)
         try:
             with session.state.flushing():
                 for record in records:
-                    while not _try_send(session, record):
+                    while (delivery := _try_send(session, record)) is None:
                         await self._producer.ready()
+                    deliveries.append(delivery)
         except BaseException:
             await session.abort()
             raise
-        await session.commit(offsets)
+        try:
+            await session.commit(offsets)
+        except KafkaError as error:
+            if error.code in RECORD_ERRORS:
+                raise RejectedRecords(error, records, deliveries) from None
+            raise
 
 
-def _try_send(session: TransactionalSession, record: EncodedRecord) -> bool:
-    """Add a record to the transaction, and return True. Return False if the producer's buffer is full."""
+def _try_send(session: TransactionalSession, record: EncodedRecord) -> Delivery | None:
+    """Add a record to the transaction, and return its delivery. Return None if the producer's buffer is full."""
     try:
-        session.send(record)
+        return session.send(record)
     except BufferFullError:
-        return False
-    return True
+        return None

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
 from redbroker.client.producer.delivery import BatchResult, Delivery
+from redbroker.client.producer.validation import RECORD_OVERHEAD_BYTES, measure_headers
 from redbroker.client.types import EncodedHeaders
 from redbroker.engine.log.compression import AutoCompression, build_compressed_batch
 from redbroker.wire.record_set import encode_columns
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 NO_SEQUENCE = -1
 """Kafka's value in a batch without a producer id. Here, it also marks a batch that has no sequence yet."""
+SEQUENCE_MASK = 0x7FFFFFFF
 
 
 class Batch:
@@ -86,6 +88,26 @@ class Batch:
                 self._headers[index] = headers
         self.nbytes += nbytes
         return Delivery((self.result, index))
+
+    def split(self) -> tuple[Batch, Batch]:
+        """Return two batches that replace this one, each with half of its records. It must have at least two.
+
+        The records keep their deliveries, their sequences and their deadline. The second batch gets the next `number`.
+        """
+        first_result, second_result, middle = self.result.split(len(self) // 2)
+        first = Batch(first_result, self.number, self.deadline)
+        second = Batch(second_result, self.number + 1, self.deadline)
+        for index, value in enumerate(self.values):
+            key = None if self._keys is None else self._keys[index]
+            headers = self._headers.get(index, ())
+            nbytes = RECORD_OVERHEAD_BYTES + len(key or b"") + len(value or b"") + measure_headers(headers)
+            half = first if index < middle else second
+            half.add(self.result.get_timestamp_ms(index), key, value, headers, nbytes)
+        second.nbytes = self.nbytes - first.nbytes  # together, they release exactly what this batch has taken
+        if self.sequence != NO_SEQUENCE:
+            first.sequence = self.sequence
+            second.sequence = (self.sequence + middle) & SEQUENCE_MASK
+        return first, second
 
     def encode(
         self,

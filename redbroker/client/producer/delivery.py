@@ -15,7 +15,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextvars import Context, copy_context
 from itertools import count, repeat
-from typing import Any
+from typing import Any, NamedTuple
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.python_internals import FutureMixin
@@ -142,18 +142,31 @@ WHOLE_BATCH = -1
 """Instead of the index of a record: wait for the whole batch."""
 
 
+class Halves(NamedTuple):
+    """The results into which a batch was split. `middle` is the index of the first record of the second one."""
+
+    first: BatchResult
+    second: BatchResult
+    middle: int
+
+
 class BatchResult:
     """Where the records of one batch are stored, or why they failed; each record is known by its index.
 
     Timestamps are kept in runs, because records sent together have the same one: `timestamps_ms[n]` holds from the
     record `run_starts[n]` on.
+
+    If a batch is split, the deliveries of its records still have this result. It ends when both halves have ended, and
+    reads the outcome of each record from them.
     """
 
     __slots__ = (
         "_base_offset",
         "_columns",
         "_error",
+        "_halves",
         "_watchers",
+        "_whole",
         "cancelled",
         "done",
         "failed",
@@ -177,6 +190,8 @@ class BatchResult:
         self._error: KafkaError | None = None
         self._columns: Columns = ((), None, {})
         self._watchers: dict[int, Any] | None = None  # by index: one watcher, or a list of them
+        self._halves: Halves | None = None
+        self._whole: BatchResult | None = None  # the result of which this one is a half, until this one ends
 
     def make_delivery_factory(self, start: int) -> Callable[[], Delivery]:
         """Return a function whose calls give the `Delivery` of record `start`, then of the next one, and so on.
@@ -193,6 +208,22 @@ class BatchResult:
         if not self.timestamps_ms or self.timestamps_ms[-1] != timestamp_ms:
             self.run_starts.append(index)
             self.timestamps_ms.append(timestamp_ms)
+
+    def split(self, middle: int) -> Halves:
+        """Return new results, without timestamps, for the records before the index `middle` and for the others."""
+        first = BatchResult(self.loop, self.topic, self.partition)
+        second = BatchResult(self.loop, self.topic, self.partition)
+        first._whole = self
+        second._whole = self
+        self._halves = Halves(first, second, middle)
+        return self._halves
+
+    def _locate(self, index: int) -> tuple[BatchResult, int]:
+        """Return the result that has the outcome of a record, and its index there. Without a split, it is this one."""
+        if self._halves is None:
+            return self, index
+        first, second, middle = self._halves
+        return first._locate(index) if index < middle else second._locate(index - middle)
 
     # --- completing ----------------------------------------------------------------------------------------------
 
@@ -228,6 +259,7 @@ class BatchResult:
         A record that was sent before its topic was known got this result as a placeholder. `other` is the result of the
         batch that the record was added to later.
         """
+        other, index = other._locate(index)
         self.partition = other.partition
         self.set_timestamp(0, other.get_timestamp_ms(index))
         if other._error is None:
@@ -245,6 +277,18 @@ class BatchResult:
         self._watchers = None
         for index, watching in (watchers or {}).items():
             self._notify(index, watching)
+        whole = self._whole
+        self._whole = None
+        if whole is not None:
+            whole._finish_after_halves()
+
+    def _finish_after_halves(self) -> None:
+        """Finish this result if both of its halves have ended. It counts as `failed` if any record has failed."""
+        assert self._halves is not None
+        first, second, _ = self._halves
+        if first.done and second.done:
+            self.failed = first.failed or second.failed
+            self._finish()
 
     def _notify(self, index: int, watching: Any) -> None:
         """Notify the watchers of the record at `index` that it is done. `watching` is one watcher, or a list of them.
@@ -305,11 +349,17 @@ class BatchResult:
 
     def get_sent(self, index: int) -> Sent:
         """Return where a record is stored. Call it only after `complete`."""
+        if self._halves is not None:
+            half, half_index = self._locate(index)
+            return half.get_sent(half_index)
         offset = -1 if self._base_offset < 0 else self._base_offset + index
         return new_tuple(Sent, (self.topic, self.partition, offset, self.get_timestamp_ms(index)))
 
     def make_error(self, index: int) -> DeliveryError | None:
-        """Return a new `DeliveryError` that carries the record at `index`; None if the batch has not failed."""
+        """Return a new `DeliveryError` that carries the record at `index`; None if that has not failed."""
+        if self._halves is not None:
+            half, half_index = self._locate(index)
+            return half.make_error(half_index)
         if self._error is None:
             return None
         values, keys, headers = self._columns

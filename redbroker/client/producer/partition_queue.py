@@ -17,6 +17,8 @@
 * While Redis fills up (`pressure.py`), the queue pauses after each result, as a throttled Kafka client does. Once Redis
   is full, batches are rejected and sent again until `delivery_timeout_ms`. Meanwhile the buffer fills up, and callers
   wait.
+* A broker rejects a whole batch that is too large, or has one invalid record. Such a batch is halved, and the halves
+  are sent with the same sequences (KIP-126). So a record fails only if it is rejected alone.
 * The log may lack the batch before the oldest incomplete one: it has failed here, or a failover lost it. Then the log
   has none of the incomplete batches either. They get new sequences from 0 in the next epoch. The epoch also fences a
   late copy of an old batch.
@@ -35,10 +37,10 @@ from weakref import WeakValueDictionary
 
 from redbroker.base.background import TaskSet
 from redbroker.base.backoff import Backoff
-from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.errors import RECORD_ERRORS, ErrorCode, KafkaError
 from redbroker.base.progress import STALLED_S, DueStep
 from redbroker.client.clock import Clock
-from redbroker.client.producer.batch import NO_SEQUENCE, Batch
+from redbroker.client.producer.batch import NO_SEQUENCE, SEQUENCE_MASK, Batch
 from redbroker.client.producer.buffer_pool import BufferPool
 from redbroker.client.producer.config import ProducerConfig
 from redbroker.client.producer.delivery import BatchResult, Delivery
@@ -57,7 +59,6 @@ log = logging.getLogger(__name__)
 NO_PRODUCER = -1
 UNKNOWN_OFFSET = -1
 EPOCH_MAX = 32_767
-SEQUENCE_MASK = 0x7FFFFFFF
 GATHER_S = 0.01
 """The longest time for which `ProducerState.gather` holds back the open batches of a topic."""
 WINDOW_BYTES_MIN = 4 << 20
@@ -66,6 +67,8 @@ WINDOWS_PER_BUFFER = 8
 
 TOPIC_CHANGED = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
 """Errors after which the topic is looked up again."""
+
+TOO_LARGE = frozenset({ErrorCode.MESSAGE_TOO_LARGE, ErrorCode.RECORD_LIST_TOO_LARGE})
 
 SEQUENCE_GAP = frozenset({ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, ErrorCode.INVALID_PRODUCER_EPOCH})
 """Errors that prove that a batch is not stored, and never will be with its present sequence."""
@@ -480,12 +483,37 @@ class PartitionQueue:
             # gap. Otherwise nothing can close it, so the sequences must restart in a new epoch.
             self._restart_sequence |= batch.sent_as_oldest
             self._backoff.failures = 0  # the log responds again
+        elif error.code in RECORD_ERRORS and len(batch) > 1:
+            self._split(batch, error)
         elif not error.retriable:
-            self._fail(batch, error)
+            self._reject(batch, error)
         # The error of the oldest batch is the cause; the batches after it are then out of order.
         if self._failure is None or batch.sent_as_oldest:
             self._failure = error
             self._last_error = error
+
+    def _split(self, batch: Batch, error: KafkaError) -> None:
+        """Replace a rejected batch by its halves. If it was too large, also keep new batches below half of its size."""
+        if error.code in TOO_LARGE:
+            self._batch_bytes_max = min(self._batch_bytes_max, batch.nbytes // 2)
+        for later in self._queue:
+            if later.number > batch.number:
+                later.number += 1
+        self._next_batch_number += 1
+        first, second = batch.split()
+        position = self._queue.index(batch)
+        self._queue[position] = first
+        self._queue.insert(position + 1, second)
+        incomplete = self._state.incomplete
+        del incomplete[batch]
+        incomplete[first] = self
+        incomplete[second] = self
+
+    def _reject(self, batch: Batch, error: KafkaError) -> None:
+        """Fail a batch that the log will never store."""
+        self._fail(batch, error)
+        # The first batch of an epoch is sent alone. So the log has none of the others, and they can begin at 0.
+        self._restart_sequence |= not self._epoch_accepted
 
     def _recover(self) -> None:
         """Start sending again after a failure; no batch is in flight."""
@@ -498,7 +526,9 @@ class PartitionQueue:
         """Back off, check that the topic still exists, fail expired batches, and send the others again."""
         failure = self._failure
         assert failure is not None
-        await self._backoff.sleep()
+        follows_failed_batch = failure.code in SEQUENCE_GAP and self._may_have_sequence_gap
+        if failure.code not in RECORD_ERRORS and not follows_failed_batch:  # in those cases, the log works
+            await self._backoff.sleep()
         if failure.code not in TOPIC_CHANGED or await self._find_topic():
             self._expire(failure)
         self._resume()

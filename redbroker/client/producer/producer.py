@@ -155,7 +155,10 @@ class Producer:
             sent = await producer.send("orders", b"1 x tea", key=b"table-4", headers=[("trace", b"7f")])
         """
         delivery: Delivery | None = None
-        if not self._blocked_sends:
+        may_be_new_partition = (
+            partition is not None and not self._closed and self._topics.lacks_partition(topic, partition)
+        )
+        if not self._blocked_sends and not may_be_new_partition:
             try:
                 delivery = self.send_nowait(
                     topic, value, key=key, headers=headers, partition=partition, timestamp_ms=timestamp_ms
@@ -378,8 +381,8 @@ class Producer:
         self._closed = True
         self._pool.end_reservation()
 
-    async def _send_when_free(self, *args: Any, **kwargs: Any) -> Delivery:
-        """Accept a record once the buffer has space for it. Calls are served in order.
+    async def _send_when_free(self, topic: str, value: Any, **fields: Any) -> Delivery:
+        """Accept a record once the buffer has space for it, and its partition is looked up. Calls are served in order.
 
         Raises BufferFullError after `max_block_ms`.
         """
@@ -387,12 +390,15 @@ class Producer:
         timeout_ms = self.config.max_block_ms
         try:
             async with timeout(timeout_ms / 1000), self._send_lock:
+                await self._topics.find_partition(topic, fields["partition"])
                 while True:
                     try:
-                        return self.send_nowait(*args, **kwargs)
+                        return self.send_nowait(topic, value, **fields)
                     except BufferFullError:
                         await self.ready()
         except TimeoutError:
+            if self._topics.lacks_partition(topic, fields["partition"]):
+                return self.send_nowait(topic, value, **fields)  # it raises that the partition is unknown
             raise BufferFullError(
                 f"buffer_bytes ({self._pool.size}) were in use for max_block_ms ({timeout_ms}): the record is not sent."
                 " Fix: send it later, or raise buffer_bytes"

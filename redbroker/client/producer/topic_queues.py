@@ -6,6 +6,7 @@ first record of a topic ─► look-up in the background ─► its queues ─�
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from time import time_ns
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -205,6 +206,20 @@ class KnownTopics:
             explanation = f"Topic {name} does not exist, and {setting} is off. Fix: redbroker topic create {name}"
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, explanation)
         return topic
+
+    def lacks_partition(self, name: str, partition: object) -> bool:
+        """Return whether a topic is known, and has too few partitions for this one, as far as this process knows."""
+        topic = self._topics.get(name) if isinstance(name, str) else None
+        return topic is not None and isinstance(partition, int) and partition >= topic.partitions
+
+    async def find_partition(self, name: str, partition: object) -> None:
+        """Read the topics again if one seems to lack this partition, because another process may just have added it.
+
+        A failed read is ignored. If the partition is still unknown, its record is rejected when it is added.
+        """
+        if self.lacks_partition(name, partition):
+            with contextlib.suppress(KafkaError):
+                await self._topics.reload()
 
     async def flush(self) -> None:
         """Wait until every accepted record is stored or has failed. Call it within `ProducerState.flushing`."""

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.background import TaskSet, await_shielded
 from redbroker.base.errors import KafkaError
-from redbroker.client.producer.batch import Batch
+from redbroker.client.producer.batch import SEQUENCE_MASK, Batch
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
 from redbroker.engine.log.log import Append, Appended
 from redbroker.machines.transaction import ProducerEpoch
@@ -145,6 +145,19 @@ class TransactionalQueue(PartitionQueue):
         self._restart_sequence = False
         assert self._failure is not None
         self.fail_all(self._failure)
+
+    def _reject(self, batch: Batch, error: KafkaError) -> None:
+        """Fail a batch that the log will never store, and give its sequences to the batches after it.
+
+        The transaction cannot be committed any more. But the other records still get results of their own, so one
+        attempt finds all that the topic rejects.
+        """
+        for later in self._queue:
+            if later.number > batch.number and later.sequence >= 0:
+                later.sequence = (later.sequence - len(batch)) & SEQUENCE_MASK
+                later.encoded = b""
+        self._sequence = (self._sequence - len(batch)) & SEQUENCE_MASK
+        self._fail(batch, error)
 
     def _fail(self, batch: Batch, error: KafkaError) -> None:
         """Fail a batch, and with it the transaction. It is not logged, because the commit raises the error."""

@@ -161,7 +161,8 @@ class TransactionalSession:
             await self._abort(ended_elsewhere=ended_elsewhere)
             if self._fenced is not None:
                 raise self._fenced from error
-            if error.retriable or ended_elsewhere:  # a new transaction may succeed
+            has_lost_batch = error.code is ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER  # in a failover
+            if error.retriable or ended_elsewhere or has_lost_batch:  # a new transaction may succeed
                 raise _make_aborted_error(str(error)) from error
             raise
         except BaseException:  # cancelled: the next `begin` aborts the transaction if it is still open
@@ -377,6 +378,8 @@ class TransactionalSessions:
         """
         record = self.encode(topic, *fields)
         topic_metadata = self._state.engine.topics.get(topic) or await self.get().topics.find(topic)
+        if record.partition is not None:
+            await self.get().topics.find_partition(topic, record.partition)
         producer_record = ProducerRecord(
             topic, record.value, record.key, record.headers, record.partition, record.timestamp_ms
         )

@@ -1,0 +1,38 @@
+"""The error of a transaction some of whose records their topics have rejected."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from redbroker.base.errors import RECORD_ERRORS, KafkaError
+
+if TYPE_CHECKING:
+    from redbroker.client.errors import DeliveryError
+    from redbroker.client.producer.delivery import Delivery
+    from redbroker.client.producer.transactions import EncodedRecord
+
+
+class RejectedRecords(KafkaError):
+    """A transaction was aborted, because brokers have rejected some of its records. Without those, it may succeed.
+
+    It has the code and message of `first_error`. `deliveries` has the ended delivery of each of `records`.
+    """
+
+    def __init__(
+        self, first_error: KafkaError, records: Sequence[EncodedRecord], deliveries: Sequence[Delivery]
+    ) -> None:
+        super().__init__(first_error.code, first_error.message)
+        self._records = records  # keeps them alive, so that no other object gets one of their ids
+        self._errors_by_id: dict[int, DeliveryError] = {}
+        for record, delivery in zip(records, deliveries, strict=True):
+            error = delivery.exception()
+            if error is not None and error.code in RECORD_ERRORS:
+                self._errors_by_id[id(record)] = error
+
+    def find_error(self, records: Iterable[EncodedRecord]) -> DeliveryError | None:
+        """Return the error of the first of these records that was rejected; None if none was."""
+        for record in records:
+            if error := self._errors_by_id.get(id(record)):
+                return error
+        return None
