@@ -543,13 +543,22 @@ class Workers:
         }
         # If this worker finds others when it joins, one may have left just before.
         joined_others = not before.workers and any(worker != self._own_worker for worker in self._live.workers)
-        if self._own_worker and (departed or joined_others):
+        # A worker that has only published another state, such as a loss of Redis, still has its clients' batches.
+        has_left = any(not _is_same_process(worker, live.get(worker.node_id)) for worker in departed)
+        if self._own_worker and (has_left or joined_others):
             self._on_gone()
 
 
 def _rank(worker: Worker) -> int:
     """Return a number that is higher for a worker that has joined later; 0 if it has published none."""
     return dict(worker.features).get(RANK, 0)
+
+
+def _is_same_process(before: Worker, after: Worker | None) -> bool:
+    """Return whether a worker is still the same process. A new one at its address gets a higher rank."""
+    if after is None or not _rank(before) or _rank(before) != _rank(after):
+        return False
+    return before._replace(features=after.features) == after
 
 
 def _unpack_readable(workers: Iterable[bytes]) -> Iterator[Worker]:
