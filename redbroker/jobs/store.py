@@ -190,7 +190,7 @@ class Share(Protocol):
     ) -> list[int]:
         """Apply sorted acknowledgements, and return the indexes of those whose jobs the member has not locked.
 
-        `leader_epoch` is that of the jobs' records. With it, Redis tells them from new jobs that have their offsets
+        `leader_epoch` is that of the jobs' records. With it, Redis leaves new jobs alone that have their offsets
         after a failover. The requests of `kafka://` have no field for it.
         """
 

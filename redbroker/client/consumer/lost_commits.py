@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
@@ -24,9 +25,11 @@ from redbroker.engine.transactions.members import abort_member_transactions
 if TYPE_CHECKING:
     from uuid import UUID
 
-    from redbroker.client.consumer.commits import Commits
+    from redbroker.base.progress import RerunCause
+    from redbroker.client.consumer.membership import Membership
     from redbroker.client.consumer.partition_state import PartitionState
     from redbroker.engine.interface import ClientEngine
+    from redbroker.engine.metadata.topic import Topic
 
 
 log = logging.getLogger("redbroker.client.consumer.commits")
@@ -34,6 +37,21 @@ log = logging.getLogger("redbroker.client.consumer.commits")
 CHECK_S = 5.0
 SAME_LOSS_S = 60.0
 """Records and commits whose loss is found within this time count as lost together."""
+
+
+class Committer(Protocol):
+    """The part of `Commits` that this module uses."""
+
+    membership: Membership | None
+    lock: asyncio.Lock
+    reruns: Counter[RerunCause]
+
+    def get_topic(self, partition: TopicPartition) -> Topic | None: ...
+    def is_deleted(self, topic: Topic | None) -> bool: ...
+    async def find_truncation_offset(self, partition: TopicPartition, leader_epoch: int) -> int | None: ...
+    async def commit_with_lock_held(
+        self, pending: dict[TopicPartition, tuple[OffsetAndMetadata, PartitionState | None]]
+    ) -> None: ...
 
 
 class KnownCommit(NamedTuple):
@@ -49,7 +67,7 @@ class LostCommits:
     def __init__(
         self,
         group: str,
-        commits: Commits,
+        commits: Committer,
         partitions: Mapping[TopicPartition, PartitionState],
         engine: Callable[[], ClientEngine],
         *,

@@ -14,14 +14,14 @@ import asyncio
 import logging
 import math
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Protocol
 
 from redbroker.base.errors import KafkaError
 
 if TYPE_CHECKING:
     from uuid import UUID
 
-    from redbroker.engine.interface import ClientLog, ClientTopics
     from redbroker.engine.log.log import Appended, EpochEnd
     from redbroker.engine.metadata.topic import Topic
 
@@ -33,6 +33,21 @@ PARTITIONS_PER_S = 100
 UNKNOWN_EPOCH = -1
 EPOCHS_MAX = 100
 """The most epochs of a partition that wait for a check."""
+
+
+class KnownTopics(Protocol):
+    """The part of `ClientTopics` that this module uses."""
+
+    def by_id(self, topic_id: UUID, /) -> Topic | None: ...
+    async def reload(self) -> object: ...
+
+
+class EpochLog(Protocol):
+    """The part of `ClientLog` that this module uses."""
+
+    async def epoch_end(
+        self, queries: Sequence[tuple[Topic, int, int]], /, *, fail_fast: bool
+    ) -> list[EpochEnd | KafkaError]: ...
 
 
 class WrittenPartition:
@@ -81,7 +96,7 @@ class LostWrites:
     found_s  the time of the event loop at which the last loss was found
     """
 
-    def __init__(self, topics: ClientTopics, log: ClientLog) -> None:
+    def __init__(self, topics: KnownTopics, log: EpochLog) -> None:
         self._topics = topics
         self._log = log
         self._partitions: dict[tuple[UUID, int], WrittenPartition] = {}
