@@ -36,10 +36,9 @@ from redbroker.base.errors import ErrorCode
 from redbroker.engine.redis.command import Command, ControlCommand
 from redbroker.engine.redis.connection import Connection
 from redbroker.engine.redis.pipeline import Pipeline, Router
-from redbroker.engine.redis.probes import is_refusal
 from redbroker.engine.redis.replicas import Names, count_acked, non_replicas
 from redbroker.engine.redis.replicas_in_sync import ReplicasInSync
-from redbroker.engine.redis.reply_errors import ENABLE_FIX, TRANSIENT, code_of, is_unknown, translate
+from redbroker.engine.redis.reply_errors import ENABLE_FIX, TRANSIENT, code_of, is_refusal, is_unknown, translate
 from redbroker.engine.redis.resp import Payload, encode
 from redbroker.engine.storage import Address, parse_info
 

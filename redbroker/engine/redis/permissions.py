@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.keys import MetaKeys, copies_key
 from redbroker.engine.redis.checks import Finding, check_version
-from redbroker.engine.redis.probes import Probes, build_harmless_probes, is_refusal, probe_masters
-from redbroker.engine.redis.reply_errors import ACL_FIX, ENABLE_FIX, translate
+from redbroker.engine.redis.probes import Probes, build_harmless_probes, probe_masters
+from redbroker.engine.redis.reply_errors import ACL_FIX, ENABLE_FIX, is_refusal, translate
 from redbroker.engine.redis.service.service import INFO_PROBE
 from redbroker.engine.scripts import all_scripts, script
 from redbroker.engine.storage import Argument, Storage, StorageError, parse_info

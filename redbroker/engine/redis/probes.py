@@ -11,10 +11,7 @@ import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-import hiredis
-
 from redbroker.engine.redis.rejections import WRITE_PROBE
-from redbroker.engine.redis.reply_errors import CODES, code_of
 from redbroker.engine.storage import Argument
 
 if TYPE_CHECKING:
@@ -25,8 +22,6 @@ Probes = Mapping[str, Sequence[Argument]]
 """Commands, by what they try."""
 LIBRARIES_PROBE = "return cjson.encode({struct.unpack('>h', 'ab')})"
 PUBLISH_PROBE = "return redis.call('SPUBLISH', KEYS[1], '')"
-ERRORS_OF_EXISTING_COMMANDS = ("NOSCRIPT", "wrong number of arguments", "with replica instances")
-"""Errors of commands that exist. The last one is from a master that was just replaced."""
 
 
 def build_harmless_probes(key: bytes, *, thorough: bool) -> Probes:
@@ -84,16 +79,3 @@ async def probe_masters(storage: RedisStorage, build_probes: Callable[[bytes], P
     for server, calls in calls_by_master.items():
         replies_by_master[server] = {name: call.result() for name, call in calls.items() if call.done()}
     return replies_by_master
-
-
-def is_refusal(reply: Any) -> bool:
-    """Return whether a reply shows that the server never runs this command: it is forbidden, renamed or unknown.
-
-    Other error replies do not count, such as those of a full server, of a failover, or about missing arguments.
-    """
-    if not isinstance(reply, hiredis.ReplyError):
-        return False
-    error_message = str(reply)
-    if code_of(error_message) in CODES:
-        return False
-    return not any(words in error_message for words in ERRORS_OF_EXISTING_COMMANDS)

@@ -7,6 +7,9 @@ error as the code.
 from __future__ import annotations
 
 import re
+from typing import Any
+
+import hiredis
 
 from redbroker.base.errors import ErrorCode
 
@@ -41,6 +44,8 @@ CODES = {
 CODES |= {name: code for name, code in ErrorCode.__members__.items() if name != "NONE"}
 
 
+ERRORS_OF_EXISTING_COMMANDS = ("NOSCRIPT", "wrong number of arguments", "with replica instances")
+"""Errors of commands that exist. The last one is from a master that was just replaced."""
 FORBIDDEN_COMMAND = re.compile("run the '([a-z|]+)' command")
 ACL_FIX = "`redbroker doctor --redis-acl worker` (or app) prints the permissions that it needs."
 ENABLE_FIX = "enable it in Redis (rename-command) or its proxy, or use a service that docs/guides/redis.md names"
@@ -69,6 +74,19 @@ def is_unknown(error_message: str) -> bool:
     """
     is_known = code_of(error_message).lstrip("-") in CODES or error_message.startswith(SCRIPT_STOPPED)
     return not is_known and not LASTING_ERROR.search(error_message)
+
+
+def is_refusal(reply: Any) -> bool:
+    """Return whether a reply shows that the server never runs this command: it is forbidden, renamed or unknown.
+
+    Other error replies do not count, such as those of a full server, of a failover, or about missing arguments.
+    """
+    if not isinstance(reply, hiredis.ReplyError):
+        return False
+    error_message = str(reply)
+    if code_of(error_message) in CODES:
+        return False
+    return not any(words in error_message for words in ERRORS_OF_EXISTING_COMMANDS)
 
 
 def translate(error_message: str) -> tuple[ErrorCode, str]:
