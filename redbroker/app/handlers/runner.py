@@ -99,9 +99,9 @@ class SubscriptionRunner(Runner, RebalanceListener):
         super().__init__(self.consumer)
         self.buffer: ResultBuffer | None = None
         """The results that wait for a transaction, with `exactly_once`."""
+        self._transactions = MemberTransactions(self.consumer.config, self.consumer.commits, producer)
         if subscription.options["exactly_once"]:
-            transactions = MemberTransactions(self.consumer.config, self.consumer.commits, producer)
-            self.buffer = ResultBuffer(sender, self.consumer, transactions, producer.config.buffer_bytes)
+            self.buffer = ResultBuffer(sender, self.consumer, self._transactions, producer.config.buffer_bytes)
         batch_size = subscription.batch or 1
         keeps_order = subscription.options["retry"].keep_order
         self._orders_by_partition = subscription.options["parallel_by_key"] <= 1 and not keeps_order
@@ -242,7 +242,9 @@ class SubscriptionRunner(Runner, RebalanceListener):
         """Return the due steps of the consumer, the commits of finished records, and the records that are not done."""
         consumer = self.consumer
         done_offsets = self.executor.committable()
-        due_steps = consumer._list_due_steps() + consumer.commits.list_due_steps(done_offsets)
+        due_steps = consumer._list_due_steps()
+        for due in consumer.commits.list_due_steps(done_offsets):
+            due_steps.append(due._replace(reason=self._transactions.find_delay_reason() or due.reason))
         if self.executor.is_idle and not self.executor.held_back:
             return due_steps
         limit_s = max(STALLED_S, self.subscription.stuck_after_s)

@@ -79,6 +79,10 @@ class MemberTransactions:
             await self._commit(records, offsets, member_id, epoch)
             self._consumer_commits.note_confirmed(offsets)
 
+    def find_delay_reason(self) -> KafkaError | str | None:
+        """Return why the current transaction does not end, if that is known."""
+        return None if self._session is None else self._session.find_delay_reason()
+
     async def _commit(
         self,
         records: Sequence[EncodedRecord],

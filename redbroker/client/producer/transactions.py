@@ -20,6 +20,7 @@ from weakref import WeakValueDictionary
 
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.progress import NO_RESPONSE
 from redbroker.base.timeouts import timeout
 from redbroker.client.errors import Aborted, Fenced, ProducerRecord
 from redbroker.client.producer.topic_queues import KnownTopics
@@ -91,6 +92,8 @@ class TransactionalSession:
         self._transaction_lock = asyncio.Lock()  # held from `begin` to the end of the transaction
         self._owner: asyncio.Task[Any] | None = None  # the task that has called `begin`
         self._has_valid_epoch = False  # if not, the next `begin` gets a new one for `state.producer`
+        self.last_error: KafkaError | None = None
+        """Why a request is being repeated; None if none is."""
         self._committing = False
         self._closed = False
         self._fenced: Fenced | None = None
@@ -197,6 +200,13 @@ class TransactionalSession:
         self.undecided = False
         return committed
 
+    def find_delay_reason(self) -> KafkaError | str | None:
+        """Return why the transaction does not end: the error of a request, or a partition that stores no records."""
+        for queue in self.state.incomplete.values():
+            due = queue.describe_due_step()
+            return f"{due.partition} has not stored its records: {due.reason or NO_RESPONSE}"
+        return self.last_error
+
     async def close(self) -> None:
         """Abort the open transaction, or wait for its end if it is being committed.
 
@@ -222,8 +232,13 @@ class TransactionalSession:
         Raises REQUEST_TIMED_OUT after `delivery_timeout_ms`.
         """
         limit_ms = self._config.delivery_timeout_ms
+
+        def should_retry(error: KafkaError) -> bool:
+            self.last_error = error
+            return error.retriable
+
         try:
-            return await Backoff(RETRY_S, RETRY_MAX_S).retry(request, within_s=limit_ms / 1000)
+            return await Backoff(RETRY_S, RETRY_MAX_S).retry(request, should_retry, within_s=limit_ms / 1000)
         except KafkaError as error:
             if not error.retriable:
                 raise
@@ -233,6 +248,8 @@ class TransactionalSession:
                 f"Transactional id {self.name!r}: {self.state.engine.server} did not respond within delivery_timeout_ms"
                 f" ({limit_ms}).{outcome_note} Last error: {error}",
             ) from error
+        finally:
+            self.last_error = None
 
     async def _initialize(self) -> None:
         """Get a new producer id and epoch. That aborts the last transaction if it is open.

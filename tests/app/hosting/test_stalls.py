@@ -198,7 +198,7 @@ async def test_a_broken_step_is_reported_for_as_long_as_it_lasts(
             assert stalls and 10 <= stalls[0]["seconds"] <= REPORTED_WITHIN_S + 6
             if step == "read" and not hangs:
                 assert [stall["partition"] for stall in stalls] == ["orders:1"]
-            if storage == "redis" and not hangs and kind != "exactly_once":
+            if storage == "redis" and not hangs:
                 assert "The test has broken it" in stalls[0]["reason"]
             assert not service.app.health()["progressing"]
             assert service.app.health()["healthy"], "a restart does not help"
