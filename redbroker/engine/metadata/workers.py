@@ -544,7 +544,11 @@ class Workers:
         # If this worker finds others when it joins, one may have left just before.
         joined_others = not before.workers and any(worker != self._own_worker for worker in self._live.workers)
         # A worker that has only published another state, such as a loss of Redis, still has its clients' batches.
-        has_left = any(not _is_same_process(worker, live.get(worker.node_id)) for worker in departed)
+        # So does this one if it joins again, with a new rank.
+        successors = [(worker, live.get(worker.node_id)) for worker in departed]
+        has_left = any(
+            after != self._own_worker and not _is_same_process(worker, after) for worker, after in successors
+        )
         if self._own_worker and (has_left or joined_others):
             self._on_gone()
 

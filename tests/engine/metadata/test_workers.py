@@ -69,15 +69,31 @@ async def test_the_callback_runs_once_for_each_worker_that_leaves(storage):
     assert calls == ["gone"], "the producers of an app send nothing through workers"
 
 
-async def test_a_worker_that_has_seen_a_loss_of_redis_does_not_count_as_gone(storage):
+async def test_a_worker_that_has_seen_a_loss_of_redis_does_not_count_as_gone(storage, valkey):
     """Otherwise, producers that the restored logs do not know would be rejected for half a minute."""
     calls = []
     worker = Workers(storage, KEYS, Settings(worker_timeout_ms=TIMEOUT_MS), on_gone=lambda: calls.append("gone"))
     await worker.register("127.0.0.1", 9092, listeners=[("PLAIN", "127.0.0.1", 9092)])
     [before] = worker.live()
+    valkey.command("FLUSHALL")
     worker.losses = lambda: 1
     await worker.refresh()
     assert worker.live() != (before,)
+    assert calls == []
+
+
+async def test_another_worker_that_publishes_a_new_state_does_not_count_as_gone(storage):
+    calls = []
+    first = Workers(storage, KEYS, Settings(worker_timeout_ms=TIMEOUT_MS), on_gone=lambda: calls.append("gone"))
+    second = workers(storage)
+    await first.register("127.0.0.1", 9092)
+    await second.register("127.0.0.1", 9093, listeners=[("PLAIN", "127.0.0.1", 9093)])
+    await first.refresh()
+    before = first.live()
+    second.losses = lambda: 1
+    await second.refresh()
+    await first.refresh()
+    assert first.live() != before
     assert calls == []
 
 
