@@ -305,12 +305,16 @@ async def describe_service(name: str, url: str, history: History) -> None:
 
 
 async def read_partition(url: str, partition: TopicPartition) -> list[tuple[int, str]]:
-    """Return the offset and the value of each committed record. Raises TimeoutError if that takes too long."""
+    """Return the offset and the value of each committed record. Raises TimeoutError if that takes too long.
+
+    It reads up to the high watermark. If Redis has lost the end of a transaction, that ends only when a consumer waits.
+    """
     records = []
+    async with Consumer(storage=url, isolation_level="read_uncommitted") as consumer:
+        end_offsets = await consumer.end_offsets(partition)
     consumer = Consumer(storage=url, auto_offset_reset="earliest", isolation_level="read_committed")
     async with asyncio.timeout(DELIVERY_S), consumer:
         consumer.assign([partition])
-        end_offsets = await consumer.end_offsets(partition)
         while await consumer.position(partition) < end_offsets[partition]:
             for record in await consumer.getmany(1_000, timeout_ms=100):
                 value = VALUE.search(record.value)  # a job function stores it in an object with its arguments
