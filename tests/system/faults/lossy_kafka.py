@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 
 from confluent_kafka import ElectionType, KafkaException, TopicPartition
@@ -20,6 +21,7 @@ from tests.support.servers import Server, wait_until
 from tests.system.faults.drawn_options import ServiceOptions
 from tests.system.faults.nemesis import Begin, Fault, Nemesis
 from tests.system.faults.place import QUIET
+from tests.system.faults.services import stopped_services
 
 REQUEST_S = 5.0
 POLL_S = 0.5
@@ -45,6 +47,7 @@ class LossyKafka:
             "kill-broker": self.kill_broker,
             "rolling-restart": self.restart_in_turn,
             "unclean-election": self.elect_uncleanly,
+            "unclean-election-unseen": partial(self.elect_uncleanly, is_unseen=True),
         }
 
     def create_topics(self, services: Sequence[ServiceOptions]) -> None:
@@ -81,19 +84,23 @@ class LossyKafka:
             self.heal()
         return Fault("every broker")
 
-    def elect_uncleanly(self, nemesis: Nemesis) -> Fault:
-        """One copy is dead while the other acknowledges records. That one dies, and the first becomes the leader."""
+    def elect_uncleanly(self, nemesis: Nemesis, *, is_unseen: bool = False) -> Fault:
+        """One copy is dead while the other acknowledges records. That one dies, and the first becomes the leader.
+
+        With `is_unseen`, half of the services are stopped meanwhile. So they find the loss when they start.
+        """
         self.heal()
         stale, current = nemesis.random.sample(self.brokers[:2], 2)
         since_s = time.monotonic()
         stale.kill()
         self._wait_for_partitions(lambda partition: partition.isrs == [current.node_id], "have one copy", self.topics)
         time.sleep(nemesis.random.uniform(*nemesis.held_s))
-        current.kill()
-        stale.start()
-        stale.wait_ready()
-        wait_until(lambda: self._try_election(stale), START_S, "the stale copies are elected")
-        nemesis.history.add("went-back", "info", since=since_s, topics=self.topics, groups=[])
+        with stopped_services(nemesis) if is_unseen else contextlib.nullcontext():
+            current.kill()
+            stale.start()
+            stale.wait_ready()
+            wait_until(lambda: self._try_election(stale), START_S, "the stale copies are elected")
+            nemesis.history.add("went-back", "info", since=since_s, topics=self.topics, groups=[])
         return Fault(stale.address, current.start)
 
     def _try_election(self, leader: Broker) -> bool:

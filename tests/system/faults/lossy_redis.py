@@ -22,6 +22,7 @@ from tests.support.clusters import SLOTS, Cluster, a_cluster
 from tests.support.servers import Server
 from tests.system.faults.drawn_options import ServiceOptions
 from tests.system.faults.nemesis import Begin, Fault, Nemesis
+from tests.system.faults.services import stopped_services
 
 APPEND_ONLY = ("--appendonly", "yes", "--appendfsync", "no", "--auto-aof-rewrite-percentage", "0")
 """One file, to which the server writes each command before it replies."""
@@ -50,7 +51,7 @@ class LossyRedis:
     @property
     def faults(self) -> dict[str, Begin]:
         """The faults of this storage, by name."""
-        return {"master-goes-back": self.go_back}
+        return {"master-goes-back": self.go_back, "master-goes-back-unseen": self.go_back_unseen}
 
     def heal(self) -> None:
         """Wait until a cluster serves all slots. A fault starts its victim again by itself."""
@@ -75,6 +76,15 @@ class LossyRedis:
             nemesis.history.add("went-back", "info", since=since_s, topics=self.topics, groups=self.groups)
 
         return Fault(self.victim.address, end)
+
+    def go_back_unseen(self, nemesis: Nemesis) -> Fault:
+        """The server goes back while half of the services are stopped. So they find the loss when they start."""
+        loss = self.go_back(nemesis)
+        assert loss.end
+        time.sleep(nemesis.random.uniform(*nemesis.held_s))
+        with stopped_services(nemesis):
+            loss.end()
+        return Fault(self.victim.address)
 
     def _find_aof(self) -> Path:
         [path] = self.victim.directory.glob("appendonlydir/*.incr.aof")

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
@@ -97,6 +99,21 @@ def deploy_services(nemesis: Nemesis) -> Fault:
             world.replace_client(name, world.versions[name])
 
     return Fault(" ".join(deployed), start)
+
+
+@contextlib.contextmanager
+def stopped_services(nemesis: Nemesis) -> Iterator[None]:
+    """Keep half of the services stopped during the block, in which a storage loses records, and for a while after it.
+
+    By then, new records usually have the offsets that the services have committed.
+    """
+    deployment = deploy_services(nemesis)
+    try:
+        yield
+        time.sleep(max(nemesis.held_s))
+    finally:
+        assert deployment.end
+        deployment.end()
 
 
 def kill_service(nemesis: Nemesis) -> Fault:
