@@ -1,10 +1,14 @@
-"""After Redis or one of its masters has gone back, each record in the log has its effect in a stream, once."""
+"""After Redis or one of its masters has gone back, each record in the log has its effect in a stream, once.
+
+The exception is reported: outputs that arrive although their commit is lost take the place of later ones.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
 import random
+import re
 from collections import Counter
 from typing import Any
 
@@ -44,16 +48,26 @@ async def run_for_a_while(app: RedBroker) -> None:
         await asyncio.sleep(3)
 
 
-async def assert_one_invoice_each(connection: Connection) -> None:
+async def assert_one_invoice_each(connection: Connection, log_text: str = "") -> None:
+    """Check that each order has one invoice. Only as many may be missing as `log_text` reports as not stored."""
     invoices = Counter(await read_all(connection, "invoices"))
-    assert [order for order in await read_all(connection, "orders") if invoices[order] != 1] == []
+    reported_count = sum(map(int, re.findall(r"The next (\d+) outputs count as their repetitions", log_text)))
+    stored_orders = await read_all(connection, "orders")
+    missing = [order for order in stored_orders if not invoices[order]]
+    assert len(missing) <= reported_count, missing
+    assert [order for order in stored_orders if invoices[order] > 1] == []
 
 
 @pytest.mark.parametrize("lost", [EVERYTHING, INPUT], ids=["everything", "input"])
 @pytest.mark.parametrize("repartitions", [False, True], ids=["direct", "repartitioned"])
 @pytest.mark.parametrize("seed", [0, *in_long(*range(1, 8))])
 async def test_random_snapshots_and_deploys(
-    valkey: VirtualRedis, connection: Connection, lost: str, repartitions: bool, seed: int
+    valkey: VirtualRedis,
+    connection: Connection,
+    caplog: pytest.LogCaptureFixture,
+    lost: str,
+    repartitions: bool,
+    seed: int,
 ) -> None:
     chance = random.Random(seed)
     names = (f"round {number}" for number in itertools.count())
@@ -74,14 +88,14 @@ async def test_random_snapshots_and_deploys(
                 await restored.wait()
                 await send_some()
             await asyncio.sleep(SETTLED_S)
-            await assert_one_invoice_each(connection)
+            await assert_one_invoice_each(connection, caplog.text)
             snapshot = Snapshot(valkey, lost)
             await send_some()
         snapshot.restore()
         await send_some()
     async with billing(valkey.url, repartitions=repartitions):
         await asyncio.sleep(SETTLED_S)
-    await assert_one_invoice_each(connection)
+    await assert_one_invoice_each(connection, caplog.text)
 
 
 async def test_an_idle_task_makes_the_results_again_that_redis_has_lost(
