@@ -21,7 +21,7 @@ With `keep_order`, a failed record gets the same headers, but waits in memory: s
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, fields
+from dataclasses import KW_ONLY, dataclass, fields
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.base.arguments import check_numbers, check_whole_number
@@ -77,6 +77,7 @@ class Retry:
     backoff_max_s: float = 300.0
     factor: float = 2.0
     on: tuple[type[Exception], ...] = (Exception,)
+    _: KW_ONLY  # the fields of a subclass keep their positions
     keep_order: bool = False
 
     if TYPE_CHECKING:  # the arguments are any durations, and the fields are seconds
@@ -89,6 +90,7 @@ class Retry:
             backoff_max_s: Duration = ...,
             factor: float = ...,
             on: tuple[type[Exception], ...] = ...,
+            *,
             keep_order: bool = ...,
         ) -> None: ...
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import doctest
+from dataclasses import dataclass
+from typing import Any
 
 import pytest
 from hypothesis import example, given
@@ -20,6 +22,15 @@ FIRST = ConsumerRecord("orders", 3, 41, 1_000, b"k", b"v", [("trace", b"7f"), ("
 
 def test_the_example_is_correct() -> None:
     assert doctest.testmod(retries).failed == 0
+
+
+def test_the_fields_of_a_subclass_follow_on() -> None:
+    @dataclass(frozen=True)
+    class JitteredRetry(Retry):
+        jitter: float = 0.0
+
+    arguments: Any = (3, "exp", 1, 300, 2, (TimeoutError,), 0.5)
+    assert JitteredRetry(*arguments).jitter == 0.5
 
 
 def test_pauses_grow_up_to_backoff_max_s_or_are_fixed() -> None:
