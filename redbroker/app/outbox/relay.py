@@ -76,6 +76,8 @@ class Relay(Runner):
     In `app.test()`, it needs no lock, and sends only while the test waits.
     """
 
+    name = "The outbox"
+
     def __init__(
         self, declared: Declarations, database: Database, poll_ms: int, lock_ms: int, usage: OutboxUsage
     ) -> None:
@@ -97,8 +99,6 @@ class Relay(Runner):
         self._steps = TaskSet()
         self._stopped = asyncio.Event()
         self._settle_lock = asyncio.Lock()
-
-    name = "The outbox"
 
     @property
     def failure_message(self) -> str:
