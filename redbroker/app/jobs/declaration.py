@@ -68,7 +68,8 @@ class FunctionDeclaration:
       must then pass the value.
     - Senders leave out an argument that a decorator passes. RedBroker finds it in the source of the wrapper, which must
       be a `def` that calls the function itself: `function(session, *args, **kwargs)`, with `session=…`, or after
-      `kwargs["session"] = …`. Any other wrapper needs a `__signature__` without that parameter.
+      `kwargs["session"] = …`. Any other wrapper needs a `__signature__` without that parameter. So does one that reads
+      `kwargs["session"]`, or passes by position what it has taken by name.
     - A generator is rejected; behind a decorator, each call that returns one fails.
     - A call of a class only creates an object. A class without a constructor is rejected, and one with `__call__` or
       without parameters logs a warning: pass an object.

@@ -150,7 +150,8 @@ class Signature:
 
         Raises UnknownCall if they do not fit the function, and ValueError if the value is not JSON.
         """
-        if any(f'"{name}"'.encode() in value for name in self._supplied.by_position):
+        supplied_names = self._supplied.by_position
+        if supplied_names and any(f'"{name}"'.encode() in value for name in supplied_names):
             with contextlib.suppress(UnknownCall, TypeError):
                 shifted_arguments = self._as_written.decode(value)
                 if self._is_shifted(shifted_arguments):
@@ -191,6 +192,8 @@ class Signature:
 
         Those that a decorator passes by name may be missing.
         """
+        if not self._supplied.by_keyword:
+            return self._sent_signature.bind(*args, **kwargs).arguments
         given = self._sent_signature.bind_partial(*args, **kwargs).arguments
         omitted_names = (self._supplied.by_keyword & self._sent_signature.parameters.keys()) - given.keys()
         self._sent_signature.bind(*args, **kwargs, **dict.fromkeys(omitted_names))

@@ -53,17 +53,19 @@ def find_supplied_arguments(function: Callable[..., Any]) -> SuppliedArguments:
         positions_of_calls = {_find_added_positions(definition, call) for call in calls}
         if len(positions_of_calls) == 1:  # otherwise it depends on the call
             [positions] = positions_of_calls
-            by_position.update(name for index, name in enumerate(open_names) if index in positions)
-            open_names = [name for name in open_names if name not in by_position]
+            filled_names = {name for index, name in enumerate(open_names) if index in positions}
+            if filled_names.isdisjoint(_find_accepted_keywords(definition)):  # otherwise they stem from the caller
+                by_position |= filled_names
+                open_names = [name for name in open_names if name not in filled_names]
         by_keyword |= _find_added_keywords(definition, calls)
     return SuppliedArguments(frozenset(by_position), frozenset(by_keyword))
 
 
 def _parse_definition(wrapper: Any) -> Definition | None:
     """Return the syntax tree of a wrapper; None if it is not a `def`, or if its source is missing."""
-    code = getattr(wrapper, "__code__", None)
-    if code is None:
+    if not inspect.isfunction(getattr(wrapper, "__func__", wrapper)):  # an object may have copied a `__code__`
         return None
+    code = wrapper.__code__
     source = "".join(linecache.getlines(code.co_filename, wrapper.__globals__))
     with contextlib.suppress(SyntaxError, ValueError):  # the file has changed since its import
         for node in ast.walk(_parse_module(source)):
@@ -112,7 +114,10 @@ def _find_added_positions(definition: Definition, call: ast.Call) -> frozenset[i
 
 
 def _find_added_keywords(definition: Definition, calls: list[ast.Call]) -> set[str]:
-    """Return the keywords that a wrapper adds: in one of these calls, or as in `kwargs["session"] = …`."""
+    """Return the keywords that a wrapper adds: in one of these calls, or as in `kwargs["session"] = …`.
+
+    One that it also reads as `kwargs["email"]` is left out, because it may only convert what its caller must pass.
+    """
     keywords: set[str] = set()
     for call in calls:
         keywords.update(keyword.arg for keyword in call.keywords if keyword.arg is not None)
@@ -124,7 +129,32 @@ def _find_added_keywords(definition: Definition, calls: list[ast.Call]) -> set[s
                 ) if variable == definition.args.kwarg.arg:
                     keywords.add(keyword)
     own_parameters = (*definition.args.args, *definition.args.kwonlyargs)
-    return keywords - {parameter.arg for parameter in own_parameters}
+    own_names = {parameter.arg for parameter in own_parameters}
+    return keywords - own_names - _find_indexed_keywords(definition)
+
+
+def _find_accepted_keywords(definition: Definition) -> set[str]:
+    """Return the keywords that a wrapper takes from its caller: as keyword-only parameters, or out of its `kwargs`."""
+    keywords = {parameter.arg for parameter in definition.args.kwonlyargs}
+    if definition.args.kwarg is not None:
+        for node in ast.walk(definition):
+            match node:
+                case ast.Call(ast.Attribute(ast.Name(variable), "get" | "pop"), [ast.Constant(str(keyword)), *_]):
+                    if variable == definition.args.kwarg.arg:
+                        keywords.add(keyword)
+    return keywords | _find_indexed_keywords(definition)
+
+
+def _find_indexed_keywords(definition: Definition) -> set[str]:
+    """Return the keywords that a wrapper reads as in `kwargs["email"]`."""
+    keywords = set()
+    if definition.args.kwarg is not None:
+        for node in ast.walk(definition):
+            match node:
+                case ast.Subscript(ast.Name(variable), ast.Constant(str(keyword)), ast.Load()):
+                    if variable == definition.args.kwarg.arg:
+                        keywords.add(keyword)
+    return keywords
 
 
 def _is_assigned(definition: Definition, variable: str) -> bool:

@@ -151,6 +151,64 @@ def test_a_sender_may_pass_what_a_decorator_only_adds_if_it_is_missing() -> None
     assert run_as_job(pass_unless_given(lambda user, *, session: session), 1, session="other") == "other"
 
 
+def take_keyword_only(function: Function) -> Function:
+    @functools.wraps(function)
+    def wrapper(*, user: int = 0, name: str = "") -> Any:
+        return function(user, name)
+
+    return wrapper
+
+
+def pop_keyword(function: Function) -> Function:
+    @functools.wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        user = kwargs.pop("user", 0)
+        return function(user, *args, **kwargs)
+
+    return wrapper
+
+
+@pytest.mark.parametrize("decorator", [take_keyword_only, pop_keyword])
+def test_an_argument_that_a_decorator_takes_by_name_and_passes_by_position_is_sent(decorator: Function) -> None:
+    function = decorator(lambda user=0, name="": (user, name))
+    assert run_as_job(function, user=1, name="ann") == (1, "ann")
+
+
+def test_an_argument_that_a_decorator_only_converts_stays_required() -> None:
+    def mail(email: str) -> None: ...
+
+    @functools.wraps(mail)
+    def wrapper(*args: Any, **kwargs: Any) -> None:
+        if "email" in kwargs:
+            kwargs["email"] = kwargs["email"].lower()
+        mail(*args, **kwargs)
+
+    with pytest.raises(TypeError, match="missing a required argument: 'email'"):
+        Signature(wrapper, "f").encode((), {})
+
+
+def test_a_decorator_may_be_an_object_that_copies_the_code_of_its_function() -> None:
+    class Traced:
+        def __init__(self, function: Function) -> None:
+            functools.update_wrapper(self, function)
+            self.__code__ = function.__code__
+            self._function = function
+
+        def __call__(self, *args: Any, **kwargs: Any) -> Any:
+            return self._function(*args, **kwargs)
+
+    assert run_as_job(Traced(no_session), UUID(int=1)) == (UUID(int=1), "", False)
+
+
+def test_a_decorator_of_a_method_may_supply_an_argument() -> None:
+    class Users:
+        @pass_second
+        def rename(self, session: Session, user: int) -> Any:
+            return session, user
+
+    assert run_as_job(Users().rename, 1) == (SESSION, 1)
+
+
 def test_jobs_whose_sender_did_not_know_of_the_decorator_still_run() -> None:
     function = pass_first(lambda session, user=None, **more: (session, user, more))
     assert run_stored_job(function, b'{"function":"f","arguments":{"session":7}}') == (SESSION, 7, {})
