@@ -126,7 +126,7 @@ class Fetcher:
         return [
             DueStep("read", str(state.partition), state.read_count, state.read_error)
             for state in states
-            if state.fetchable and not state.buffered_bytes
+            if state.waits_for_read
         ]
 
     def on_taken(self, state: PartitionState, bytes_before: int) -> None:

@@ -67,7 +67,9 @@ def compute_health(
     else:
         status = "standby"
     group_error = (membership.fatal or membership.last_error) if membership else None
-    read_error = next((state.read_error for state in partitions if state.read_error), None)
+    # The other partitions may not be read for a long time, so their errors can be long over.
+    read_errors = (state.read_error for state in partitions if state.waits_for_read)
+    read_error = next(filter(None, read_errors), None)
     return Health(
         state=status,
         lag_records=sum(state.lag for state in partitions),

@@ -158,6 +158,11 @@ class PartitionState:
         return not (self.paused or self.rebalancing)
 
     @property
+    def waits_for_read(self) -> bool:
+        """Whether only a read can let it go on: it may be fetched, and has no fetched records left."""
+        return self.fetchable and not self.buffered_bytes
+
+    @property
     def in_progress(self) -> bool:
         """Whether the caller may still work on a polled record."""
         return self.has_position and self.finished_offset < self.position

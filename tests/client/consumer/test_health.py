@@ -80,6 +80,19 @@ def test_the_most_severe_error_is_reported() -> None:
     assert health(member=Member(fatal=fatal, last_error=TROUBLE), failed=TROUBLE).last_error is fatal
 
 
+def test_a_read_error_counts_only_while_its_partition_waits_for_a_read() -> None:
+    """No later read would clear the error of another partition."""
+    state = partition()
+    state.read_error = TROUBLE
+    assert health(state).last_error is TROUBLE
+    state.paused = True
+    assert health(state).last_error is None
+    state.paused = False
+    batch = build_batch([Record(0, 1_000, None, b"")])
+    state.append([StoredBatch(batch, 5, 6, 1)], len(batch))
+    assert health(state).last_error is None
+
+
 def test_lag_s_is_the_age_of_the_oldest_record_that_was_not_polled() -> None:
     first = partition()
     second = partition(number=1)
