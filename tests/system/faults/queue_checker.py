@@ -16,7 +16,7 @@
 Redis confirms acknowledgements, but not locks, to all copies: a failover can lose the last locks. The same is true for
 members with Kafka's protocol if their worker disappears: then their locks end at once.
 
-The SDK does not tell a job when it was locked, and a busy process begins it seconds later. So its lock counts from the
+The SDK does not show a job when it was locked, and a busy process begins it seconds later. So its lock counts from the
 earliest possible time: when the job was sent or due, or when its previous attempt ended.
 
 A delayed job joins the end of its log when it is stored and due. It is not late while members get jobs that were ready
