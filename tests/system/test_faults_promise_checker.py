@@ -165,6 +165,41 @@ def test_a_loss_excuses_a_second_result_only_if_it_takes_just_the_commit(loss: O
     assert anomalies == ({} if is_excused else {"effect-doubled": 1})
 
 
+def lost_writes(topic: str, at: float = 61, by: str = "runs") -> Ops:
+    return [op("log", "info", at, by=by, text=f"{topic}:0 has lost records that this process has sent, although")]
+
+
+@pytest.mark.parametrize(
+    ("later", "is_excused"),
+    [
+        (went_back(None, None) + lost_writes("s.results"), True),
+        (went_back(None, None) + lost_writes("s.sends"), False),
+        (went_back(None, None) + lost_writes("s.s.retry-1"), False),
+        (went_back(None, None) + lost_writes("s.results", by="other"), False),
+        (went_back(None, None) + lost_writes("s.results", at=200), False),
+        (lost_writes("s.results", at=30) + went_back(None, None), False),
+        (went_back(None, None, since=70, at=80) + lost_writes("s.results", at=81), False),
+        (lost_writes("s.results"), False),
+    ],
+)
+def test_a_report_of_lost_writes_excuses_only_that_process_topic_and_time(later: Ops, is_excused: bool) -> None:
+    anomalies = find(sent(A) + called(A, "r#1") + later, ONCE, records=[A])
+    assert anomalies == ({} if is_excused else {"effect-missing": 1})
+
+
+@pytest.mark.parametrize(
+    ("since", "log", "offset", "is_excused"),
+    [(51, "s:0", 1, True), (51, "s:0", 0, False), (51, "s:1", 1, False), (40, "s:0", 1, False), (65, "s:0", 1, False)],
+)
+def test_a_report_of_a_lost_commit_excuses_only_a_transaction_that_can_be_half_stored(
+    since: float, log: str, offset: int, is_excused: bool
+) -> None:
+    report = logged(f"{log}: Redis has lost the commit of offset {offset}. Its records are handled again.", at=69)
+    ops = sent(A) + called(A, "r#1") + went_back(None, None, since, at=68) + report + called(A, "r#2", at=70)
+    anomalies = find(ops, ONCE, records=[A], results=[f"{A} r#1", f"{A} r#2"])
+    assert anomalies == ({} if is_excused else {"effect-doubled": 1})
+
+
 def test_a_record_that_its_producer_sends_again_after_a_loss_is_a_second_record() -> None:
     ops = sent(A, at=49, until=61) + called(A, "r#1") + went_back(["s"], []) + called(A, "r#2", at=70)
     assert find(ops, ONCE, records=[A], results=[f"{A} r#1", f"{A} r#2"]) == {}

@@ -23,9 +23,14 @@ call that has sent it.
     {"f": "service", "type": "ok", "name": …, "handler": {…}, "jobs": {…}}
     {"f": "service-log", "type": "ok", "service": …, "role": "records", "log": "t:0", "records": [[offset, v], …]}
 
-**A report** excuses one job: the one that a line in the log names as failed for the last time, if its queue keeps no
-dead letters. Other warnings and `health()` excuse nothing, because after the faults nothing keeps a service from
-working.
+**A report** is one of these lines in the log. Other warnings and `health()` excuse nothing, because after the faults
+nothing keeps a service from working.
+
+- A job has failed for the last time. It excuses this job, if its queue keeps no dead letters.
+- A topic has lost records that the process has sent. It excuses outputs that are missing there, if their call was in
+  this process and in the time of that loss.
+- A commit is lost. It excuses a second effect of an earlier record of this partition, if the storage went back to the
+  moment after its call. Its transaction can then be half stored.
 
 **A loss of the storage** is a line `went-back`, which the nemesis writes when the storage is back: these topics and the
 state of these groups may lack what was written between `since` and `at`. null stands for all. If the storage loses only
@@ -34,7 +39,7 @@ one of two things that belong together, no service can repair that. So a loss ex
 - an output, a retry or a dead letter, and leaves the commit: then an effect can be missing;
 - the commit, and leaves the outputs: then an effect can be doubled.
 
-A loss of everything excuses no record, and neither does a loss of the topic that the handler reads.
+Without a report, a loss of everything excuses no record. Neither does a loss of the topic that the handler reads.
 """
 
 from __future__ import annotations
@@ -50,14 +55,20 @@ from tests.system.faults.drawn_options import HandlerOptions, JobOptions, Servic
 from tests.system.faults.verdict import Verdict
 
 GIVEN_UP = re.compile(r"(?:^|\s)(\S+:\d+:\d+) failed for the last time\. To keep such jobs")
+LOST_WRITES = re.compile(r"(?:^|\s)(\S+):\d+ has lost records that this process has sent")
+LOST_COMMIT = re.compile(r"(?:^|\s)(\S+:\d+): .+ has lost the commit of offset (\d+)")
 STORED_WITHIN_S = 10.0
 """What a call has sent, and its commit, are stored so long after its end at the latest, unless the storage is down."""
+REPORTED_WITHIN_S = 80.0
+"""A process looks for losses every 10 s. Before that, it can be paused for a minute."""
 
 
 @dataclass
 class Span:
-    """The time of a send or a call. `outcome` is the type of its last line."""
+    """A send or a call. `outcome` is the type of its last line, and `position` that of the record of a call."""
 
+    process: str
+    position: str
     began_s: float
     ended_s: float = math.inf
     outcome: str = "invoke"
@@ -83,7 +94,10 @@ class Loss:
             return False
         if self.topics is None:
             return True
-        return any(topic.startswith(f"{service.name}.") and ".retry-" in topic for topic in self.topics)
+        return any(is_retry_topic(topic, service) for topic in self.topics)
+
+    def explains(self, report_s: float) -> bool:
+        return self.until_s <= report_s <= self.until_s + REPORTED_WITHIN_S
 
     def meets(self, span: Span, longer_by_s: float = 0) -> bool:
         return span.began_s <= self.until_s and span.ended_s + longer_by_s >= self.since_s
@@ -103,6 +117,10 @@ class PromiseChecker:
         self._given_up: set[str] = set()
         self._given_up_uncalled: dict[str, float] = {}
         """The positions of reports without an earlier call, and the time of the report."""
+        self._lost_writes: list[tuple[str, str, float]] = []
+        """The process, the topic and the time of each such report."""
+        self._lost_commits: list[tuple[str, int, float]] = []
+        """The partition, the offset and the time of each such report."""
         self._losses: list[Loss] = []
         self._logs: dict[tuple[str, str], list[tuple[str, str]]] = defaultdict(list)
         """The position and the value of each final record, by service and role."""
@@ -118,6 +136,10 @@ class PromiseChecker:
                     self._last_called[op["position"]] = op["value"]
             case "log" if report := GIVEN_UP.search(op["text"]):
                 self._note_report(report[1], op["at"])
+            case "log" if report := LOST_WRITES.search(op["text"]):
+                self._lost_writes.append((op["by"], report[1], op["at"]))
+            case "log" if report := LOST_COMMIT.search(op["text"]):
+                self._lost_commits.append((report[1], int(report[2]), op["at"]))
             case "went-back":
                 self._losses.append(Loss(op["since"], op["at"], op["topics"], op["groups"]))
             case "service":
@@ -197,9 +219,24 @@ class PromiseChecker:
         for call in calls:
             for loss in self._losses:
                 has_lost_retry = call.outcome != "ok" and loss.takes_retries(service)
-                is_partial = (loss.takes_topic(topic) or has_lost_retry) and not loss.takes_group(service.name)
-                if is_partial and loss.meets(call, STORED_WITHIN_S):
+                if not (loss.takes_topic(topic) or has_lost_retry) or not loss.meets(call, STORED_WITHIN_S):
+                    continue
+                reported = self._list_reported_topics(call.process, loss)
+                is_retry_reported = has_lost_retry and any(is_retry_topic(name, service) for name in reported)
+                if not loss.takes_group(service.name) or topic in reported or is_retry_reported:
                     return True
+        return False
+
+    def _list_reported_topics(self, process: str, loss: Loss) -> list[str]:
+        """Return the topics of which a process has said, soon after a loss, that they lack records that it has sent."""
+        return [topic for reporter, topic, at_s in self._lost_writes if reporter == process and loss.explains(at_s)]
+
+    def _is_lost_commit_reported(self, call: Span, loss: Loss) -> bool:
+        """Return whether a report soon after a loss names a commit that had covered the record of a call."""
+        log, _, offset = call.position.rpartition(":")
+        for reported_log, end_offset, at_s in self._lost_commits:
+            if reported_log == log and int(offset) < end_offset and loss.explains(at_s):
+                return True
         return False
 
     def _has_lost_commit(self, service: ServiceOptions, calls: Iterable[Span]) -> bool:
@@ -208,7 +245,9 @@ class PromiseChecker:
         for call in calls:
             for loss in self._losses:
                 has_kept_output = not all(map(loss.takes_topic, [*outputs, service.queue]))
-                if loss.takes_group(service.name) and has_kept_output and loss.meets(call, STORED_WITHIN_S):
+                if not loss.takes_group(service.name) or not loss.meets(call, STORED_WITHIN_S):
+                    continue
+                if has_kept_output or (call.ended_s <= loss.since_s and self._is_lost_commit_reported(call, loss)):
                     return True
         return False
 
@@ -271,10 +310,15 @@ class PromiseChecker:
         return False
 
 
+def is_retry_topic(topic: str, service: ServiceOptions) -> bool:
+    """Return whether a topic has the retries of a service's handler."""
+    return topic.startswith(f"{service.name}.") and ".retry-" in topic
+
+
 def note_span(spans: dict[str, Span], name: str, op: dict[str, Any]) -> None:
     """Begin or end the span with this name."""
     if op["type"] == "invoke":
-        spans[name] = Span(op["at"])
+        spans[name] = Span(op["by"], op.get("position", ""), op["at"])
     else:
         spans[name].ended_s = op["at"]
         spans[name].outcome = op["type"]
