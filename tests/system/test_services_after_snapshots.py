@@ -115,8 +115,9 @@ async def test_one_master_goes_back(
 
 
 @pytest.mark.usefixtures("cluster")
+@pytest.mark.parametrize("later_count", [0, 1], ids=["idle", "the next commit comes before the next check"])
 async def test_results_that_are_lost_with_their_commit_are_made_again(
-    valkey: VirtualRedis, connection: Connection
+    valkey: VirtualRedis, connection: Connection, later_count: int
 ) -> None:
     await orders(connection)
     async with billing(valkey.url, exactly_once=True):
@@ -127,6 +128,7 @@ async def test_results_that_are_lost_with_their_commit_are_made_again(
         await asyncio.sleep(2)
         for snapshot in snapshots:
             snapshot.restore()
+        await send(connection, "later", later_count)
         await asyncio.sleep(SETTLED_S)
     assert set((await count_invoices(connection)).values()) == {1}
 

@@ -332,7 +332,7 @@ class Commits:
         """Return what the engine needs to commit an offset. Redis rejects it if it would hide a lost commit."""
         state = self._partitions.get(partition)
         previous_offset = UNKNOWN
-        if state is not None and self.lost is not None and self.lost.always_handles_again:
+        if state is not None and self.lost is not None:
             previous_offset = min(state.confirmed_offset, offset.offset)
         return Commit(*partition, offset.offset, offset.leader_epoch, offset.metadata, previous_offset)
 
@@ -368,11 +368,12 @@ class Commits:
         if self._background:
             await asyncio.sleep(0)
 
-    async def commit_with_lock_held(self, pending: PendingOffsets) -> None:
+    async def commit_with_lock_held(self, pending: PendingOffsets, *, replaces_lost: bool = False) -> None:
         """Commit offsets, except those of deleted topics, and note them in the states of their partitions.
 
         It retries while Redis is unreachable, or if the member epoch has just changed. Raises KafkaError if a member
-        has lost one of the partitions, if an offset is rejected, or after the last retry.
+        has lost one of the partitions, if an offset is rejected, or after the last retry. A commit that
+        `replaces_lost` ones is not rejected for hiding their loss.
         """
         group = self._group
         commits = [
@@ -380,6 +381,8 @@ class Commits:
             for partition, (offset, _) in pending.items()
             if not self.is_deleted(self.get_topic(partition))
         ]
+        if replaces_lost:
+            commits = [commit._replace(previous_offset=UNKNOWN) for commit in commits]
         for attempt in range(RETRIES_MAX + 1):
             membership = self.membership
             if membership is not None:

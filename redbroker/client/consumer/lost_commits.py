@@ -50,7 +50,7 @@ class Committer(Protocol):
     def is_deleted(self, topic: Topic | None) -> bool: ...
     async def find_truncation_offset(self, partition: TopicPartition, leader_epoch: int) -> int | None: ...
     async def commit_with_lock_held(
-        self, pending: dict[TopicPartition, tuple[OffsetAndMetadata, PartitionState | None]]
+        self, pending: dict[TopicPartition, tuple[OffsetAndMetadata, PartitionState | None]], *, replaces_lost: bool
     ) -> None: ...
 
 
@@ -83,7 +83,7 @@ class LostCommits:
         self._known: dict[TopicPartition, KnownCommit] = {}  # the last one, also of partitions that were revoked
 
     @property
-    def always_handles_again(self) -> bool:
+    def _always_handles_again(self) -> bool:
         """Whether that is right after each lost commit: results may be stored twice, or they are lost with it."""
         engine = self._engine()
         is_single_redis = not engine.is_remote and not require_redis(engine).storage.cluster
@@ -155,14 +155,16 @@ class LostCommits:
     async def _repair(self, state: PartitionState, lost_offset: int) -> None:
         """Let the partition be assigned again, so that reading starts at the stored commit. Or commit again."""
         partition = state.partition
-        handles_again = self.always_handles_again
+        handles_again = self._always_handles_again
         if not handles_again:
             lost_writes = self._engine().lost_writes
             if not await lost_writes.check():
                 return  # the next check decides
             handles_again = asyncio.get_running_loop().time() - lost_writes.found_s < SAME_LOSS_S
         membership = self._commits.membership
-        is_unchanged = self._partitions.get(partition) is state and not state.rebalancing
+        # In a rebalance, the next owner begins at the stored commit anyway. A repetition must come before that.
+        is_left_to_next_owner = state.rebalancing and handles_again
+        is_unchanged = self._partitions.get(partition) is state and not is_left_to_next_owner
         if membership is None or not is_unchanged or self._commits.is_deleted(state.topic):
             return
         if handles_again:
@@ -174,7 +176,7 @@ class LostCommits:
         self._report(partition, lost_offset, "The results of its records are still there, so it is repeated.")
         async with self._commits.lock, membership.transaction_lock:
             if known := self._known.get(partition):  # only now: a later commit may have ended during the wait
-                await self._commits.commit_with_lock_held({partition: (known.position, state)})
+                await self._commits.commit_with_lock_held({partition: (known.position, state)}, replaces_lost=True)
 
     def _report(self, partition: TopicPartition, lost_offset: int, consequence: str) -> None:
         """Log and count a lost commit."""
