@@ -65,6 +65,9 @@ FAULTS = {
     "a job keeps its unique text until it is acknowledged": Planted(
         "functions", "engine/lua/delay.lua", "other_id ~= ended_id and ", ""
     ),
+    "the commits of a handler have no leader epoch": Planted(
+        "service-cluster", "app/handlers/commits.py", "(offset, metadata, leader_epoch)", "(offset, metadata, -1)"
+    ),
     "a commit of a stream task that is sent again runs again": Planted(
         "streams", "engine/lua/commit_task.lua", "if tonumber(stored_number) == number then return 0 end", ""
     ),
