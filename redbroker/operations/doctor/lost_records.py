@@ -20,7 +20,7 @@ NAMED_MAX = 10
 PARTITIONS_MAX = 20_000
 FORGET_COMMAND = "redbroker doctor --forget-losses"
 ADVICE = (
-    "send them again from their source, and find out why Redis has restarted or failed over without all its data."
+    "send them again if you still have their data, and find out why Redis has restarted or failed over without them."
     f" This report ends after {SHOWN_DAYS} days"
 )
 
