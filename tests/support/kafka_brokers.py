@@ -15,8 +15,8 @@ from tests.support.servers import free_port, wait_until
 BROKERS = 3
 CLUSTER_ID = "MkU3OEVBNTcwNTJENDM2Qg"
 MEMORY_MB = 256
-START_S = 180.0
-STOP_S = 60.0
+START_S = 300.0
+STOP_S = 120.0
 PROPERTIES = {
     "process.roles": "broker,controller",
     "controller.listener.names": "CONTROLLER",

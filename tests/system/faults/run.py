@@ -262,6 +262,9 @@ def run_lossy(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None]
         codes = end_quietly(world, log, plan.quiet_s)
         describe_services(world.storage.url, history, services)
     verdict = check(read_history(history), plan.policy)
+    for op in read_history(history):
+        if (op["by"], op["f"]) == ("nemesis", "note"):  # otherwise a run could pass without a loss
+            verdict.add("fault-failed", True, f"{op['name']}: {op['error']}")
     return Outcome(plan, verdict, nemesis.skipped, codes, history, time.monotonic() - began, lossy.server)
 
 
