@@ -214,6 +214,14 @@ def test_a_stored_job_needs_a_success_or_a_dead_letter() -> None:
     assert find(failed + went_back(None, None), jobs=[A]) == {"job-unended": 1}
 
 
+def test_the_lost_dead_letter_of_a_job_needs_a_report_of_that_process_and_topic() -> None:
+    failed = sent(A, "job") + called(A, "r#1", "fail", "job") + went_back(None, None)
+    assert find(failed + lost_writes("s.jobs.dlq"), jobs=[A]) == {}
+    assert find(failed + lost_writes("s.dlq"), jobs=[A]) == {"job-unended": 1}
+    assert find(failed + lost_writes("s.jobs.dlq", by="other"), jobs=[A]) == {"job-unended": 1}
+    assert find(failed + lost_writes("s.jobs.dlq", at=200), jobs=[A]) == {"job-unended": 1}
+
+
 def test_a_job_is_stored_if_it_was_acknowledged_and_not_lost() -> None:
     assert find(sent(A, "job")) == {"job-unended": 1}
     assert find(sent(A, "job", outcome="info")) == {}

@@ -302,10 +302,12 @@ class PromiseChecker:
 
     def _has_lost_job_letter(self, service: ServiceOptions, calls: Iterable[Span]) -> bool:
         """Return whether the storage may have lost the dead letter of a job, and kept that the job has ended."""
+        topic = f"{service.queue}.dlq"
         for call in calls:
             for loss in self._losses:
-                is_partial = loss.takes_topic(f"{service.queue}.dlq") and not loss.takes_group(service.queue)
-                if service.jobs.has_dlq and is_partial and loss.meets(call, STORED_WITHIN_S):
+                if not (service.jobs.has_dlq and loss.takes_topic(topic) and loss.meets(call, STORED_WITHIN_S)):
+                    continue
+                if not loss.takes_group(service.queue) or topic in self._list_reported_topics(call.process, loss):
                     return True
         return False
 
