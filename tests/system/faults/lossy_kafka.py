@@ -112,7 +112,8 @@ class LossyKafka:
         if leaderless:
             admin = self._connect()
             with contextlib.suppress(KafkaException):
-                admin.elect_leaders(ElectionType.UNCLEAN, leaderless, request_timeout=REQUEST_S).result()
+                # With `request_timeout`, confluent-kafka raises SystemError.
+                admin.elect_leaders(ElectionType.UNCLEAN, leaderless).result()
         time.sleep(POLL_S)
         return False
 
