@@ -139,6 +139,19 @@ class Retry:
         return isinstance(error, self.on)
 
 
+def _restore_pickled(retry: Retry, values: list[object]) -> None:
+    """Set the fields of an unpickled `Retry`. The `values` of 0.8.0 lack `keep_order`, which is then False."""
+    names = [field.name for field in fields(retry)]
+    if len(values) < len(names):
+        names.remove("keep_order")
+        object.__setattr__(retry, "keep_order", False)
+    for name, value in zip(names, values, strict=False):
+        object.__setattr__(retry, name, value)
+
+
+# Before Python 3.11.4, `dataclass` replaces a `__setstate__` that is defined in the class.
+Retry.__setstate__ = _restore_pickled  # type: ignore[attr-defined]
+
 NEVER = Retry(attempts=1)
 """One attempt, and no retry."""
 
