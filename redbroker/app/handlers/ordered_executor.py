@@ -243,6 +243,8 @@ class OrderedExecutor(KeyedExecutor[ConsumerRecord]):
     async def _continue_after(self, queue: Queue, key: Hashable, delay_s: float) -> None:
         """Sleep for the backoff of a key, and then let its first record start again. This is the task `timer`."""
         backoffs = self._delays[queue].backoffs
+        if key not in backoffs:  # an eager task factory runs this before `_delay` has stored the task
+            await asyncio.sleep(0)
         backoffs[key].due_ms = self._clock.now_ms() + round(delay_s * 1000)
         await self._clock.sleep(delay_s)
         del backoffs[key]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
+import types
 from typing import Any
 
 import pytest
@@ -300,3 +301,39 @@ async def test_retries_that_an_earlier_deployment_has_stored_are_handled(valkey:
     async with bank.app:
         await until(lambda: bank.done)
     assert bank.calls == [("bad", 2), ("bad", 3)]
+
+
+async def test_a_backoff_may_begin_before_its_task_is_returned() -> None:
+    """Python 3.12's `eager_task_factory` runs the first step of a task at once. This one does so on 3.11, too."""
+    early_starts = []
+
+    @types.coroutine
+    def wait_for(awaited: Any) -> Any:
+        yield awaited
+
+    async def resume(coroutine: Any, awaited: Any) -> None:
+        while True:
+            await wait_for(awaited)
+            try:
+                awaited = coroutine.send(None)
+            except StopIteration:
+                return
+
+    def start_backoffs_eagerly(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
+        if getattr(coroutine, "__name__", "") == "_continue_after":
+            early_starts.append(coroutine)
+            coroutine = resume(coroutine, awaited=coroutine.send(None))
+        return asyncio.Task(coroutine, loop=loop, **options)
+
+    bank = Bank()
+    loop = asyncio.get_running_loop()
+    earlier_factory = loop.get_task_factory()
+    async with bank.app.test() as t:
+        loop.set_task_factory(start_backoffs_eagerly)
+        try:
+            await t.send("orders", "bad", key="ann")
+            await t.advance(10)
+        finally:
+            loop.set_task_factory(earlier_factory)
+    assert len(early_starts) == 1
+    assert bank.calls == [("bad", 1), ("bad", 2)]
