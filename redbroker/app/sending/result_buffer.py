@@ -275,8 +275,9 @@ class ResultBuffer:
                 remaining = self._list_finished(self._limit_to_stops(offsets))
                 if any(rejected.find_error(results.records) for _, _, results in remaining):
                     raise
-        for _, error in self._stops.values():
-            raise error
+        if self._stops:
+            _, first_error = next(iter(self._stops.values()))
+            raise first_error
 
     def _limit_to_stops(
         self, offsets: Mapping[TopicPartition, OffsetAndMetadata]
