@@ -40,7 +40,7 @@ TOPIC_DELETED_CODES = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode
 Ending = Literal["accept", "release", "return"]
 """accept: the job is done. release: its attempt has failed. return: it goes back, and loses no attempt."""
 AcknowledgementType = Ending | Literal["renew"]
-OnLockLost = Callable[[str, "asyncio.Task[None] | None", float], None]
+OnLockLost = Callable[[str, "asyncio.Task[None] | None", float, int], None]
 
 
 class Outcome(NamedTuple):
@@ -101,7 +101,9 @@ class LockedPartition:
     Their records are all of one `leader_epoch`, because after a failover a new job can have the offset of a lost one.
 
     `on_lock_lost` is called if the lock of a job has ended, so that other processes can have it. It gets the name of
-    the job, its task if it still runs, and the time when the lock was last renewed.
+    the job, its task if it still runs, the time when the lock was last renewed, and the number 1. For neighbouring jobs
+    that are acknowledged together, Redis only says that one or more locks had ended. Then it gets the name of that
+    range, and the number of jobs in it.
     """
 
     def __init__(
@@ -189,7 +191,7 @@ class LockedPartition:
             del self._unacknowledged[offset]
         for offset in [offset for offset in self.jobs if offset >= first_offset]:
             job = self.jobs.pop(offset)
-            self._on_lock_lost(job.name, job.task, self._renewed_s)
+            self._on_lock_lost(job.name, job.task, self._renewed_s, 1)
 
     async def flush(self) -> None:
         """Wait until all finished jobs are acknowledged."""
@@ -219,7 +221,7 @@ class LockedPartition:
             for index in lost_indexes:
                 job = self.jobs.pop(single_renewals[index].first_offset, None)
                 if job is not None:
-                    self._on_lock_lost(job.name, job.task, self._renewed_s)
+                    self._on_lock_lost(job.name, job.task, self._renewed_s, 1)
         self._renewed_s = began_s
 
     async def _send_acknowledgements(self) -> None:
@@ -267,7 +269,7 @@ class LockedPartition:
             self._send_task = None
 
     async def _acknowledge(self, acknowledgements: list[Acknowledgement], *, is_retry: bool) -> None:
-        """Send acknowledgements in one call. Report each job whose lock had ended before to `on_lock_lost`."""
+        """Send acknowledgements in one call. Report each one for which a lock had ended before to `on_lock_lost`."""
         lost_indexes = await self.share.acknowledge(self._member_id, self._limits, acknowledgements, self.leader_epoch)
         # In a retry, jobs also seem to be lost if the first call has acknowledged them, and only its reply was lost.
         if is_retry:
@@ -275,8 +277,11 @@ class LockedPartition:
         task = None  # the jobs have ended
         for index in lost_indexes:
             lost_range = acknowledgements[index]
-            for offset in range(lost_range.first_offset, lost_range.last_offset + 1):
-                self._on_lock_lost(format_record_position(*self._name, offset), task, self._renewed_s)
+            job_count = lost_range.last_offset - lost_range.first_offset + 1
+            name = format_record_position(*self._name, lost_range.first_offset)
+            if job_count > 1:
+                name += f" to {format_record_position(*self._name, lost_range.last_offset)}"
+            self._on_lock_lost(name, task, self._renewed_s, job_count)
 
 
 def merge_acknowledgements(outcomes: Mapping[int, Outcome]) -> list[Acknowledgement]:

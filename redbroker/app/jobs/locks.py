@@ -55,7 +55,7 @@ class JobLocks:
         # One pause loses many locks at once. The next pause that loses any ends at least one lock later.
         self._log = RateLimitedLog(log, interval_s=min(queue.lock_ms / 1000, INTERVAL_S))
         self.lost_count = 0
-        """The number of jobs whose lock has ended before them."""
+        """The number of jobs whose lock has ended before them, at most: a failed acknowledgement counts whole."""
         self.limits = limits
         # By topic id and partition, and then by the leader epoch of the jobs' records.
         self._partitions: dict[tuple[bytes, int], dict[int, LockedPartition]] = {}
@@ -128,15 +128,18 @@ class JobLocks:
         for partition in self.partitions:
             await partition.close()
 
-    def _handle_lost_lock(self, job_name: str, task: asyncio.Task[None] | None, renewed_s: float) -> None:
+    def _handle_lost_lock(
+        self, job_name: str, task: asyncio.Task[None] | None, renewed_s: float, job_count: int
+    ) -> None:
         """Cancel the `task` of a job whose lock is lost, because another process may run the job now.
 
         `task` is None if the job does not run. The log has one line for locks that are lost together. `renewed_s` is
         when the lock was last renewed: it shows whether this process was too slow, or the lock was lost in Redis.
+        With a `job_count` above 1, `job_name` names a range of finished jobs, of which one or more have lost the lock.
         """
         if task is not None:
             self._cancel_task(task)
-        self.lost_count += 1
+        self.lost_count += job_count
         lock_s = self._queue.lock_ms / 1000
         unrenewed_s = self._clock.now_s() - renewed_s
         if unrenewed_s > lock_s:
@@ -144,12 +147,13 @@ class JobLocks:
             reason = self._engine.groups.pauses.explain_silence(unrenewed_s, fix)
         else:
             reason = "a person has moved the group, or Redis has lost the lock in a failover"
+        jobs = f"job {job_name}" if job_count == 1 else f"up to {job_count} jobs of {job_name}"
         self._log.add(
             "lost lock",
             logging.WARNING,
-            "Queue %s: the lock of job %s (%g s) has ended before the job, so it may run twice. Reason: %s.",
+            "Queue %s: the lock of %s (%g s) has ended before the job, so it may run twice. Reason: %s.",
             self._queue.name,
-            job_name,
+            jobs,
             lock_s,
             reason,
         )

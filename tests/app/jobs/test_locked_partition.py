@@ -1,7 +1,8 @@
-"""Acknowledgements whose replies are lost."""
+"""Acknowledgements whose replies or locks are lost."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any, Literal
@@ -13,8 +14,8 @@ from redbroker.app.jobs.locked_partition import LockedJob, LockedPartition
 from redbroker.app.testing.app_test import AppTest
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.types import ConsumerRecord
-from redbroker.engine.shares.shares import ShareLimits, SharePartition
-from tests.support.apps import host_of
+from redbroker.engine.shares.shares import Acknowledgement, ShareLimits, SharePartition
+from tests.support.apps import host_of, instance_of
 from tests.support.waiting import until
 
 LIMITS = ShareLimits(dead_letters=True)
@@ -109,3 +110,26 @@ async def test_a_job_whose_lock_ended_before_its_release_arrived_is_released_aga
         assert not await place.ben_locks()
         t.clock.advance(1)
         assert await place.ben_locks()
+
+
+async def test_a_lost_lock_among_neighbours_is_logged_as_their_range(caplog: pytest.LogCaptureFixture) -> None:
+    app = RedBroker()
+    mails = app.queue("mails", value=int, partitions=1)
+    began = list[int]()
+    may_finish = asyncio.Event()
+
+    @mails.worker(concurrency=3)
+    async def deliver(number: int) -> None:
+        began.append(number)
+        await may_finish.wait()
+
+    async with app.test():
+        for number in range(3):
+            await mails.send(number)
+        await until(lambda: len(began) == 3)
+        [partition] = instance_of(app).jobs[0]._locks.partitions
+        await partition.share.acknowledge(partition._member_id, LIMITS, [Acknowledgement("accept", 1, 1)], -1)
+        may_finish.set()
+        await until(lambda: "may run twice" in caplog.text)
+        assert "the lock of up to 3 jobs of mails:0:0 to mails:0:2" in caplog.text
+        assert app.health()["queues"][0]["reruns"]["lost_lock"] == 3
