@@ -1,9 +1,13 @@
 """mypy knows the parameters and the result of a function that runs as a job."""
 
-from typing import assert_type
+import functools
+from collections.abc import Callable
+from typing import Concatenate, ParamSpec, TypeVar, assert_type
 
 from redbroker import Job, RedBroker
 
+P = ParamSpec("P")
+R = TypeVar("R")
 work = RedBroker().queue("work")
 
 
@@ -29,3 +33,25 @@ async def main() -> None:
     await untyped.send(1)
     await resize.send("7")  # type: ignore[arg-type]
     export.blocking.send(1, 2)  # type: ignore[call-arg]
+
+
+class Session: ...
+
+
+def with_session(function: Callable[Concatenate[Session, P], R]) -> Callable[P, R]:
+    @functools.wraps(function)
+    def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
+        return function(Session(), *args, **kwargs)
+
+    return wrapper
+
+
+@work.function(supplied=["session"])
+@with_session
+def rename(session: Session, user: int) -> str:
+    return ""
+
+
+def send_without_the_session() -> None:
+    assert_type(rename.blocking.send(user=7).result(), str)
+    rename.blocking.send(Session(), 7)  # type: ignore[arg-type, call-arg]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 
 from redbroker.app.jobs.function import FunctionQueue, JobFunction
@@ -66,10 +66,8 @@ class FunctionDeclaration:
     - A parameter whose type is imported only under `TYPE_CHECKING` counts as not annotated, except `Job`.
     - Nothing is injected. A default such as `Depends(…)` logs a warning, unless the function has a decorator, which
       must then pass the value.
-    - Senders leave out an argument that a decorator passes. RedBroker finds it in the source of the wrapper, which must
-      be a `def` that calls the function itself: `function(session, *args, **kwargs)`, with `session=…`, or after
-      `kwargs["session"] = …`. Any other wrapper needs a `__signature__` without that parameter. So does one that reads
-      `kwargs["session"]`, or passes by position what it has taken by name.
+    - With `supplied`, the decorator must use `functools.wraps`, and accept `**kwargs`: it gets the arguments after a
+      supplied one by name. Only positional-only ones, and those of a function with `*args`, come by position.
     - A generator is rejected; behind a decorator, each call that returns one fails.
     - A call of a class only creates an object. A class without a constructor is rejected, and one with `__call__` or
       without parameters logs a warning: pass an object.
@@ -107,6 +105,7 @@ class FunctionDeclaration:
         every: Duration | None = None,
         tz: str = "UTC",
         own_process: bool = False,
+        supplied: Collection[str] = (),
     ) -> Decorator: ...
     def __call__(
         self,
@@ -121,6 +120,7 @@ class FunctionDeclaration:
         every: Duration | None = None,
         tz: str = "UTC",
         own_process: bool = False,
+        supplied: Collection[str] = (),
     ) -> Any:
         """Declare a function whose calls can be sent as jobs of this queue, and return it as a `JobFunction`.
 
@@ -136,6 +136,7 @@ class FunctionDeclaration:
         result       the default for its jobs: True or a duration stores their state and what they return
         every, tz    send a job without arguments again and again, as `Queue.every` does
         own_process  run a synchronous function in child processes, which a cancellation kills
+        supplied     the names of parameters that a decorator of the function fills. They are not part of a job
 
         Raises TypeError if the function cannot be called with arguments from JSON. Raises ValueError if an option is
         wrong, if the name is taken, or if the queue has `value=` or a worker. Raises RuntimeError if the app is
@@ -156,7 +157,7 @@ class FunctionDeclaration:
                 raise ValueError(
                     f'{function_name!r} is no name for a function. Fix: name="…", with letters, digits and _.:-'
                 )
-            signature = Signature(function, function_name)
+            signature = Signature(function, function_name, supplied)
             scheduled_value = None if every is None else signature.encode((), {})
             function_retry = queue.options.retry if retry is None else retry
             target = Target(

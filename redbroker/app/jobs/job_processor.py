@@ -197,6 +197,8 @@ class JobProcessor:
             raise
         except Exception as error:
             callee.stats.add(self._now_s() - began_s, failed=True)
+            if callee.signature is not None:
+                callee.signature.add_advice(error)
             record_error(span, error)
             await self._handle_failure(job, attempt, callee.retry, error)
             return

@@ -8,11 +8,10 @@ in another order, and can have more with a default.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import inspect
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
@@ -21,14 +20,16 @@ from pydantic.fields import FieldInfo
 from pydantic_core import core_schema
 
 from redbroker.app.jobs.job import Job
-from redbroker.app.jobs.supplied_arguments import POSITIONAL_KINDS, SuppliedArguments, find_supplied_arguments
-from redbroker.base.callables import check_callable, is_decorated, resolve_signature
+from redbroker.base.callables import check_callable, is_decorated, resolve_signature, unwrap_layers
 from redbroker.client.differences import describe_difference
 from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, has_structs, make_adapter
 
 __all__ = ["Signature", "UnknownCall"]
 
 Parameter = inspect.Parameter
+POSITIONAL_KINDS = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+VARIABLE_KINDS = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+SUPPLIED_ADVICE = 'If a decorator passes an argument, declare that: `@queue.function(supplied=["session"])`.'
 
 
 class UnknownCall(Exception):
@@ -38,23 +39,24 @@ class UnknownCall(Exception):
 class Signature:
     """Converts between the arguments of a function and the value of a job. Jobs call the function by `name`.
 
-    `supplied` has the parameters that its decorators fill. Default: as far as their source shows.
+    `supplied` names the parameters that its decorators fill, which are not part of a job.
 
-    Raises TypeError if one of its parameters cannot be part of a job.
+    Raises TypeError if another parameter cannot be part of a job, and ValueError if `supplied` is wrong.
     """
 
-    def __init__(self, function: Callable[..., Any], name: str, supplied: SuppliedArguments | None = None) -> None:
+    def __init__(self, function: Callable[..., Any], name: str, supplied: Collection[str] = ()) -> None:
         self._function = function
-        self._supplied = find_supplied_arguments(function) if supplied is None else supplied
         self._name = name
         self.value_prefix = f'{{"function":"{name}"'.encode()
         """The value of its jobs up to the first comma, as `encode` writes it."""
-        all_parameters = resolve_signature(function).parameters.values()
-        parameters = [parameter for parameter in all_parameters if parameter.name not in self._supplied.by_position]
+        parameters = list(resolve_signature(function).parameters.values())
         job_parameters = (parameter.name for parameter in parameters if is_job_annotation(parameter.annotation))
         self._job_parameter = next(job_parameters, None)
-        # A sender passes all parameters but the `Job`.
-        sent_parameters = [parameter for parameter in parameters if parameter.name != self._job_parameter]
+        self._supplied = self._parse_supplied(supplied, parameters)
+        self._may_lack_supplied = is_decorated(function) and not self._supplied
+        # A sender passes all parameters but the `Job` and the supplied ones.
+        unsent_names = {self._job_parameter, *self._supplied}
+        sent_parameters = [parameter for parameter in parameters if parameter.name not in unsent_names]
         self._sent_signature = inspect.Signature(sent_parameters)
         self._positional_names = [parameter.name for parameter in sent_parameters if parameter.kind in POSITIONAL_KINDS]
         names_by_kind = {parameter.kind: parameter.name for parameter in parameters}
@@ -69,19 +71,58 @@ class Signature:
         if not any(isinstance(parameter.annotation, str) for parameter in sent_parameters):
             _ = self._adapter
 
+    def _parse_supplied(self, supplied: Collection[str], parameters: list[Parameter]) -> frozenset[str]:
+        """Return the names in `supplied`. Raises ValueError unless a decorator can fill each of these parameters."""
+        if isinstance(supplied, str):
+            raise ValueError(f"supplied = {supplied!r} is wrong: it is a list. Fix: supplied=[{supplied!r}].")
+        names = frozenset(supplied)
+        if names and not is_decorated(self._function):
+            raise ValueError(
+                f"{self._name} has no decorator that could pass the arguments in `supplied`. Fix: put the decorator"
+                " below @queue.function, and give its wrapper functools.wraps. Or remove the option."
+            )
+        valid_names = [
+            parameter.name
+            for parameter in parameters
+            if parameter.kind not in VARIABLE_KINDS and parameter.name != self._job_parameter
+        ]
+        if unknown_names := names.difference(valid_names):
+            raise ValueError(
+                f"`supplied` has {min(unknown_names, key=str)!r}, which is no parameter of {self._name} that a"
+                f" decorator can fill. Fix: choose from {valid_names}."
+            )
+        return names
+
     def _choose_passed_by_position(self, parameters: list[Parameter]) -> list[Parameter]:
         """Return the parameters that a worker passes by position. It passes all others by name."""
         positional = [parameter for parameter in parameters if parameter.kind in POSITIONAL_KINDS]
+        if self._supplied:
+            positional = self._list_safe_by_position(positional)
         if self._needs_positions:
             return positional
         if is_decorated(self._function):  # a decorator may expect the required ones by position, as in most calls
             return [parameter for parameter in positional if parameter.default is Parameter.empty]
         return []
 
+    def _list_safe_by_position(self, positional: list[Parameter]) -> list[Parameter]:
+        """Return the parameters before the first supplied one, and later ones that cannot be passed by name.
+
+        If a decorator passes its argument by name, a later argument by position would take that parameter.
+        """
+        safe_parameters = []
+        follows_supplied = False
+        for parameter in positional:
+            needs_position = parameter.kind is Parameter.POSITIONAL_ONLY or self._var_positional is not None
+            if parameter.name in self._supplied:
+                follows_supplied = True
+            elif needs_position or not follows_supplied:
+                safe_parameters.append(parameter)
+        return safe_parameters
+
     def _check_parameters(self, parameters: list[Parameter]) -> None:
         """Raise TypeError if a default is a `Field` of pydantic, or if the first parameter is `self`."""
         for parameter in parameters:
-            if isinstance(parameter.default, FieldInfo):
+            if isinstance(parameter.default, FieldInfo) and parameter.name not in self._supplied:
                 raise TypeError(
                     f"{self._name} would get a Field as {parameter.name}. Fix:"
                     f" `{parameter.name}: Annotated[…, Field(…)] = default`."
@@ -99,13 +140,13 @@ class Signature:
     def name_arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call in one dict, by name. Raises TypeError as the call itself would."""
         try:
-            arguments = self._bind_sent_arguments(args, kwargs)
+            arguments = self._sent_signature.bind(*args, **kwargs).arguments
         except TypeError as error:
-            raise TypeError(f"{self._name}(): {error}{self._decorator_advice}") from None
+            raise TypeError(f"{self._name}(): {error}{self._advice}") from None
         if self._var_keyword is not None:
             extra_keywords = arguments.pop(self._var_keyword, {})
             # The items of **kwargs go into the same dict, so they must not have the name of a parameter.
-            taken_names = {self._job_parameter, self._var_positional, *self._positional_names}
+            taken_names = {self._job_parameter, self._var_positional, *self._positional_names, *self._supplied}
             if conflicts := extra_keywords.keys() & taken_names:
                 raise TypeError(
                     f"{self._name}(): {min(conflicts)!r} is the name of a parameter. Fix: use another name."
@@ -142,7 +183,7 @@ class Signature:
         raise TypeError(
             f"A service would not call {self._name} with these arguments: {first_problem}. Fix: pass values of the"
             " annotated types, or annotate the exact type. Else pass what JSON has: a list for a tuple, str(…) for a"
-            " UUID. A type that is imported under TYPE_CHECKING counts as none."
+            f" UUID. A type that is imported under TYPE_CHECKING counts as none.{self._advice}"
         )
 
     def decode(self, value: bytes) -> dict[str, Any]:
@@ -150,19 +191,16 @@ class Signature:
 
         Raises UnknownCall if they do not fit the function, and ValueError if the value is not JSON.
         """
-        supplied_names = self._supplied.by_position
-        if supplied_names and any(f'"{name}"'.encode() in value for name in supplied_names):
-            with contextlib.suppress(UnknownCall, TypeError):
-                shifted_arguments = self._as_written.decode(value)
-                if self._is_shifted(shifted_arguments):
-                    return shifted_arguments
         try:
             call: dict[str, Any] = self._adapter.validator.validate_json(value, **BY_ALIAS_OR_NAME)
         except ValidationError as error:
             if error.errors()[0]["type"] == "json_invalid":
                 raise ValueError(f"The job is not JSON: {describe_error(error)}.") from None
-            raise UnknownCall(f"The arguments do not fit {self._name}: {explain_mismatch(error)}.") from error
+            problem = explain_mismatch(error)
+            raise UnknownCall(f"The arguments do not fit {self._name}: {problem}.{self._advice}") from error
         arguments: dict[str, Any] = call["arguments"]
+        if self._supplied and not self._supplied.isdisjoint(arguments):  # only `**kwargs` lets such a name pass
+            raise UnknownCall(f"The arguments do not fit {self._name}: the job has one that is in `supplied`.")
         return arguments
 
     def bind(self, arguments: dict[str, Any], job: Job | None) -> tuple[list[Any], dict[str, Any]]:
@@ -170,53 +208,29 @@ class Signature:
 
         This changes `arguments`: what is not passed by position remains in it, and it is returned as `kwargs`.
         """
-        if self._is_shifted(arguments):
-            return self._as_written.bind(arguments, job)
         if self._job_parameter is not None:
             arguments[self._job_parameter] = job
         if not (self._passed_by_position or self._var_positional):
             return [], arguments
-        args = []
-        for parameter in self._passed_by_position:
-            if parameter.name in self._supplied.by_keyword and parameter.name not in arguments:
-                break  # a decorator passes it by name, so the rest needs names, too
-            args.append(arguments.pop(parameter.name, parameter.default))
+        args = [arguments.pop(parameter.name, parameter.default) for parameter in self._passed_by_position]
         if self._var_positional:
             args += arguments.pop(self._var_positional, ())
         return args, arguments
 
+    def add_advice(self, error: Exception) -> None:
+        """Add a note about `supplied` to the error of a job, if its decorated function has got an argument too many."""
+        if not (self._may_lack_supplied and type(error) is TypeError):
+            return
+        function_name = getattr(unwrap_layers(self._function)[-1], "__qualname__", self._name)
+        if str(error).startswith((f"{function_name}() got multiple values", f"{function_name}() takes ")):
+            error.add_note(SUPPLIED_ADVICE)
+
     # --- inside --------------------------------------------------------------------------------------------------
 
-    def _bind_sent_arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the arguments of a call by parameter. Raises TypeError if they do not fit, or if one is missing.
-
-        Those that a decorator passes by name may be missing.
-        """
-        if not self._supplied.by_keyword:
-            return self._sent_signature.bind(*args, **kwargs).arguments
-        given = self._sent_signature.bind_partial(*args, **kwargs).arguments
-        omitted_names = (self._supplied.by_keyword & self._sent_signature.parameters.keys()) - given.keys()
-        self._sent_signature.bind(*args, **kwargs, **dict.fromkeys(omitted_names))
-        return given
-
-    def _is_shifted(self, arguments: Mapping[str, Any]) -> bool:
-        """Return whether a sender has named its arguments without regard to those that a decorator passes by position.
-
-        Senders of 0.8.0 do, and so do those without the source of the decorator. `_as_written` reads their jobs.
-        """
-        return not self._supplied.by_position.isdisjoint(arguments)
-
     @property
-    def _decorator_advice(self) -> str:
-        """The end of an error about a parameter, in case a decorator fills it in a way that was not recognised."""
-        if not is_decorated(self._function):
-            return ""
-        return " (If a decorator passes an argument, give its wrapper a `__signature__` without that parameter.)"
-
-    @functools.cached_property
-    def _as_written(self) -> Signature:
-        """The signature with all parameters of the function, also those that its decorators fill."""
-        return Signature(self._function, self._name, SuppliedArguments())
+    def _advice(self) -> str:
+        """The end of an error about arguments, for the case that a decorator passes one of them."""
+        return f" ({SUPPLIED_ADVICE})" if self._may_lack_supplied else ""
 
     @functools.cached_property
     def _adapter(self) -> TypeAdapter[Any]:
@@ -240,7 +254,7 @@ class Signature:
             else:
                 if parameter.default is None:
                     schema = core_schema.nullable_schema(schema)
-                is_required = parameter.default is Parameter.empty and parameter.name not in self._supplied.by_keyword
+                is_required = parameter.default is Parameter.empty
                 fields[parameter.name] = core_schema.typed_dict_field(schema, required=is_required)
         arguments_schema = core_schema.typed_dict_schema(
             fields,
@@ -257,20 +271,19 @@ class Signature:
     def _build_parameter_schema(self, parameter: Parameter, annotation: Any, handler: Any) -> Any:
         """Return pydantic's schema for one parameter. Raises TypeError if JSON cannot store its type.
 
-        Return None instead of raising if a `functools.partial` or a decorator fills it: no job needs to pass it.
+        Return None instead of raising if a `functools.partial` has bound the parameter: no job needs to pass it.
         """
         if annotation is Parameter.empty or isinstance(annotation, str):
             annotation = Any
         try:
             return make_numbers_strict(handler.generate_schema(adapt_msgspec_structs(annotation)))
         except Exception:
-            is_bound = isinstance(self._function, functools.partial) and parameter.name in self._function.keywords
-            if is_bound or parameter.name in self._supplied.by_keyword:
+            if isinstance(self._function, functools.partial) and parameter.name in self._function.keywords:
                 return None
             raise TypeError(
                 f"A job cannot have the parameter `{parameter}` of {self._name}: JSON cannot store this type. Fix:"
                 " pass an id, or use a dataclass or a pydantic model whose types are not under TYPE_CHECKING."
-                + self._decorator_advice
+                + self._advice
             ) from None
 
 

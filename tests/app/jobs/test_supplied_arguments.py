@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import itertools
 from collections.abc import Callable
 from typing import Any
@@ -11,8 +10,8 @@ from uuid import UUID
 
 import pytest
 
-from redbroker import Job, RedBroker
-from redbroker.app.jobs.signature import Signature
+from redbroker import Job, RedBroker, Retry
+from redbroker.app.jobs.signature import Signature, UnknownCall
 
 
 class Session:
@@ -56,26 +55,6 @@ def set_keyword(function: Function) -> Function:
     return wrapper
 
 
-def pass_unless_given(function: Function) -> Function:
-    @functools.wraps(function)
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
-        kwargs.setdefault("session", "default")
-        return function(*args, **kwargs)
-
-    return wrapper
-
-
-def convert_first(function: Function) -> Function:
-    @functools.wraps(function)
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
-        if not args:
-            return function(**kwargs | {"user": str(kwargs["user"])})
-        first, *args = args
-        return function(str(first), *args, **kwargs)
-
-    return wrapper
-
-
 def pass_nothing(function: Function) -> Function:
     @functools.wraps(function)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -96,12 +75,16 @@ def session_last(user: UUID, name: str = "", force: bool = False, *, session: Se
     return session, user, name, force
 
 
-def two_sessions(first: Session, second: Session, user: UUID, name: str = "", force: bool = False) -> Any:
-    return first, second, user, name, force
+def two_sessions(session: Session, second: Session, user: UUID, name: str = "", force: bool = False) -> Any:
+    return session, second, user, name, force
 
 
-def no_session(user: UUID, name: str = "", force: bool = False) -> Any:
-    return user, name, force
+def positional_only(session: Session, user: UUID, /, name: str = "", force: bool = False) -> Any:
+    return session, user, name, force
+
+
+def session_after_positional_only(user: UUID, /, session: Session, name: str = "", force: bool = False) -> Any:
+    return session, user, name, force
 
 
 FUNCTIONS = {
@@ -111,19 +94,21 @@ FUNCTIONS = {
     "keyword for the second": pass_keyword(session_second),
     "keyword for the first": set_keyword(session_first),
     "stacked": pass_nothing(pass_first(pass_first(two_sessions))),
-    "converted": convert_first(no_session),
-    "nothing": pass_nothing(no_session),
+    "positional only": pass_first(positional_only),
+    "keyword after positional only": pass_keyword(session_after_positional_only),
 }
 VALUES = {"user": UUID(int=1), "name": "ann", "force": True}
 
 
+def make_signature(function: Function) -> Signature:
+    supplied = ["session", "second"] if function.__name__ == "two_sessions" else ["session"]
+    return Signature(function, "f", supplied)
+
+
 def run_as_job(function: Function, *args: Any, **kwargs: Any) -> Any:
-    return run_stored_job(function, Signature(function, "f").encode(args, kwargs))
-
-
-def run_stored_job(function: Function, value: bytes) -> Any:
-    signature = Signature(function, "f")
-    by_position, by_name = signature.bind(signature.decode(value), None)
+    signature = make_signature(function)
+    arguments = signature.decode(signature.encode(args, kwargs))
+    by_position, by_name = signature.bind(arguments, None)
     return function(*by_position, **by_name)
 
 
@@ -136,91 +121,15 @@ def test_a_sender_accepts_the_calls_that_the_function_accepts(function: Function
             kwargs = {keyword: VALUES[keyword] for keyword in keywords}
             try:
                 expected = function(*args, **kwargs)
-            except (TypeError, KeyError):
+            except TypeError as error:
+                if "multiple values for argument 'session'" in str(error):
+                    continue  # a job can do more than the direct call, because its arguments have names
                 with pytest.raises(TypeError):
-                    Signature(function, "f").encode(tuple(args), kwargs)
+                    make_signature(function).encode(tuple(args), kwargs)
             else:
                 assert run_as_job(function, *args, **kwargs) == expected
                 successes += 1
     assert successes >= 4
-
-
-def test_a_sender_may_pass_what_a_decorator_only_adds_if_it_is_missing() -> None:
-    function = pass_unless_given(lambda user, session: (user, session))
-    assert run_as_job(function, 1) == (1, "default")
-    assert run_as_job(pass_unless_given(lambda user, *, session: session), 1, session="other") == "other"
-
-
-def take_keyword_only(function: Function) -> Function:
-    @functools.wraps(function)
-    def wrapper(*, user: int = 0, name: str = "") -> Any:
-        return function(user, name)
-
-    return wrapper
-
-
-def pop_keyword(function: Function) -> Function:
-    @functools.wraps(function)
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
-        user = kwargs.pop("user", 0)
-        return function(user, *args, **kwargs)
-
-    return wrapper
-
-
-@pytest.mark.parametrize("decorator", [take_keyword_only, pop_keyword])
-def test_an_argument_that_a_decorator_takes_by_name_and_passes_by_position_is_sent(decorator: Function) -> None:
-    function = decorator(lambda user=0, name="": (user, name))
-    assert run_as_job(function, user=1, name="ann") == (1, "ann")
-
-
-def test_an_argument_that_a_decorator_only_converts_stays_required() -> None:
-    def mail(email: str) -> None: ...
-
-    @functools.wraps(mail)
-    def wrapper(*args: Any, **kwargs: Any) -> None:
-        if "email" in kwargs:
-            kwargs["email"] = kwargs["email"].lower()
-        mail(*args, **kwargs)
-
-    with pytest.raises(TypeError, match="missing a required argument: 'email'"):
-        Signature(wrapper, "f").encode((), {})
-
-
-def test_a_decorator_may_be_an_object_that_copies_the_code_of_its_function() -> None:
-    class Traced:
-        def __init__(self, function: Function) -> None:
-            functools.update_wrapper(self, function)
-            self.__code__ = function.__code__
-            self._function = function
-
-        def __call__(self, *args: Any, **kwargs: Any) -> Any:
-            return self._function(*args, **kwargs)
-
-    assert run_as_job(Traced(no_session), UUID(int=1)) == (UUID(int=1), "", False)
-
-
-def test_a_decorator_of_a_method_may_supply_an_argument() -> None:
-    class Users:
-        @pass_second
-        def rename(self, session: Session, user: int) -> Any:
-            return session, user
-
-    assert run_as_job(Users().rename, 1) == (SESSION, 1)
-
-
-def test_jobs_whose_sender_did_not_know_of_the_decorator_still_run() -> None:
-    function = pass_first(lambda session, user=None, **more: (session, user, more))
-    assert run_stored_job(function, b'{"function":"f","arguments":{"session":7}}') == (SESSION, 7, {})
-    assert run_as_job(function, "session") == (SESSION, "session", {})
-
-
-def test_any_other_wrapper_must_state_its_signature() -> None:
-    wrapper: Any = functools.wraps(session_first)(lambda *args: session_first(SESSION, *args))
-    with pytest.raises(TypeError, match="give its wrapper a `__signature__`"):
-        Signature(wrapper, "f")
-    wrapper.__signature__ = inspect.signature(no_session)
-    assert run_as_job(wrapper, UUID(int=1)) == (SESSION, UUID(int=1), "", False)
 
 
 async def test_an_async_function_gets_its_session_and_its_job() -> None:
@@ -234,7 +143,7 @@ async def test_an_async_function_gets_its_session_and_its_job() -> None:
 
         return wrapper
 
-    @app.queue("users").function
+    @app.queue("users").function(supplied=["session"])
     @with_session
     async def rename(session: Session, job: Job, user: int) -> None:
         calls.append((session, job.attempt, user))
@@ -245,3 +154,56 @@ async def test_an_async_function_gets_its_session_and_its_job() -> None:
         await t.settle()
         assert await t.jobs(rename) == [{"user": 2}]
     assert calls == [(SESSION, 1, 1), (SESSION, 1, 2)]
+
+
+def test_variable_arguments_work_but_cannot_replace_a_supplied_one() -> None:
+    function = pass_first(lambda session, user, *rest, **more: (session, user, rest, more))
+    assert run_as_job(function, 1, 2, name="ann") == (SESSION, 1, (2,), {"name": "ann"})
+    with pytest.raises(TypeError, match="'session' is the name of a parameter"):
+        run_as_job(function, 1, session="other")
+    with pytest.raises(UnknownCall, match="supplied"):
+        make_signature(function).decode(b'{"function":"f","arguments":{"user":1,"session":7}}')
+
+
+@pytest.mark.parametrize(
+    ("function", "supplied", "message"),
+    [
+        (session_first, ["session"], "has no decorator"),
+        (pass_first(session_first), ["sesion"], "'sesion', which is no parameter"),
+        (pass_first(session_first), "session", "it is a list"),
+        (pass_keyword(lambda **more: None), ["more"], "'more', which is no parameter"),
+    ],
+)
+def test_a_wrong_option_is_rejected_at_the_declaration(function: Function, supplied: Any, message: str) -> None:
+    with pytest.raises(ValueError, match=message):
+        RedBroker().queue("users").function(name="f", supplied=supplied)(function)
+
+
+def test_without_the_option_a_decorator_does_not_change_what_is_stored() -> None:
+    signature = Signature(pass_first(lambda session, user=None: None), "f")
+    assert signature.encode((7,), {}) == b'{"function":"f","arguments":{"session":7}}'
+
+
+@pytest.mark.parametrize("decorator", [pass_first, pass_keyword])
+async def test_without_the_option_each_error_names_it(decorator: Function) -> None:
+    app = RedBroker()
+    users = app.queue("users", retry=Retry(attempts=1))
+    with pytest.raises(TypeError, match=r"JSON cannot store.*supplied="):
+        users.function(decorator(session_first))
+
+    @users.function
+    @decorator
+    def rename(session: str, user: int) -> None: ...
+
+    with pytest.raises(UnknownCall, match="supplied="):
+        rename.signature.decode(b'{"function":"rename","arguments":{"user":1}}')
+    async with app.test() as t:
+        with pytest.raises(TypeError, match=r"missing a required argument.*supplied="):
+            await rename.send(1)
+        with pytest.raises(TypeError, match=r"would not call.*supplied="):
+            await rename.send(SESSION, 1)
+        await rename.send("placeholder", 1)
+        await t.settle()
+        [dead_letter] = await t.records(users.options.dlq)
+        assert b"supplied=" in dict(dead_letter.headers)["redbroker-traceback"]
+        assert len(t.failures) == 1
