@@ -26,7 +26,7 @@ from redbroker.app.calls.hooks import Hook
 from redbroker.app.calls.runner import Runner
 from redbroker.app.handlers.batch_executor import BatchExecutor
 from redbroker.app.handlers.batch_processor import BatchProcessor
-from redbroker.app.handlers.commits import SubscriptionCommits
+from redbroker.app.handlers.commits import NO_OFFSET, SubscriptionCommits
 from redbroker.app.handlers.finished_retries import FinishedRetries
 from redbroker.app.handlers.keyed_executor import KeyedExecutor
 from redbroker.app.handlers.ordered_executor import AHEAD_RECORDS_MAX, OrderedExecutor
@@ -95,6 +95,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
         """The end offset and the time of the last poll that had a retry with a timestamp in the future."""
         self._discarded_partitions: set[TopicPartition] = set()
         """Partitions that were postponed or revoked since the last poll. Their polled records are skipped."""
+        self._idle_partitions: set[TopicPartition] = set()
+        """Assigned partitions of which the executor has not got a record yet."""
         self.consumer = self._make_consumer(settings)
         super().__init__(self.consumer)
         self.buffer: ResultBuffer | None = None
@@ -376,6 +378,21 @@ class SubscriptionRunner(Runner, RebalanceListener):
                 await self.buffer.wait_for_space()
             for record in records:
                 await self._submit(record)
+            for partition in self._idle_partitions - self.commits.partitions.keys():
+                if self._has_passed_only_markers(partition):
+                    await self.commits.start(partition, self.consumer.polled_to(partition))
+
+    def _has_passed_only_markers(self, partition: TopicPartition) -> bool:
+        """Return whether polls have moved past the commit of a partition without a record for the handler.
+
+        Without a new commit, Kafka's tools would show these transaction markers as lag until the next record.
+        """
+        commits = self.consumer.commits
+        if partition not in self._idle_partitions or not commits.has_commit(partition):
+            return False
+        if commits.apply_resets(partition, NO_OFFSET) != NO_OFFSET:  # the next commit stores that position anyway
+            return False
+        return bool(commits.list_due_steps({partition: self.consumer.polled_to(partition)}))
 
     async def _poll(self) -> list[ConsumerRecord]:
         """Return the next records, or none after `POLL_MS`. `_polling` is True meanwhile."""
@@ -396,6 +413,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
             for partition, offset in offsets.items():
                 if self.executor.all_done(partition):
                     offsets[partition] = max(offset, self.consumer.polled_to(partition))
+            for partition in self._idle_partitions & self.commits.partitions.keys():
+                offsets[partition] = self.consumer.polled_to(partition)
         return offsets
 
     async def _submit(self, record: ConsumerRecord) -> None:
@@ -440,6 +459,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         `last_offset` is usually the record's offset. If `record` is the placeholder for a whole batch that cannot be
         decoded, it is the last offset of that batch.
         """
+        self._idle_partitions.discard(partition)
         if partition not in self.commits.partitions:
             await self.commits.start(partition, record.offset)
             if partition in self._discarded_partitions:  # revoked meanwhile
@@ -544,6 +564,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         `auto_offset_reset` is `latest`: no retry may be skipped.
         """
         self.commits.forget(partitions)
+        self._idle_partitions.update(partitions)
         if self.consumer.config.auto_offset_reset != "earliest":
             for partition in self._restart_positions.keys() & partitions:
                 start = self._restart_positions[partition]
@@ -570,6 +591,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
     async def _stop_partitions(self, partitions: list[TopicPartition], drain_s: float) -> dict[TopicPartition, int]:
         """Drop the records that wait, give running handlers `drain_s` to finish, and return the offsets to commit."""
         self._discarded_partitions.update(partitions)
+        self._idle_partitions.difference_update(partitions)
         for partition in partitions:
             self._early_polls.pop(partition, None)
             if task := self.postponed.pop(partition, None):

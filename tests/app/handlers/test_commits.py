@@ -20,11 +20,13 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.consumer import Consumer
+from redbroker.client.producer.producer import Producer
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.groups.offsets import Commit
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.reconciliation import LEAVE
 from tests.support.apps import instance_of
+from tests.support.reading import committed
 from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.warm_python import WARM
@@ -134,6 +136,36 @@ async def test_a_finished_record_is_not_counted_if_the_next_one_kills_the_member
         await until(lambda: len(seen) == 2)
     assert seen[1][seen[0]["now"]] == "open"
     assert seen[1][seen[1]["now"]] == "open 0:2"
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("options", [{}, {"dlq": "dead"}, {"exactly_once": True}, {"batch": 2}])
+async def test_after_a_restart_the_commit_passes_markers_without_a_record(
+    connection: Connection, options: dict[str, Any]
+) -> None:
+    await connection.engine.topics.create("work", 1)
+    app = RedBroker(connection)
+    seen = []
+
+    @app.topic("work", value=str).subscribe(group="g", **options)
+    async def handle(value: Any) -> None:
+        seen.append(value)
+
+    async with Producer(connection) as producer:
+        async with producer.transaction() as transaction:
+            await transaction.send("work", b"done")
+        await connection.engine.offsets.commit("g", [Commit(*WORK, 1)])
+        async with app:
+            await asyncio.sleep(5)
+            assert await committed(connection, "g") == {WORK: 2}
+            with pytest.raises(ZeroDivisionError):
+                async with producer.transaction() as transaction:
+                    await transaction.send("work", b"aborted")
+                    raise ZeroDivisionError
+            await asyncio.sleep(5)
+            assert await committed(connection, "g") == {WORK: 4}
+    assert seen == []
+    assert (await connection.engine.offsets.fetch("g", [WORK]))[WORK].metadata == ""
 
 
 DIES = """
