@@ -297,6 +297,10 @@ CASES: dict[str, tuple[str, Ops]] = {
         "shared-job",
         in_order(sent(0, 5), begun("ann", 5.1), handled("ben", 7.9, attempts=2), final()),
     ),
+    "the SDK's lock of a job that had waited long is too short": (
+        "shared-job",
+        in_order(sent(0, 5), begun("ann", 20.1) | {"until": 20 + LOCK_S}, handled("ben", 21, attempts=2), final()),
+    ),
     "the SDK's lock of a delayed job is too short": (
         "shared-job",
         in_order(delayed(0, 1, due=9), begun("ann", 9.1), handled("ben", 11.9, attempts=2), final()),

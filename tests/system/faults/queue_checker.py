@@ -16,8 +16,8 @@
 Redis confirms acknowledgements, but not locks, to all copies: a failover can lose the last locks. The same is true for
 members with Kafka's protocol if their worker disappears: then their locks end at once.
 
-The SDK does not show a job when it was locked, and a busy process begins it seconds later. So its lock counts from the
-earliest possible time: when the job was sent or due, or when its previous attempt ended.
+A busy process of the SDK begins a job seconds after it was locked. So its lock counts from when the member fetched it.
+If that is not recorded, it counts from when the job was sent or due, or when its previous attempt ended.
 
 A delayed job joins the end of its log when it is stored and due. It is not late while members get jobs that were ready
 before it, also for another attempt.
@@ -67,7 +67,7 @@ ENDLESS = float("inf")
 class Delivery:
     """A job that a member got. It was locked after `began` and before `at`, at least until `lock_end`.
 
-    The SDK knows neither `began` nor `lock_end`, and has 0 for them.
+    The SDK has 0 for `began`, and also for `lock_end` if it has not recorded its fetch.
     """
 
     by: str

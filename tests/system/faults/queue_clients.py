@@ -15,10 +15,11 @@ import asyncio
 import random
 import time
 from collections import Counter, defaultdict
-from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, Literal
+from unittest.mock import patch
 
 from redbroker import Job, RedBroker, Retry
 from redbroker.base.errors import KafkaError
@@ -63,6 +64,8 @@ FINISH_S = 60.0
 Kind = Literal["accept", "release", "reject", "renew"]
 Jobs = list[tuple[int, int]]
 """Offset and attempts of each job."""
+LockEnds = dict[tuple[int, int, int], float]
+"""The earliest end of the first lock of each job, by partition, offset and attempts."""
 
 
 async def prepare(engine: Engine) -> None:
@@ -312,8 +315,38 @@ class OnPurpose(Exception):
     """A job fails."""
 
 
+@contextmanager
+def record_fetches(place: Place) -> Iterator[LockEnds]:
+    """Note until when the SDK has at least locked each job that this process fetches. A handler cannot see that."""
+    reader_class: Any = ShareReader
+    if not place.direct:
+        from redbroker.remote.queues.reader import WorkerReader  # earlier versions lack it
+
+        reader_class = WorkerReader
+    read_jobs = reader_class.read
+    lock_ends: LockEnds = {}
+
+    async def read_and_record(reader: Any, partitions: Sequence[tuple[Topic, int]], **limits: Any) -> Any:
+        lock_end_s = time.monotonic() + LOCK_S
+        results = await read_jobs(reader, partitions, **limits)
+        for (topic, partition), delivery in zip(partitions, results, strict=True):
+            if topic.name == JOBS and not isinstance(delivery, KafkaError):
+                for offset, attempts in offsets_of(delivery.ranges):
+                    lock_ends[partition, offset, attempts] = lock_end_s
+        return results
+
+    with patch.object(reader_class, "read", read_and_record):
+        yield lock_ends
+
+
 async def sdk_members(place: Place) -> None:
     """An app with a worker. Its jobs wait before they start, and their locks are renewed."""
+    with record_fetches(place) as lock_ends:
+        await run_sdk_member(place, lock_ends)
+
+
+async def run_sdk_member(place: Place, lock_ends: LockEnds) -> None:
+    """Run the app until the run has stopped and all jobs are finished."""
     place.history.add("open", "ok", role="member", group=JOBS, direct=place.direct)
     app = RedBroker(place.url, replicas=1)
     retry = Retry(attempts=ATTEMPTS, backoff_s=0.2)
@@ -330,7 +363,8 @@ async def sdk_members(place: Place) -> None:
         log = place.log(job.record.partition)
         offset = job.record.offset
         jobs = [(offset, job.attempt, value_of(value))]
-        place.history.add("acquire", "ok", log=log, began=0, until=0, jobs=jobs)
+        lock_end_s = lock_ends.pop((job.record.partition, offset, job.attempt), 0)
+        place.history.add("acquire", "ok", log=log, began=0, until=lock_end_s, jobs=jobs)
         fails = is_poison(value_of(value))
         chance = random.random()
         await asyncio.sleep(LOCK_S * random.uniform(0.5, 2.5) if chance < 0.05 and not fails else chance / 10)
