@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
+from typing import Any
 
 import pytest
 
 from redbroker import JobError, RedBroker
 from redbroker.client.connection import Connection
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits, SharePartition
+from redbroker.remote.queues.reader import WorkerShare
 from tests.client.conftest import connection as connection
 from tests.support.reading import append, orders
+from tests.support.remote_engines import redirect
 from tests.support.repetitions import in_long
 from tests.support.snapshots import Snapshot
 from tests.support.virtual_redis import VirtualRedis
@@ -96,6 +99,40 @@ async def test_the_acknowledgement_of_a_lost_job_does_not_finish_a_new_one(
     assert await share.acknowledge("ann", limits, [Acknowledgement("accept", 0, 1)], before.leader_epoch) == [0]
     renewals = [Acknowledgement("renew", 0, 0), Acknowledgement("renew", 1, 1)]
     assert await share.acknowledge("ann", limits, renewals) == [0], "only the job that was kept is finished"
+
+
+async def test_an_acknowledgement_that_can_finish_a_new_job_is_reported_with_kafkas_protocol(
+    valkey: VirtualRedis, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    redirect(monkeypatch, valkey, None)
+    acknowledge = WorkerShare.acknowledge
+    is_on_its_way = asyncio.Event()
+    has_new_job = asyncio.Event()
+
+    async def acknowledge_late(*args: Any) -> list[int]:
+        is_on_its_way.set()
+        await has_new_job.wait()
+        return await acknowledge(*args)
+
+    monkeypatch.setattr(WorkerShare, "acknowledge", acknowledge_late)
+    app = RedBroker(valkey.url)
+    mails = app.queue("mails", value=str, partitions=1)
+
+    @mails.worker(concurrency=2)
+    async def deliver(mail: str) -> None:
+        if mail == "new":
+            has_new_job.set()
+
+    async with app:
+        await asyncio.sleep(1)
+        snapshot = Snapshot(valkey)
+        await mails.send("lost")
+        await is_on_its_way.wait()
+        snapshot.restore()
+        await mails.send("new")
+        await until(has_new_job.is_set, timeout_s=40)
+        assert app.health()["queues"][0]["reruns"]["lost_lock"] >= 1
+    assert caplog.text.count("These may end the new jobs from offset 0 on") == 1
 
 
 async def test_the_sender_of_a_lost_job_does_not_wait_for_its_result(valkey: VirtualRedis) -> None:

@@ -185,10 +185,15 @@ class LockedPartition:
         if self._send_task is None:
             self._send_task = asyncio.get_running_loop().create_task(self._send_acknowledgements())
 
+    def has_recent_outcome(self, first_offset: int) -> bool:
+        """Return whether Redis may get, or has got since `begin_read`, an acknowledgement from this offset on."""
+        return any(offset >= first_offset for offset in (*self._unacknowledged, *self._acknowledged_since_read))
+
     def drop_from(self, first_offset: int) -> None:
         """Give up the jobs from an offset on, and their outcomes, because the log has lost them."""
-        for offset in [offset for offset in self._unacknowledged if offset >= first_offset]:
-            del self._unacknowledged[offset]
+        for outcomes in (self._unacknowledged, self._acknowledged_since_read):
+            for offset in [offset for offset in outcomes if offset >= first_offset]:
+                del outcomes[offset]
         for offset in [offset for offset in self.jobs if offset >= first_offset]:
             job = self.jobs.pop(offset)
             self._on_lock_lost(job.name, job.task, self._renewed_s, 1)

@@ -82,6 +82,8 @@ class JobLocks:
         by_epoch = self._partitions.setdefault((topic.hex, partition), {})
         for leader_epoch, other in list(by_epoch.items()):
             if leader_epoch < record.leader_epoch:
+                if self._engine.is_remote and other.has_recent_outcome(record.offset):
+                    self._report_stray_acknowledgement(record)
                 other.drop_from(record.offset)
                 if other.is_idle:
                     del by_epoch[leader_epoch]
@@ -127,6 +129,20 @@ class JobLocks:
         """Forget all jobs, and stop sending acknowledgements. The remaining locks expire in Redis by themselves."""
         for partition in self.partitions:
             await partition.close()
+
+    def _report_stray_acknowledgement(self, record: ConsumerRecord) -> None:
+        """Log and count that new jobs from `record` on may be ended: with `kafka://`, acknowledgements lack epochs."""
+        self.lost_count += 1
+        self._log.add(
+            "stray acknowledgement",
+            logging.WARNING,
+            "Queue %s: Redis has lost jobs of %s:%d whose acknowledgements were on their way. These may end the new"
+            " jobs from offset %d on, which are then not retried if they fail.",
+            self._queue.name,
+            record.topic,
+            record.partition,
+            record.offset,
+        )
 
     def _handle_lost_lock(
         self, job_name: str, task: asyncio.Task[None] | None, renewed_s: float, job_count: int
