@@ -335,7 +335,8 @@ async def assemble(
         trim=janitor.retention.run,
     )
     lifetime.at_end(tier.close)
-    lost_writes = LostWrites(topics, log)
+    lost_writes = LostWrites(topics, log, log.get_master, asks_masters=True)
+    log.loss_watch.is_own_loss = lost_writes.is_own_loss
     lifetime.run(lost_writes.run())
     for part in (topics, workers, group_maintenance, transaction_maintenance, held_up, pressure, janitor, expiry):
         lifetime.run(part.run())

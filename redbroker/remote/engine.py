@@ -76,7 +76,7 @@ class RemoteEngine:
         self.topics = RemoteTopics(brokers, settings)
         self.leaders = Leaders(brokers, self.topics)
         self.log = RemoteLog(self.leaders, self.tasks)
-        self.lost_writes = LostWrites(self.topics, self.log)
+        self.lost_writes = LostWrites(self.topics, self.log, self.topics.get_leader_epoch, asks_masters=False)
         self.producer_ids = RemoteProducerIds(brokers)
         self.groups = RemoteGroups(brokers, self.topics, settings)
         self.offsets = RemoteOffsets(brokers, self.topics)

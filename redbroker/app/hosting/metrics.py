@@ -123,7 +123,7 @@ class AppMetrics(Collector):
         losses = CounterMetricFamily("redbroker_client_redis_losses", "How often Redis has lost all topics.")
         write_losses = CounterMetricFamily(
             "redbroker_client_write_losses",
-            "How often a partition has lost records that the app had sent, although they were acknowledged.",
+            "How often a partition has lost acknowledged records of the app, or taken stream outputs for duplicates.",
             labels=("topic",),
         )
         sent = CounterMetricFamily("redbroker_client_records_sent", "Records stored.", labels=("topic",))

@@ -62,6 +62,7 @@ class WaitingJobs:
             # Without a key, the id chooses the partition, so that a retry of this call goes to the same one.
             key = id.encode() if record.key is None else record.key
             partition = UNIQUE_PARTITION if unique else choose_partition_for_key(key, topic.partitions)
+            written = await self._sender.engine.lost_writes.watch_epoch(topic, partition)
             stored_id = await self.store.add(
                 topic,
                 partition,
@@ -72,6 +73,9 @@ class WaitingJobs:
                 unique=unique,
                 findable=origin is not None,
             )
+            now_ms = self._sender.clock.now_ms()
+            due_s = asyncio.get_running_loop().time() + (due_by_app_ms - now_ms) / 1000
+            written.note_delayed_job(now_ms, due_s)
             return RecordLocation(topic, partition, stored_id, unique=unique)
 
         try:

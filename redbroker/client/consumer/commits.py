@@ -250,7 +250,7 @@ class Commits:
         state = self._partitions.get(partition)
         return state is not None and state.confirmed_offset != UNKNOWN
 
-    async def is_group_new(self) -> bool:
+    async def check_group_is_new(self) -> bool:
         """Return whether the group has no committed offset, and its epoch shows no earlier members. Raises KafkaError.
 
         The epoch counts, too, because the offsets in a topic are gone when it is deleted.

@@ -159,7 +159,7 @@ class Consumer:
             count_truncation=self.commits.count_truncation,
         )
         if self.config.group_id is not None and self.config._reset_skips_records:
-            self._open_fetcher.is_group_new = self.commits.is_group_new
+            self._open_fetcher.check_group_is_new = self.commits.check_group_is_new
         self._start_task("fetch", self._open_fetcher.run())
         if self.config.enable_auto_commit and self.config.group_id:
             self._start_task("commit", self.commits.commit_regularly())

@@ -81,6 +81,7 @@ class LostCommits:
         self._instance_id = instance_id
         self._has_transactions = has_transactions
         self._known: dict[TopicPartition, KnownCommit] = {}  # the last one, also of partitions that were revoked
+        self._result_ends: dict[tuple[UUID, int], int] = {}
 
     @property
     def _always_handles_again(self) -> bool:
@@ -93,6 +94,10 @@ class LostCommits:
         """Remember a commit that the group has stored."""
         if topic := self._commits.get_topic(partition):
             self._known[partition] = KnownCommit(topic.id, position)
+
+    def note_results(self, end_offsets: Mapping[tuple[UUID, int], int]) -> None:
+        """Remember where the results of a committed transaction end, by topic id and partition."""
+        self._result_ends.update(end_offsets)
 
     async def run(self) -> None:
         """Check the commits of all assigned partitions every `CHECK_S`, until cancelled."""
@@ -157,10 +162,9 @@ class LostCommits:
         partition = state.partition
         handles_again = self._always_handles_again
         if not handles_again:
-            lost_writes = self._engine().lost_writes
-            if not await lost_writes.check():
+            if not await self._engine().lost_writes.check(self._result_ends):
                 return  # the next check decides
-            handles_again = asyncio.get_running_loop().time() - lost_writes.found_s < SAME_LOSS_S
+            handles_again = self._has_lost_results()
         membership = self._commits.membership
         # In a rebalance, the next owner begins at the stored commit anyway. A repetition must come before that.
         is_left_to_next_owner = state.rebalancing and handles_again
@@ -177,6 +181,16 @@ class LostCommits:
         async with self._commits.lock, membership.transaction_lock:
             if known := self._known.get(partition):  # only now: a later commit may have ended during the wait
                 await self._commits.commit_with_lock_held({partition: (known.position, state)}, replaces_lost=True)
+
+    def _has_lost_results(self) -> bool:
+        """Return whether a loss that was found within `SAME_LOSS_S` has taken results of this member."""
+        lost_writes = self._engine().lost_writes
+        since_s = asyncio.get_running_loop().time() - SAME_LOSS_S
+        for (topic_id, partition), end_offset in self._result_ends.items():
+            written = lost_writes.get(topic_id, partition)
+            if written is not None and written.has_lost(end_offset, since_s):
+                return True
+        return False
 
     def _report(self, partition: TopicPartition, lost_offset: int, consequence: str) -> None:
         """Log and count a lost commit."""

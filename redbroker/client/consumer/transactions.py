@@ -78,6 +78,8 @@ class MemberTransactions:
         async with membership.transaction_lock:
             await self._commit(records, offsets, member_id, epoch)
             self._consumer_commits.note_confirmed(offsets)
+            if self._consumer_commits.lost is not None and self._session is not None:
+                self._consumer_commits.lost.note_results(self._session.state.end_offsets)
 
     def find_delay_reason(self) -> KafkaError | str | None:
         """Return why the current transaction does not end, if that is known."""

@@ -439,7 +439,7 @@ class PartitionQueue:
             self._backoff.failures = 0
             self._last_error = None
             self._stored_count += 1
-            self._note_stored(batch, result)
+            self._note_stored(batch.number, len(batch), result)
             if result.append_ms >= 0:
                 batch.stamp(result.append_ms)
             self._complete(batch, result.base_offset)
@@ -453,14 +453,15 @@ class PartitionQueue:
         elif not self._in_flight:
             self._recover()
 
-    def _note_stored(self, batch: Batch, appended: Appended) -> None:
+    def _note_stored(self, batch_number: int, record_count: int, appended: Appended) -> None:
         """Remember where the log has a batch, so that this process notices if a failover loses it."""
         earlier_end = 0
-        if batch.number > self._newest_stored_number:  # otherwise its reply is late, and it may have a lower offset
+        if batch_number > self._newest_stored_number:  # otherwise its reply is late, and it may have a lower offset
             earlier_end = self._newest_stored_end
-            self._newest_stored_number = batch.number
-            self._newest_stored_end = appended.base_offset + len(batch)
-        self._state.engine.lost_writes.of(self.topic, self.partition).note_stored(appended, len(batch), earlier_end)
+            self._newest_stored_number = batch_number
+            self._newest_stored_end = appended.base_offset + record_count
+        written = self._state.engine.lost_writes.watch(self.topic, self.partition)
+        written.note_stored(appended, record_count, earlier_end)
 
     def _throttle(self) -> None:
         """Stop sending for a while if the memory of the partition's Redis master is filling up.

@@ -12,6 +12,8 @@ makes the whole transaction fail.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from redbroker.base.background import TaskSet, await_shielded
@@ -22,6 +24,8 @@ from redbroker.engine.log.log import Append, Appended
 from redbroker.machines.transaction import ProducerEpoch
 
 if TYPE_CHECKING:
+    from uuid import UUID
+
     from redbroker.engine.metadata.topic import Topic
 
 
@@ -36,6 +40,8 @@ class TransactionState(ProducerState):
     group         a consumer group that joins with the first partition, because its offsets will follow
     failure       why the transaction cannot be committed
     begun_count   how many transactions have begun
+    end_offsets   by topic id and partition: where the stored records of the transaction end
+    on_commit     what `note_committed` calls
     """
 
     transactional = True
@@ -57,9 +63,17 @@ class TransactionState(ProducerState):
         self.begun_count += 1
         self.number: int | None = None
         self.failure: KafkaError | None = None
+        self.end_offsets: dict[tuple[UUID, int], int] = {}
+        self.on_commit: list[Callable[[], None]] = []
         self._joined: set[tuple[Topic, int]] = set()
         self._waiting_to_join: set[tuple[Topic, int]] = set()
         self._joining: asyncio.Task[int] | None = None
+
+    def note_committed(self) -> None:
+        """Watch the batches of the transaction for a loss from now on. That of an aborted one would not matter."""
+        for note_stored in self.on_commit:
+            note_stored()
+        self.on_commit = []
 
     def create_queue(self, topic: Topic, partition: int) -> PartitionQueue:
         return TransactionalQueue(self, topic, partition)
@@ -135,6 +149,13 @@ class TransactionalQueue(PartitionQueue):
 
     def _append(self, entry: Append) -> asyncio.Future[Appended | KafkaError]:
         return self._loop.create_task(self._state.append(entry))
+
+    def _note_stored(self, batch_number: int, record_count: int, appended: Appended) -> None:
+        """Remember where the log has a batch, but watch it only when its transaction is committed."""
+        state = self._state
+        key = (self.topic.id, self.partition)
+        state.end_offsets[key] = max(state.end_offsets.get(key, 0), appended.base_offset + record_count)
+        state.on_commit.append(partial(super()._note_stored, batch_number, record_count, appended))
 
     def _begin_epoch(self) -> None:
         """Fail all batches instead of beginning a new epoch.

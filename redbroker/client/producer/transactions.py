@@ -153,6 +153,7 @@ class TransactionalSession:
                 self.undecided = True
                 await self._retry_until_timeout(self._commit)
                 self.undecided = False
+                state.note_committed()
         except KafkaError as error:
             ended_elsewhere = error.code in TRANSACTION_OVER_ERRORS  # by its timeout, or by another producer
             if self.undecided and not ended_elsewhere:
@@ -198,6 +199,8 @@ class TransactionalSession:
             await self._retry_until_timeout(self._initialize)
         committed = await self._retry_until_timeout(self._is_committed)
         self.undecided = False
+        if committed:
+            self.state.note_committed()
         return committed
 
     def find_delay_reason(self) -> KafkaError | str | None:

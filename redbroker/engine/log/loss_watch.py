@@ -26,6 +26,8 @@ from redbroker.engine.health.losses import Loss, Losses
 from redbroker.engine.log.partition import PARTITIONS_CACHED_MAX, Partition, Sighting
 
 if TYPE_CHECKING:
+    from uuid import UUID
+
     from redbroker.engine.storage import Storage
 
 log = logging.getLogger(__name__)
@@ -72,6 +74,8 @@ class LossWatch:
         self._unstored: list[Loss] = []
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
+        self.is_own_loss: Callable[[UUID, int, int, int], bool] = lambda topic_id, partition, epoch, offset: False
+        """Returns whether a truncation takes records of this process. Then lost_writes.py logs it."""
 
     def note_end(self, partition: Partition, epoch: int, start_offset: int, end_offset: int) -> None:
         """Remember that the records up to `end_offset` were readable or acknowledged in this leader epoch.
@@ -164,7 +168,9 @@ class LossWatch:
         del self._unchecked[suspicion]
         if loss is not None and len(self._unstored) < PARTITIONS_CACHED_MAX:
             self._unstored.append(loss)
-            log.warning(
+            is_own_loss = self.is_own_loss(partition.topic.id, partition.name.partition, sighting.epoch, loss.offset)
+            log.log(
+                logging.DEBUG if is_own_loss else logging.WARNING,
                 "%s: Redis has lost at least %s, from offset %d on. `redbroker doctor` shows all known losses.",
                 partition.name,
                 format_count(loss.records, "record"),

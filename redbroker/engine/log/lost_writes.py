@@ -6,33 +6,34 @@ the log, a failover or a restart has truncated it (KIP-320). Unlike loss_watch.p
 
 Kafka's response to Produce has no leader epoch. There, records get the epoch that the partition has at the next check.
 Until then, a loss shows if the log is too short, or if a later batch gets the offset of an earlier one.
+
+A partition that is no longer written is checked only if its leader epoch may have changed. With `kafka://`, the
+metadata shows that. On Redis, all partitions of a master get a new epoch together, so one is asked for all of them.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections import Counter
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable, Collection, Sequence
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from redbroker.base.errors import KafkaError
+from redbroker.engine.log.written_partition import UNKNOWN_EPOCH, Check, ReportedLoss, WrittenPartition
 
 if TYPE_CHECKING:
     from uuid import UUID
 
-    from redbroker.engine.log.log import Appended, EpochEnd
+    from redbroker.engine.log.log import EpochEnd
     from redbroker.engine.metadata.topic import Topic
 
 log = logging.getLogger(__name__)
 
 CHECK_S = 10.0
 PARTITIONS_PER_S = 100
-"""A process that has written to very many partitions checks them less often."""
-UNKNOWN_EPOCH = -1
-EPOCHS_MAX = 100
-"""The most epochs of a partition that wait for a check."""
+"""A process that keeps writing to very many partitions checks them less often."""
 
 
 class KnownTopics(Protocol):
@@ -50,111 +51,178 @@ class EpochLog(Protocol):
     ) -> list[EpochEnd | KafkaError]: ...
 
 
-class WrittenPartition:
-    """Where the acknowledged records of this process end in one partition."""
+class Target(NamedTuple):
+    """A partition to check, and its leader now."""
 
-    __slots__ = ("end_by_epoch", "lost_offsets")
-
-    def __init__(self) -> None:
-        self.end_by_epoch: dict[int, int] = {}
-        self.lost_offsets: range | None = None  # until they are reported
-
-    def note_stored(self, appended: Appended, count: int, earlier_end: int = 0) -> None:
-        """Remember a batch of `count` records. `earlier_end` is where a batch ends that the log has before it."""
-        ends = self.end_by_epoch
-        epoch = appended.leader_epoch
-        end = appended.base_offset + count
-        if appended.base_offset < 0:  # Kafka does not name the offset of an old duplicate
-            return
-        if appended.base_offset < earlier_end <= ends.get(UNKNOWN_EPOCH, 0):
-            self.lost_offsets = range(appended.base_offset, earlier_end)
-            ends[epoch] = end
-        elif end > ends.get(epoch, 0):
-            ends[epoch] = end
-            if len(ends) > EPOCHS_MAX:
-                del ends[min(ends)]
-
-    def compare(self, epoch: int, end: int, log_end: EpochEnd) -> None:
-        """Note a loss if an epoch ends in the log before `end`, which was its entry when the log was asked."""
-        ends = self.end_by_epoch
-        if ends.get(epoch, 0) < end:  # `note_stored` has found a loss meanwhile
-            return
-        if 0 <= log_end.end_offset < end:
-            self.lost_offsets = range(log_end.end_offset, end)
-        if ends[epoch] == end:  # otherwise more was written meanwhile
-            del ends[epoch]
-        if log_end.end_offset >= 0:
-            # What is left is also in the log of the current epoch, so one entry is enough for all of it.
-            kept_end = min(end, log_end.end_offset)
-            ends[log_end.leader_epoch] = max(kept_end, ends.get(log_end.leader_epoch, 0))
+    topic: Topic
+    partition: int
+    written: WrittenPartition
+    leader: object
 
 
 class LostWrites:
     """Watches the partitions that this process has written to: `engine.lost_writes`.
 
-    counts   by topic: how often a partition has lost such records
-    found_s  the time of the event loop at which the last loss was found
+    get_leader    returns, without a request, a partition's Redis master, or with `kafka://` its leader epoch
+    asks_masters  whether the leaders are masters, which can restart without a change of `get_leader`
+    counts        by topic: how often a partition has lost such records
     """
 
-    def __init__(self, topics: KnownTopics, log: EpochLog) -> None:
+    def __init__(
+        self,
+        topics: KnownTopics,
+        epoch_log: EpochLog,
+        get_leader: Callable[[Topic, int], object],
+        *,
+        asks_masters: bool,
+    ) -> None:
         self._topics = topics
-        self._log = log
+        self._log = epoch_log
+        self._get_leader = get_leader
+        self._asks_masters = asks_masters
         self._partitions: dict[tuple[UUID, int], WrittenPartition] = {}
+        self._changed_leaders: set[object] = set()  # one of their partitions had a new epoch, and the others wait
         self._check_lock = asyncio.Lock()
         self.counts = Counter[str]()
-        self.found_s = -math.inf
 
-    def of(self, topic: Topic, partition: int) -> WrittenPartition:
-        """Return the object in which the writers of a partition note their batches."""
+    def get(self, topic_id: UUID, partition: int) -> WrittenPartition | None:
+        """Return what this process has written to a partition, or None."""
+        return self._partitions.get((topic_id, partition))
+
+    def is_own_loss(self, topic_id: UUID, partition: int, epoch: int, offset: int) -> bool:
+        """Return whether this object reports, or has reported, that `epoch` of a partition ends at `offset`."""
+        written = self.get(topic_id, partition)
+        return written is not None and written.is_affected(epoch, offset)
+
+    def watch(self, topic: Topic, partition: int) -> WrittenPartition:
+        """Check a partition from now on, and return the object in which its writers note their batches."""
         written = self._partitions.get((topic.id, partition))
         if written is None:
             written = WrittenPartition()
             self._partitions[topic.id, partition] = written
         return written
 
+    async def watch_epoch(self, topic: Topic, partition: int) -> WrittenPartition:
+        """Like `watch`, but first try to read the leader epoch if it is unknown: a delayed job does not return it."""
+        written = self.watch(topic, partition)
+        if written.leader_epoch == UNKNOWN_EPOCH:
+            [result] = await self._log.epoch_end([(topic, partition, UNKNOWN_EPOCH)], fail_fast=True)
+            if not isinstance(result, KafkaError) and written.leader_epoch == UNKNOWN_EPOCH:
+                written.leader_epoch = result.leader_epoch
+        return written
+
     async def run(self) -> None:
-        """Check all partitions every `CHECK_S`, until cancelled."""
+        """Every `CHECK_S`, check the partitions that may have lost records, until cancelled."""
+        checked_count = 0
         while True:
-            await asyncio.sleep(max(CHECK_S, len(self._partitions) / PARTITIONS_PER_S))
-            await self.check()
+            await asyncio.sleep(max(CHECK_S, checked_count / PARTITIONS_PER_S))
+            async with self._check_lock:
+                targets = self._choose_targets()
+                checked_count = len(targets)
+                await self._check(targets)
+                if self._changed_leaders:  # so that their other partitions need not wait for the next round
+                    await self._check(self._choose_targets())
 
-    async def check(self) -> bool:
-        """Log and count each partition that has lost records. Return False if some must be left for the next call."""
+    async def check(self, partitions: Collection[tuple[UUID, int]] | None = None) -> bool:
+        """Log and count the losses of these partitions, or of all. Return False if some must be asked again."""
         async with self._check_lock:
-            try:
-                return await self._check_all()
-            except KafkaError as error:
-                log.debug("The records that were sent will be checked later: %s", error)
-                return False
+            return await self._check(self._list_targets(self._partitions if partitions is None else partitions))
 
-    async def _check_all(self) -> bool:
-        """Report the records after the end of each remembered epoch, and return whether all partitions have responded.
+    def _list_targets(self, partitions: Collection[tuple[UUID, int]]) -> list[Target]:
+        """Return those of these partitions that are watched, and forget those of deleted topics."""
+        targets = []
+        for topic_id, partition in list(partitions):
+            topic = self._topics.by_id(topic_id)
+            written = self.get(topic_id, partition)
+            if topic is None:
+                self._partitions.pop((topic_id, partition), None)
+            elif written is not None:
+                targets.append(Target(topic, partition, written, self._get_leader(topic, partition)))
+        return targets
+
+    def _choose_targets(self) -> list[Target]:
+        """Return the partitions that need a check, and of each master the one whose check is the oldest.
+
+        If that one still has its epoch, the master has not restarted since any of the other checks.
+        """
+        now_s = asyncio.get_running_loop().time()
+        targets = self._list_targets(self._partitions)
+        targets.sort(key=lambda target: target.written.last_check.began_s)
+        chosen = []
+        asked_masters = set()
+        for target in targets:
+            if target.leader in self._changed_leaders:
+                target.written.last_check = target.written.last_check._replace(leader=None)  # until a check succeeds
+            if target.written.needs_check(target.leader, now_s):
+                chosen.append(target)
+            elif self._asks_masters and target.leader not in asked_masters:
+                asked_masters.add(target.leader)
+                chosen.append(target)
+        self._changed_leaders.clear()
+        return chosen
+
+    async def _check(self, targets: list[Target]) -> bool:
+        """Report the losses of these partitions, and return whether all have responded."""
+        try:
+            have_responded = await self._compare(targets)
+            if any(target.written.lost_offsets for target in targets):
+                await self._topics.reload()  # the offsets also begin again if a topic was deleted and created again
+        except KafkaError as error:
+            log.debug("The records that were sent will be checked later: %s", error)
+            return False
+        for target in targets:
+            if target.written.lost_offsets and self._topics.by_id(target.topic.id) is not None:
+                self._report(target, target.written.lost_offsets)
+        return have_responded
+
+    async def _compare(self, targets: list[Target]) -> bool:
+        """Note the records after the end of each remembered epoch as lost, and return whether all have responded.
 
         Raises KafkaError.
         """
-        topics = self._topics
+        began_s = asyncio.get_running_loop().time()
         queries: list[tuple[Topic, int, int]] = []
-        expectations: list[tuple[WrittenPartition, int, int]] = []
-        for (topic_id, partition), written in list(self._partitions.items()):
-            topic = topics.by_id(topic_id)
-            if topic is None:
-                del self._partitions[topic_id, partition]
-                continue
-            for epoch, end in written.end_by_epoch.items():
-                queries.append((topic, partition, epoch))
-                expectations.append((written, epoch, end))
-        results = await self._find_ends(queries)
-        for (written, epoch, end), result in zip(expectations, results, strict=True):
-            if not isinstance(result, KafkaError):
-                written.compare(epoch, end, result)
-        if any(written.lost_offsets for written in self._partitions.values()):
-            await topics.reload()  # the offsets also begin again if a topic was deleted and created again
-        for (topic_id, partition), written in self._partitions.items():
-            topic = topics.by_id(topic_id)
-            if written.lost_offsets and topic is not None:
-                self._report(topic.name, partition, written.lost_offsets)
-                written.lost_offsets = None
-        return not any(isinstance(result, KafkaError) and result.retriable for result in results)
+        expectations: list[tuple[Target, Check, dict[int, int]]] = []
+        for target in targets:
+            ends = dict(target.written.end_by_epoch) or {target.written.leader_epoch: 0}  # it has only delayed jobs
+            queries += [(target.topic, target.partition, epoch) for epoch in ends]
+            expectations.append((target, Check(began_s, target.written.write_count, target.leader), ends))
+        results = iter(await self._find_ends(queries))
+        have_responded = True
+        for target, check, ends in expectations:
+            must_repeat = False
+            for epoch, end in ends.items():
+                result = next(results)
+                if isinstance(result, KafkaError):
+                    must_repeat |= result.retriable
+                    continue
+                if end:
+                    target.written.compare(epoch, end, result)
+                self._note_epoch(target, result.leader_epoch, began_s)
+            if must_repeat:
+                have_responded = False
+            else:
+                target.written.last_check = check
+        return have_responded
+
+    def _note_epoch(self, target: Target, epoch: int, began_s: float) -> None:
+        """Remember a partition's current epoch. If it is new, suspect its master, and report its delayed jobs."""
+        written = target.written
+        has_changed = written.leader_epoch not in (epoch, UNKNOWN_EPOCH)
+        if self._asks_masters and has_changed:
+            self._changed_leaders.add(target.leader)
+        written.leader_epoch = epoch
+        jobs = written.delayed_jobs
+        if jobs is not None and (has_changed or jobs.due_s < began_s):
+            written.delayed_jobs = None
+        if jobs is not None and has_changed:
+            log.warning(
+                "%s:%d: Redis has restarted or failed over. If it has gone back to older data, delayed jobs that this"
+                " process has sent since %s may be lost. `redbroker doctor` shows how to prevent such losses.",
+                target.topic.name,
+                target.partition,
+                datetime.fromtimestamp(jobs.sent_ms / 1000, UTC).isoformat(timespec="seconds"),
+            )
 
     async def _find_ends(self, queries: list[tuple[Topic, int, int]]) -> list[EpochEnd | KafkaError]:
         """Return where each (topic, partition, epoch) ends. An unknown epoch stands for the current one."""
@@ -171,16 +239,17 @@ class LostWrites:
                 results[index] = result
         return results
 
-    def _report(self, topic: str, partition: int, offsets: range) -> None:
+    def _report(self, target: Target, offsets: range) -> None:
         """Log and count that a partition has lost these offsets."""
-        self.counts[topic] += 1
-        self.found_s = asyncio.get_running_loop().time()
+        self.counts[target.topic.name] += 1
+        target.written.losses.append(ReportedLoss(offsets.start, asyncio.get_running_loop().time()))
+        target.written.lost_offsets = None
         log.error(
             "%s:%d has lost records that this process has sent, although they were acknowledged: a failover or a"
             " restart removed the offsets %d to %d. Handlers and streams make their results again if their commits are"
             " lost, too. Fix: send other records again. `redbroker doctor` shows how to prevent such losses.",
-            topic,
-            partition,
+            target.topic.name,
+            target.partition,
             offsets.start,
             offsets.stop - 1,
         )

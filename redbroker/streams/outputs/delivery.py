@@ -130,7 +130,7 @@ class Delivery:
             self.error = None
 
     async def _report_if_ahead(self, partition: TopicPartition, batch: bytes) -> None:
-        """Log an error if a partition has the sequence numbers of a batch already, although it was never sent.
+        """Log and count it if a partition has the sequence numbers of a batch already, although it was never sent.
 
         Then Redis has lost the commits that made them. The task makes its outputs again, and they count as duplicates.
         """
@@ -147,6 +147,7 @@ class Delivery:
         _, last_appended = newest_range
         ahead_count = measure_distance(header.base_sequence, last_appended + 1)
         if ahead_count > 0:
+            self._engine.lost_writes.counts[partition.topic] += 1
             log.error(
                 "%s has %d outputs of a stream task whose commits Redis has lost. The next %d outputs count as their"
                 " repetitions, and are not stored. If input records were lost, too, results of new ones are missing.",
@@ -179,7 +180,7 @@ class Delivery:
                     raise result
                 errors.setdefault(partition, result)
             else:
-                self._engine.lost_writes.of(append.topic, append.partition).note_stored(result, append.header.count)
+                self._engine.lost_writes.watch(append.topic, append.partition).note_stored(result, append.header.count)
         return errors
 
     async def _retry(self, partition: TopicPartition, batches: list[bytes]) -> None:

@@ -107,7 +107,7 @@ def state_for(log: ScriptedLog, **settings: Any) -> ProducerState:
     engine: Any = SimpleNamespace(log=log, topics=topics, producer_ids=producer_ids, server="Redis", is_remote=False)
     config = ProducerConfig(compression="none", batch_bytes=60, **settings)
     config = config.model_copy(update={"retry_backoff_ms": 0})
-    engine.lost_writes = LostWrites(engine.topics, engine.log)
+    engine.lost_writes = LostWrites(engine.topics, engine.log, lambda *_: None, asks_masters=False)
     return ProducerState(engine, config, BufferPool(1_000_000), Clock())
 
 

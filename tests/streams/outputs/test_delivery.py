@@ -64,6 +64,7 @@ async def test_a_task_that_lost_commits_makes_some_outputs_again_in_other_batche
     await delivered(engine, entries((0, 4), (5, 9)))
     await delivered(engine, entries((3, 6), (7, 12), (13, 14)))
     assert await numbers(engine) == list(range(15))
+    assert engine.lost_writes.counts["out"] == 1
 
 
 async def test_a_partition_that_lost_records_continues(engine: Engine, caplog: pytest.LogCaptureFixture) -> None:
