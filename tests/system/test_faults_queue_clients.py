@@ -40,7 +40,7 @@ async def test_the_lock_of_a_job_that_has_waited_counts_from_its_fetch(
     async def handle(value: bytes, job: Job) -> None:
         remaining_times_s.append(lock_ends[0, job.record.offset, job.attempt] - time.monotonic())
 
-    with record_fetches(place) as lock_ends:
-        async with app:
-            await until(lambda: remaining_times_s)
+    lock_ends = record_fetches(place)
+    async with app:
+        await until(lambda: remaining_times_s)
     assert remaining_times_s == [pytest.approx(LOCK_S, abs=0.5)]

@@ -15,11 +15,11 @@ import asyncio
 import random
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
+from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Literal
-from unittest.mock import patch
 
 from redbroker import Job, RedBroker, Retry
 from redbroker.base.errors import KafkaError
@@ -66,6 +66,7 @@ Jobs = list[tuple[int, int]]
 """Offset and attempts of each job."""
 LockEnds = dict[tuple[int, int, int], float]
 """The earliest end of the first lock of each job, by partition, offset and attempts."""
+LOCK_ENDS: ContextVar[LockEnds] = ContextVar("lock_ends")
 
 
 async def prepare(engine: Engine) -> None:
@@ -315,9 +316,11 @@ class OnPurpose(Exception):
     """A job fails."""
 
 
-@contextmanager
-def record_fetches(place: Place) -> Iterator[LockEnds]:
-    """Note until when the SDK has at least locked each job that this process fetches. A handler cannot see that."""
+def record_fetches(place: Place) -> LockEnds:
+    """Return a dictionary that gets each job that this task, or one that it starts, fetches from now on.
+
+    A handler cannot see when its job was locked. In a simulation, all members share the reader's class.
+    """
     reader_class: Any = ShareReader
     if not place.direct:
         from redbroker.remote.queues.reader import WorkerReader  # earlier versions lack it
@@ -325,28 +328,26 @@ def record_fetches(place: Place) -> Iterator[LockEnds]:
         reader_class = WorkerReader
     read_jobs = reader_class.read
     lock_ends: LockEnds = {}
+    LOCK_ENDS.set(lock_ends)
 
     async def read_and_record(reader: Any, partitions: Sequence[tuple[Topic, int]], **limits: Any) -> Any:
         lock_end_s = time.monotonic() + LOCK_S
         results = await read_jobs(reader, partitions, **limits)
+        own_lock_ends = LOCK_ENDS.get({})
         for (topic, partition), delivery in zip(partitions, results, strict=True):
             if topic.name == JOBS and not isinstance(delivery, KafkaError):
                 for offset, attempts in offsets_of(delivery.ranges):
-                    lock_ends[partition, offset, attempts] = lock_end_s
+                    own_lock_ends[partition, offset, attempts] = lock_end_s
         return results
 
-    with patch.object(reader_class, "read", read_and_record):
-        yield lock_ends
+    if read_jobs.__name__ != read_and_record.__name__:
+        reader_class.read = read_and_record
+    return lock_ends
 
 
 async def sdk_members(place: Place) -> None:
     """An app with a worker. Its jobs wait before they start, and their locks are renewed."""
-    with record_fetches(place) as lock_ends:
-        await run_sdk_member(place, lock_ends)
-
-
-async def run_sdk_member(place: Place, lock_ends: LockEnds) -> None:
-    """Run the app until the run has stopped and all jobs are finished."""
+    lock_ends = record_fetches(place)
     place.history.add("open", "ok", role="member", group=JOBS, direct=place.direct)
     app = RedBroker(place.url, replicas=1)
     retry = Retry(attempts=ATTEMPTS, backoff_s=0.2)
