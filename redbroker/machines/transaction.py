@@ -289,6 +289,24 @@ def step(transaction: Transaction | None, event: Event, now_ms: int) -> Step:
     return _end_keeping_epoch(transaction, event)
 
 
+def is_lost(known: Transaction, stored: Transaction | None) -> bool:
+    """Return whether `known` was ongoing, and Redis has gone back to the state `stored` from before its beginning."""
+    if known.state != ONGOING:
+        return False
+    return stored is None or (stored.is_known and stored.number < known.number)
+
+
+def abort_lost(lost: Transaction, stored: Transaction | None, new_id: int) -> Transaction | None:
+    """Return an abort of a lost transaction that replaces `stored`, or None if `stored` must stay.
+
+    This is needed if `stored` accepts the epoch of the producer. Its next write would then begin another transaction,
+    and its commit would succeed without the earlier writes.
+    """
+    if stored is None or stored.is_open or stored.producer != lost.producer:
+        return None
+    return _decide_outcome(lost._replace(committed=stored.committed), commit=False, bumps=True, new_id=new_id)
+
+
 UNKNOWN_ID = KafkaError(
     ErrorCode.INVALID_PRODUCER_ID_MAPPING, "The transactional id does not have this producer id. Initialize it again."
 )

@@ -177,6 +177,8 @@ class Partitions:
         self._read_state_script = script("read_state")
         self.tier: Tier
         """Reads the records that are only in the bucket. Set before the first topic can be tiered."""
+        self.written_in_transactions: set[Partition] = set()
+        """The partitions to which this process has sent batches of transactions. transactions/held_up.py takes them."""
         self.held_up: set[Partition] = set()
         """Partitions whose readers wait for the end of a transaction. `HeldUp` empties it."""
 

@@ -3,6 +3,9 @@
 Most of these transactions are only long, and end by themselves. But their worker may be dead, or Redis may have lost
 what ends them. A read notes its partition, and OffsetFetch its group, only if it is held up. So other reads cost
 nothing.
+
+A consumer may not wait for so long, or come only later. So each process also watches the partitions to which it has
+written in transactions.
 """
 
 from __future__ import annotations
@@ -12,6 +15,8 @@ import logging
 import random
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
+from itertools import islice
+from operator import attrgetter
 from typing import TYPE_CHECKING, TypeVar
 
 from redbroker.base.errors import KafkaError
@@ -23,6 +28,7 @@ if TYPE_CHECKING:
     from redbroker.engine.log.partitions import Partitions
     from redbroker.engine.transactions.abandoned import Abandoned
     from redbroker.engine.transactions.maintenance import Maintenance
+    from redbroker.engine.transactions.markers import OpenTransaction
 
 log = logging.getLogger(__name__)
 
@@ -32,6 +38,9 @@ WAIT_S = 5.0
 """Consumers that wait for longer are looked after."""
 ROUND_S = 1.0
 AT_ONCE = 50
+WATCH_S = 10.0
+"""The time between two checks of a partition that this process has written to. A round checks at most `AT_ONCE`."""
+WATCHED_MAX = 10_000
 
 
 class HeldUp:
@@ -47,6 +56,8 @@ class HeldUp:
         self._loop = asyncio.get_running_loop()
         self._readers_since_s: dict[tuple[Partition, int], float] = {}  # by partition and first open offset
         self._groups_since_s: dict[str, float] = {}
+        self._next_check_s: dict[Partition, float] = {}  # the watched partitions, the earliest check first
+        self._oldest_open: dict[Partition, OpenTransaction] = {}  # what their last check has found
 
     async def run(self) -> None:
         """Check every second what consumers wait for. Never returns."""
@@ -58,7 +69,7 @@ class HeldUp:
         """Try to end the transactions for which readers or groups have waited for `WAIT_S`.
 
         Reads that an open transaction blocks add their partition or group to a set `held_up`. Each round empties these
-        sets.
+        sets. It also checks the written partitions that are due.
         """
         held_partitions = self._partitions.held_up
         self._partitions.held_up = set()
@@ -72,6 +83,7 @@ class HeldUp:
                 attempts.append(partial(self._free_readers, partition))
         overdue_groups = self._take_overdue(self._groups_since_s, held_groups)
         attempts += [partial(self._free_group, group) for group in overdue_groups]
+        attempts += [partial(self._check_written, partition) for partition in self._take_due_written()]
         for chunk in split_into_chunks(attempts, AT_ONCE):
             await asyncio.gather(*map(self._run_logging_errors, chunk))
 
@@ -87,6 +99,35 @@ class HeldUp:
         for waiter in overdue:
             del waiting_since_s[waiter]
         return overdue
+
+    def _take_due_written(self) -> list[Partition]:
+        """Begin to watch newly written partitions. Return those whose check is due, and schedule their next one."""
+        now_s = self._loop.time()
+        written = self._partitions.written_in_transactions
+        self._partitions.written_in_transactions = set()
+        for partition in sorted(written.difference(self._next_check_s), key=attrgetter("name")):
+            self._next_check_s[partition] = now_s + WATCH_S
+        surplus = max(0, len(self._next_check_s) - WATCHED_MAX)
+        for partition in list(islice(self._next_check_s, surplus)):  # the next write to one adds it again
+            del self._next_check_s[partition]
+            self._oldest_open.pop(partition, None)
+
+        earliest = islice(self._next_check_s.items(), AT_ONCE)
+        due = [partition for partition, check_s in earliest if check_s <= now_s]
+        for partition in due:
+            del self._next_check_s[partition]
+            self._next_check_s[partition] = now_s + WATCH_S
+        return due
+
+    async def _check_written(self, partition: Partition) -> None:
+        """Try to end the oldest open transaction of a partition, if the check before has found the same one."""
+        oldest_before = self._oldest_open.pop(partition, None)
+        oldest = await self._abandoned.find_oldest_open(partition.topic, partition.name.partition)
+        if oldest is None:
+            return
+        self._oldest_open[partition] = oldest
+        if oldest == oldest_before:
+            await self._free_readers(partition)
 
     async def _run_logging_errors(self, work: Callable[[], Awaitable[None]]) -> None:
         try:

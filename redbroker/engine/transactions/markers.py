@@ -7,6 +7,7 @@ a partition that has it already, or a later transaction of the same producer, do
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
     from redbroker.machines.transaction import ProducerEpoch, Transaction
     from redbroker.settings.config import Settings
+
+log = logging.getLogger(__name__)
 
 TOPIC_DELETED_ERRORS = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
 """The topic was deleted, so there is nothing to mark."""
@@ -97,6 +100,26 @@ class Markers:
                 await self._end_older(name, transaction, partitions, marker, now_ms)
             if error is not None:
                 raise error
+
+    async def abort_lost(self, name: str, lost: Transaction, now_ms: int) -> None:
+        """Abort a transaction that its coordinator has lost, in all its partitions and groups. Errors are only logged.
+
+        Writes of it may have arrived after the loss. Those that are still under way are rejected from now on. If this
+        fails, held_up.py ends the transaction later.
+        """
+        try:
+            partitions = await self._resolve_partitions(lost)
+        except KafkaError as error:
+            errors: list[BaseException | None] = [error]
+        else:
+            writes = [self.end(name, partitions, lost.producer, lost.number, commits=False, now_ms=now_ms)]
+            writes += [
+                self._pending_offsets.end(group, lost.producer.id, name, lost.number, commits=False)
+                for group in lost.groups
+            ]
+            errors = await collect_errors(writes)
+        for failure in filter(None, errors):
+            log.info("A transaction of %r that Redis has lost is not aborted everywhere yet: %s", name, failure)
 
     async def _end_older(
         self,

@@ -52,6 +52,8 @@ from redbroker.machines.transaction import (
     InitProducer,
     ProducerEpoch,
     Transaction,
+    abort_lost,
+    is_lost,
     step,
 )
 
@@ -113,8 +115,8 @@ class CachedTransaction:
     """The state of a transactional id, as all Redis copies had it when this process last used it.
 
     `version` is None if it is unknown what Redis has, and b"0" if Redis has nothing. Calls that change `version` or
-    `transaction` hold `lock`. `transaction` can be newer than that in Redis in one way: it is marked as complete here
-    first, and stored so a moment later.
+    `transaction` hold `lock`. `transaction` can be newer than that in Redis: it is marked as complete here first, and
+    stored so a moment later. The same goes for the abort of a transaction that Redis has lost.
 
     `marker_task` is the task that writes the markers. `changed_by_others` says that another process has changed the
     transaction since it was last complete.
@@ -444,11 +446,27 @@ class Transactions:
         version, value = await self._read(cached.key, cached.version or b"", certain=True)
         if version == cached.version:
             return False
+        known = cached.transaction
         cached.version = version
         cached.transaction = unpack(value)
         cached.changed_by_others = True
         self._completed.discard(cached)
+        if known is not None and is_lost(known, cached.transaction):
+            self._abort_lost(cached, known)
         return True
+
+    def _abort_lost(self, cached: CachedTransaction, lost: Transaction) -> None:
+        """Begin to abort a transaction that this process knows, but Redis has lost.
+
+        Its writes can still reach their partitions, and no stored state would ever end it there. Its markers need no
+        stored outcome, because no process can commit it any more.
+        """
+        aborted = abort_lost(lost, cached.transaction, self._new_producer_id())
+        if aborted is None:
+            self._background_tasks.start(self._markers.abort_lost(cached.name, lost, self.now_ms(cached.name)))
+        else:
+            cached.transaction = aborted  # it is stored when its markers are
+            self._ensure_marker_task(cached)
 
     async def _store(
         self,

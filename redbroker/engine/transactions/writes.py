@@ -52,6 +52,8 @@ class TransactionalWrites:
         (KIP-890). Otherwise INVALID_TXN_STATE is raised if one was not added before. Other errors are those of
         `Transactions.add`.
         """
+        for topic, partition in partitions:
+            self._watch(topic, partition)
         number = self._transactions.find_open_number(name, producer, partitions)
         if number is None:
             number = await self._transactions.add(name, producer, partitions, new=add)
@@ -59,6 +61,7 @@ class TransactionalWrites:
 
     async def append(self, name: str, number: int, entry: Append, timeout_ms: int) -> Appended | KafkaError:
         """Store a batch of a partition that was added to the transaction with this number."""
+        self._watch(entry.topic, entry.partition)
         entry = entry._replace(transaction=encode_transaction(name, number))
         [reply] = self._log.submit([entry], acks=-1, timeout_ms=timeout_ms)
         result = await reply
@@ -140,6 +143,11 @@ class TransactionalWrites:
             return transaction
         [result] = self._log.submit([append._replace(transaction=transaction)], acks=-1, timeout_ms=timeout_ms)
         return await result
+
+    def _watch(self, topic: Topic, partition: int) -> None:
+        """Let held_up.py check from now on that no transaction stays open in this partition."""
+        partitions = self._log.partitions
+        partitions.written_in_transactions.add(partitions.get(topic, partition))
 
     async def _renew(self, name: str, append: Append, error: KafkaError, add: bool) -> bytes | KafkaError:
         """Ask the coordinator for the open transaction, after a partition has rejected a batch with `error`.

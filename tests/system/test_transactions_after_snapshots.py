@@ -1,0 +1,94 @@
+"""Redis returns from a snapshot while a transaction is under way: it hides no later records, also if nobody reads."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from redbroker import Aborted, Producer
+from redbroker.client.connection import Connection
+from tests.client.conftest import connection as connection
+from tests.support.reading import orders
+from tests.support.repetitions import in_long
+from tests.support.snapshots import Snapshot, after_scripts
+from tests.support.virtual_redis import VirtualRedis
+from tests.system.test_handlers_after_truncation import read_all, send
+from tests.system.test_services_after_snapshots import MASTERS, billing, count_invoices
+
+pytestmark = pytest.mark.virtual_time
+
+COORDINATOR = "*{x:*"
+WATCHED_S = 25
+
+
+def count_open(valkey: VirtualRedis, topic: str) -> int:
+    """Return how many transactions are open in partition 0. A consumer would end them, so this asks the server."""
+    return int(valkey.command("ZCARD", f"rb:{{{topic}:0}}:open"))
+
+
+@pytest.mark.parametrize("script_count", [*range(2, 7), *in_long(*range(7, 14))])
+async def test_a_write_that_arrives_after_the_loss_is_aborted_at_once(
+    valkey: VirtualRedis, connection: Connection, script_count: int
+) -> None:
+    await orders(connection)
+    async with billing(valkey.url, exactly_once=True):
+        await send(connection, "early", 1)
+        await asyncio.sleep(2)
+        snapshot = Snapshot(valkey)
+        await send(connection, "after the snapshot", 1)
+        await asyncio.sleep(2)
+        restored = after_scripts(valkey, script_count, snapshot.restore)
+        await send(connection, "under way", 1)
+        await restored.wait()
+        await send(connection, "later", 2)
+        await asyncio.sleep(3)
+        assert count_open(valkey, "invoices") == 0
+        await asyncio.sleep(WATCHED_S)
+    assert set((await count_invoices(connection)).values()) == {1}
+
+
+async def test_a_transaction_that_its_coordinator_has_lost_is_not_committed_in_part(
+    valkey: VirtualRedis, connection: Connection
+) -> None:
+    await orders(connection)
+    async with Producer(valkey.url) as producer:
+        async with producer.transaction() as transaction:
+            transaction.send("invoices", b"early", partition=0)
+        await asyncio.sleep(1)
+        snapshot = Snapshot(valkey, COORDINATOR)
+        with pytest.raises(Aborted):
+            async with producer.transaction() as transaction:
+                await transaction.send("orders", b"first half")
+                snapshot.restore()
+                transaction.send("invoices", b"second half", partition=0)
+        async with producer.transaction() as transaction:
+            transaction.send("invoices", b"later", partition=0)
+    assert count_open(valkey, "orders") == 0
+    assert await read_all(connection, "orders") == []
+    assert await read_all(connection, "invoices") == ["early", "later"]
+
+
+async def test_an_idle_producer_ends_a_transaction_whose_marker_is_lost(
+    valkey: VirtualRedis, connection: Connection, caplog: pytest.LogCaptureFixture
+) -> None:
+    await orders(connection)
+    async with Producer(valkey.url) as producer:
+        async with producer.transaction() as transaction:
+            await transaction.send("orders", b"tea")
+            snapshot = Snapshot(valkey, MASTERS["input"])
+        await asyncio.sleep(2 * WATCHED_S)
+        snapshot.restore()
+        assert count_open(valkey, "orders") == 1
+        await asyncio.sleep(WATCHED_S)
+        assert count_open(valkey, "orders") == 0
+    assert caplog.text.count("Redis has lost the marker") == 1
+    assert await read_all(connection, "orders") == ["tea"]
+
+
+async def test_a_long_transaction_stays_open(valkey: VirtualRedis, connection: Connection) -> None:
+    await orders(connection)
+    async with Producer(valkey.url) as producer, producer.transaction() as transaction:
+        await transaction.send("orders", b"tea")
+        await asyncio.sleep(2 * WATCHED_S)
+    assert await read_all(connection, "orders") == ["tea"]
