@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.types import OffsetAndMetadata
 
@@ -253,7 +254,12 @@ class SubscriptionCommits:
         """
         owned_before = dict(self.partitions)
         async with self._commit_lock:
-            inherited = await self._load_inherited_deliveries()
+            now_s = asyncio.get_running_loop().time
+            began_s = now_s()
+            load_ms = (DELIVERY_COMMIT_MS if timeout_ms is None else timeout_ms) / 2  # the rest is for the commit
+            inherited = await self._load_inherited_deliveries(load_ms)
+            if timeout_ms is not None:
+                timeout_ms -= min(load_ms, (now_s() - began_s) * 1000)
             offsets = {  # without those of partitions that were lost during the wait for the lock
                 partition: offset
                 for partition, offset in offsets.items()
@@ -263,15 +269,27 @@ class SubscriptionCommits:
             if changes:
                 await self._store(changes, timeout_ms)
 
-    async def _load_inherited_deliveries(self) -> dict[TopicPartition, tuple[bool, dict[int, int]]]:
-        """Return `_load_deliveries` of each partition whose commit a reset replaces before a record has arrived."""
+    async def _load_inherited_deliveries(self, timeout_ms: float) -> dict[TopicPartition, tuple[bool, dict[int, int]]]:
+        """Return `_load_deliveries` of each partition whose commit a reset replaces before a record has arrived.
+
+        After an error or `timeout_ms`, the remaining partitions are left out: positions matter more than these counts.
+        """
         if not self._counts_deliveries:
             return {}
         commits = self._consumer.commits
         inherited = {}
-        for partition in self._consumer.assignment() - self.partitions.keys():
-            if commits.has_commit(partition) and commits.apply_resets(partition, NO_OFFSET) != NO_OFFSET:
-                inherited[partition] = await self._load_deliveries(partition)
+        reset_partitions = [
+            partition
+            for partition in self._consumer.assignment() - self.partitions.keys()
+            if commits.has_commit(partition) and commits.apply_resets(partition, NO_OFFSET) != NO_OFFSET
+        ]
+        try:
+            async with timeout(timeout_ms / 1000):
+                for partition in reset_partitions:
+                    inherited[partition] = await self._load_deliveries(partition)
+        except (KafkaError, TimeoutError) as error:
+            unread_names = ", ".join(str(partition) for partition in reset_partitions if partition not in inherited)
+            log.info("%s: earlier deliveries cannot be read, so their count begins again: %r", unread_names, error)
         return inherited
 
     def _collect_changes(

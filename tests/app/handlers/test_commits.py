@@ -168,6 +168,33 @@ async def test_after_a_restart_the_commit_passes_markers_without_a_record(
     assert (await connection.engine.offsets.fetch("g", [WORK]))[WORK].metadata == ""
 
 
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_a_commit_is_stored_in_time_although_earlier_deliveries_cannot_be_read(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch, hangs: bool
+) -> None:
+    """The commit of one partition is behind its end, so a reset replaces it."""
+    other = TopicPartition("work", 1)
+    await connection.engine.topics.create("work", 2)
+    await connection.engine.offsets.commit("g", [Commit(*other, 9, metadata="open")])
+
+    async def fail(*arguments: Any, **fields: Any) -> None:
+        await asyncio.sleep(3600 if hangs else 0)
+        raise KafkaError(ErrorCode.UNKNOWN_SERVER_ERROR, "lost")
+
+    settings: dict[str, Any] = {"group_id": "g", "enable_auto_commit": False, "auto_offset_reset": "earliest"}
+    async with Consumer(storage=connection, **settings) as consumer:
+        consumer.assign([WORK, other])
+        commits = SubscriptionCommits(consumer, dict, asyncio.Lock(), counts_deliveries=True)
+        await commits.start(WORK, 0)
+        await consumer.getmany(1, 1_000)
+        with monkeypatch.context() as patch:
+            patch.setattr(connection.engine.offsets, "fetch", fail)
+            async with asyncio.timeout(2):
+                await commits.commit({WORK: 1}, timeout_ms=2_000)
+    assert await committed(connection, "g") == {WORK: 1, other: 0}
+
+
 DIES = """
 import os, sys
 from redbroker import RedBroker
