@@ -140,7 +140,13 @@ class ClientTransactions(Protocol):
     """The beginning and the end of transactions."""
 
     async def init_producer(
-        self, name: str, timeout_ms: int, previous: ProducerEpoch | None = None, *, outlives_restore: bool = False
+        self,
+        name: str,
+        timeout_ms: int,
+        previous: ProducerEpoch | None = None,
+        *,
+        outlives_restore: bool = False,
+        is_private: bool = False,
     ) -> ProducerEpoch: ...
     async def add(
         self, name: str, producer: ProducerEpoch, partitions: Iterable[tuple[Topic, int]], groups: Iterable[str]

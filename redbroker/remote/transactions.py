@@ -6,6 +6,7 @@ returns the same. So an EndTxn without a result is always repeated before the pr
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
     from redbroker.remote.appends import Appends
     from redbroker.remote.brokers import Brokers
     from redbroker.remote.offsets import RemoteOffsets
+
+log = logging.getLogger(__name__)
 
 EPOCHS_PER_PRODUCER_ID = 1 << 16
 """The number of a transaction is its producer id times this, plus its epoch."""
@@ -57,14 +60,24 @@ class RemoteTransactions:
         self._unanswered_ends: dict[ProducerEpoch, bool] = {}  # EndTxn without a result, and whether it commits
         self._outcomes: dict[ProducerEpoch, Outcome] = {}  # what `_settle` has found out about those
         self._timeouts_ms: dict[str, int] = {}
+        self._is_private: dict[str, bool] = {}
 
     async def init_producer(
-        self, name: str, timeout_ms: int, previous: ProducerEpoch | None = None, *, outlives_restore: bool = False
+        self,
+        name: str,
+        timeout_ms: int,
+        previous: ProducerEpoch | None = None,
+        *,
+        outlives_restore: bool = False,
+        is_private: bool = False,
     ) -> ProducerEpoch:
         """Return a new producer id and epoch for a transactional id. `previous` is the one that the caller had before.
 
         If the last EndTxn of `previous` got no result, it is repeated first. Raises UNSUPPORTED_VERSION if the brokers
         lack the second protocol of transactions.
+
+        `is_private` says that no other producer can have this id. If the brokers fence it, they have lost its latest
+        epochs, so it begins again instead of raising PRODUCER_FENCED.
         """
         if self._brokers.features.get("transaction.version", 0) < 2:
             raise KafkaError(
@@ -73,6 +86,7 @@ class RemoteTransactions:
                 " --feature transaction.version=2",
             )
         _remember(self._timeouts_ms, name, timeout_ms)
+        _remember(self._is_private, name, is_private)
         if previous is not None and previous in self._unanswered_ends:
             await self._settle(name, previous)
         latest_producer = self._outcomes[previous].next_producer if previous in self._outcomes else previous
@@ -168,6 +182,7 @@ class RemoteTransactions:
     async def forget(self, name: str) -> None:
         """Forget a transactional id in this process. The brokers delete it after transactional.id.expiration.ms."""
         self._timeouts_ms.pop(name, None)
+        self._is_private.pop(name, None)
 
     async def _settle(self, name: str, producer: ProducerEpoch) -> None:
         """Repeat an EndTxn request that got no result, and remember the outcome of its transaction in `_outcomes`.
@@ -188,6 +203,22 @@ class RemoteTransactions:
         _remember(self._outcomes, producer, outcome)
 
     async def _request_epoch(self, name: str, previous: ProducerEpoch | None) -> ProducerEpoch:
+        """Return a new producer id and epoch. A private id also gets them if the brokers have lost `previous`."""
+        try:
+            return await self._send_init(name, previous)
+        except KafkaError as error:
+            if error.code is not ErrorCode.PRODUCER_FENCED or previous is None or not self._is_private.get(name):
+                raise
+        log.warning("The broker has lost the latest transactions of %r, so its producer begins again.", name)
+        # Partitions may still know `previous`, and reject lower epochs. Each request raises the epoch by only one.
+        producer = await self._send_init(name, previous=None)
+        for _ in range(previous.epoch + 1):
+            if producer.id != previous.id or producer.epoch > previous.epoch:
+                break
+            producer = await self._send_init(name, producer)
+        return producer
+
+    async def _send_init(self, name: str, previous: ProducerEpoch | None) -> ProducerEpoch:
         """Send InitProducerId with the transaction timeout of this id, and return the new producer id and epoch."""
         timeout_ms = min(self._timeouts_ms.get(name, 60_000), INT32_MAX)
         return await self._ask_coordinator(

@@ -6,10 +6,11 @@ import asyncio
 
 import pytest
 
-from redbroker import Aborted, Producer
+from redbroker import Aborted, Fenced, Producer
 from redbroker.client.connection import Connection
 from tests.client.conftest import connection as connection
 from tests.support.reading import orders
+from tests.support.remote_engines import redirect
 from tests.support.repetitions import in_long
 from tests.support.snapshots import Snapshot, after_scripts
 from tests.support.virtual_redis import VirtualRedis
@@ -92,3 +93,47 @@ async def test_a_long_transaction_stays_open(valkey: VirtualRedis, connection: C
         await transaction.send("orders", b"tea")
         await asyncio.sleep(2 * WATCHED_S)
     assert await read_all(connection, "orders") == ["tea"]
+
+
+@pytest.mark.parametrize("script_count", [0, 4, 6, *in_long(1, 2, 3, 5, *range(7, 16))])
+async def test_a_member_is_not_fenced_by_a_loss_with_kafkas_protocol(
+    valkey: VirtualRedis, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, script_count: int
+) -> None:
+    redirect(monkeypatch, valkey, None)
+    async with Connection(valkey.url) as connection:
+        await orders(connection)
+        async with billing(valkey.url, exactly_once=True) as app:
+            await send(connection, "early", 1)
+            await asyncio.sleep(2)
+            snapshot = Snapshot(valkey)
+            for number in range(4):
+                await send(connection, f"after the snapshot {number}", 1)
+                await asyncio.sleep(1)
+            restored = after_scripts(valkey, script_count, snapshot.restore)
+            await send(connection, "under way", 1)
+            await restored.wait()
+            await send(connection, "later", 2)
+            await asyncio.sleep(WATCHED_S)
+            assert app.health()["subscriptions"][0]["reruns"]["restart"] == 0
+            assert count_open(valkey, "invoices") == 0
+        assert set((await count_invoices(connection)).values()) == {1}
+    assert "Another producer" not in caplog.text
+    assert "its producer begins again" in caplog.text
+
+
+async def test_a_shared_id_is_still_fenced_with_kafkas_protocol(
+    valkey: VirtualRedis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    redirect(monkeypatch, valkey, None)
+    async with (
+        Connection(valkey.url) as connection,
+        Producer(valkey.url, transactional_id="shop") as earlier,
+        Producer(valkey.url, transactional_id="shop") as later,
+    ):
+        await orders(connection)
+        for producer in (earlier, later):
+            async with producer.transaction() as transaction:
+                transaction.send("orders", b"tea")
+        with pytest.raises(Fenced):
+            async with earlier.transaction() as transaction:
+                transaction.send("orders", b"coffee")

@@ -269,7 +269,7 @@ class TransactionalSession:
         previous = None if state.producer.id < 0 else state.producer  # the id is -1 before the first call
         try:
             state.producer = await self._transactions.init_producer(
-                self.name, timeout_ms, previous, outlives_restore=True
+                self.name, timeout_ms, previous, outlives_restore=True, is_private=not self._lasting
             )
         except KafkaError as error:
             if error.code is ErrorCode.PRODUCER_FENCED:

@@ -180,14 +180,21 @@ class Transactions:
     # --- requests ------------------------------------------------------------------------------------------------
 
     async def init_producer(
-        self, name: str, timeout_ms: int, previous: ProducerEpoch | None = None, *, outlives_restore: bool = False
+        self,
+        name: str,
+        timeout_ms: int,
+        previous: ProducerEpoch | None = None,
+        *,
+        outlives_restore: bool = False,
+        is_private: bool = False,
     ) -> ProducerEpoch:
         """Begin a session of a transactional id: fence its earlier producers, and abort their open transaction.
 
         `previous` is the producer that the client had before an error (KIP-360). Raises PRODUCER_FENCED if another
         client has initialized the id since, INVALID_TRANSACTION_TIMEOUT, INVALID_REQUEST, COORDINATOR_NOT_AVAILABLE.
         With `outlives_restore`, a `previous` producer that is newer than the stored one gets a new id and is not
-        fenced. That happens after Redis was restored from a backup.
+        fenced. That happens after Redis was restored from a backup. `is_private` says that no other client can have
+        this id, and has the same effect.
         """
         check_transactional_id(name)
         longest_ms = self._settings.transaction_timeout_ms_max
@@ -197,7 +204,7 @@ class Transactions:
                 f"transaction.timeout.ms must be 1 to {longest_ms} (transaction.max.timeout.ms), not {timeout_ms}.",
             )
         await self._add_to_list(name, timeout_ms)
-        event = InitProducer(timeout_ms, self._new_producer_id(), previous, outlives_restore)
+        event = InitProducer(timeout_ms, self._new_producer_id(), previous, outlives_restore or is_private)
         producer: ProducerEpoch = await self._apply(name, event)
         return producer
 
