@@ -72,6 +72,13 @@ class Losses:
         times_ms = [int(float(score)) for score in reply[1::2]]
         return merge_entries(zip(members, times_ms, strict=True))
 
+    async def has(self, loss: Loss) -> bool:
+        """Return whether this truncation is stored with at least as many records, also if it is forgotten."""
+        members = await self._storage.call(self._key, "ZRANGE", self._key, loss.time_ms, "+inf", "BYSCORE")
+        prefix = _format_member(loss, count_or_mark="").encode()
+        counts = [member.removeprefix(prefix) for member in members if member.startswith(prefix)]
+        return any(count.isdigit() and int(count) >= loss.records for count in counts)
+
     async def forget(self, until_ms: int | None = None) -> list[Loss]:
         """Stop reporting the present losses, or those up to a time, and return them.
 

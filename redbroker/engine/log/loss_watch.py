@@ -85,7 +85,7 @@ class LossWatch:
         if epoch != partition.seen_epoch:
             self._suspect(partition, Sighting(partition.seen_epoch, partition.seen_start, partition.seen_end))
             for commit in partition.seen_commits.values():
-                if commit.epoch < epoch:
+                if partition.seen_epoch <= commit.epoch < epoch:  # those of earlier epochs were checked before
                     self._suspect(partition, commit)
             partition.seen_epoch = epoch
             partition.seen_end = end_offset
@@ -194,7 +194,11 @@ class LossWatch:
         if sighting.commit_ms >= time_ms:
             return None
         records = sighting.end_offset - max(end_offset, sighting.start_offset)
-        return Loss(*partition.name, offset=end_offset, records=records, time_ms=time_ms)
+        loss = Loss(*partition.name, offset=end_offset, records=records, time_ms=time_ms)
+        # A commit can stay for long, and each process that fetches it finds the same loss.
+        if sighting.commit_ms >= 0 and await self._losses.has(loss):
+            return None
+        return loss
 
     async def _find_vanished_log(self, partition: Partition, sighting: Sighting) -> Loss | None:
         """Return the loss if the log is gone with its topic. In a cluster, it may have survived on another master."""

@@ -134,3 +134,25 @@ async def test_a_commit_with_an_outdated_epoch_is_no_loss(valkey: Server) -> Non
         await append(connection, topic, b"b")
         await commit(connection, "billing", 2)
         assert await find_losses(engine) == []
+
+
+async def test_a_commit_reports_its_loss_only_once(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
+    async with Connection(valkey.url) as earlier:
+        storage = require_redis(earlier.engine).storage
+        topic = await orders(earlier, b"a")
+        await save_log(storage, FIRST)
+        await append(earlier, topic, b"b")
+        await commit(earlier, "billing", 2)
+    async with Connection(valkey.url) as later:
+        engine = require_redis(later.engine)
+        await truncate_log(engine.storage, FIRST)
+        await asyncio.sleep(1)  # leader epochs have the time in seconds
+        await append(later, topic, b"new")
+        assert count_by_offset(await find_losses(engine)) == {1: 1}
+        async with Connection(valkey.url) as another:
+            assert count_by_offset(await find_losses(require_redis(another.engine))) == {1: 1}
+        valkey.command("DEL", "rb:{meta}:losses")  # a restart can lose the report, too
+        await start_epoch(engine.storage, FIRST)
+        await append(later, topic, b"after a restart that has kept all records")
+        await read_losses(later)
+    assert caplog.text.count("Redis has lost") == 1
