@@ -18,6 +18,7 @@ REASONS = {
     ),
     "unknown": (
         "has no result, and does not wait any more: it was cancelled, deleted, or has ended more than an hour ago."
+        " Or Redis has lost it in a restart or failover: see `redbroker doctor`."
     ),
     "lost": "has no result: its topic was deleted, or Redis has lost its data.",
     "unwanted": (

@@ -162,7 +162,7 @@ class JobLocks:
             fix = "run blocking code in a function that is not async, or set a longer lock"
             reason = self._engine.groups.pauses.explain_silence(unrenewed_s, fix)
         else:
-            reason = "a person has moved the group, or Redis has lost the lock in a failover"
+            reason = "a person has moved the group, or Redis has lost the lock in a restart or failover"
         jobs = f"job {job_name}" if job_count == 1 else f"up to {job_count} jobs of {job_name}"
         self._log.add(
             "lost lock",

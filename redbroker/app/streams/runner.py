@@ -515,8 +515,8 @@ class StreamRunner(Runner, RebalanceListener):
         if end is None or end >= remembered_end:
             return position.offset
         log.error(
-            "%s: a failover truncated the log to offset %d, but a stream task had read up to offset %d. It keeps the"
-            " results of the lost records, and continues with the new ones.",
+            "%s: a restart or failover truncated the log to offset %d, but a stream task had read up to offset %d. It"
+            " keeps the results of the lost records, and continues with the new ones.",
             topic_partition,
             end,
             remembered_end,

@@ -534,8 +534,8 @@ class Fetcher:
             self._raise_at_poll(state, LogTruncatedError(state.partition, state.position, end.end_offset))
         elif is_remembered and self.reassign is not None:
             log.error(
-                "%s: a failover truncated the log to offset %s, but records before offset %d were read. Reading"
-                " starts again at the committed offset, or at the truncation if that is earlier.",
+                "%s: a restart or failover truncated the log to offset %s, but records before offset %d were read."
+                " Reading starts again at the committed offset, or at the truncation if that is earlier.",
                 state.partition,
                 end.end_offset if end.end_offset >= 0 else "(unknown)",
                 state.position,
@@ -544,8 +544,8 @@ class Fetcher:
             self.reassign(state.partition)
         elif end.end_offset >= 0:
             log.error(
-                "%s: a failover truncated the log to offset %d, but records before offset %d were read. Reading"
-                " continues at offset %d.",
+                "%s: a restart or failover truncated the log to offset %d, but records before offset %d were read."
+                " Reading continues at offset %d.",
                 state.partition,
                 end.end_offset,
                 state.position,
@@ -558,7 +558,7 @@ class Fetcher:
             state.note_reset()  # without its commit, each later member would report this truncation again
             state.confirmed_offset = min(state.confirmed_offset, end.end_offset)
         else:
-            await self._lose_position(state, "a failover truncated the log to an unknown offset")
+            await self._lose_position(state, "a restart or failover truncated the log to an unknown offset")
 
 
 def _buffer_batches(state: PartitionState, result: ReadResult) -> None:

@@ -51,8 +51,8 @@ class LogTruncatedError(KafkaError):
         self.end_offset = end_offset
         super().__init__(
             ErrorCode.OFFSET_OUT_OF_RANGE,
-            f"{partition}: a failover truncated the log to offset {end_offset}, but records before offset {position}"
-            " were read. Fix: seek to an offset, or set auto_offset_reset to continue automatically.",
+            f"{partition}: a restart or failover truncated the log to offset {end_offset}, but records before offset"
+            f" {position} were read. Fix: seek to an offset, or set auto_offset_reset to continue automatically.",
         )
 
 

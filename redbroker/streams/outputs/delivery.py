@@ -250,8 +250,8 @@ class Delivery:
                 if self._has_lost_commits is not None and await self._has_lost_commits():
                     raise make_lost_commits_error()
                 log.error(
-                    "%s has lost up to %d records of a stream task in a failover. Fix: see durability in the"
-                    " documentation, min.insync.replicas is too low.",
+                    "%s has lost up to %d records of a stream task in a restart or failover. Fix: see durability in"
+                    " the documentation, min.insync.replicas is too low.",
                     partition,
                     gap,
                 )

@@ -76,4 +76,7 @@ def test_a_cleared_buffer_is_fetched_again_from_the_position() -> None:
 def test_the_error_for_a_truncated_log_contains_its_offsets() -> None:
     error = LogTruncatedError(P0, 9, 4)
     assert (error.code, error.partition, error.end_offset) == (ErrorCode.OFFSET_OUT_OF_RANGE, P0, 4)
-    assert "orders:0: a failover truncated the log to offset 4, but records before offset 9 were read" in str(error)
+    assert (
+        "orders:0: a restart or failover truncated the log to offset 4, but records before offset 9 were read"
+        in str(error)
+    )
