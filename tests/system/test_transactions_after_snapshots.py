@@ -1,4 +1,4 @@
-"""Redis returns from a snapshot while a transaction is under way: it hides no later records, also if nobody reads."""
+"""Redis returns from a snapshot during a transaction: it hides no later records, also if no consumer reads."""
 
 from __future__ import annotations
 
