@@ -137,3 +137,29 @@ async def test_a_shared_id_is_still_fenced_with_kafkas_protocol(
         with pytest.raises(Fenced):
             async with earlier.transaction() as transaction:
                 transaction.send("orders", b"coffee")
+
+
+@pytest.mark.parametrize("script_count", [0, 4, *in_long(2, 6, 8)])
+async def test_a_repeated_transaction_hides_no_lost_commit_with_kafkas_protocol(
+    valkey: VirtualRedis, monkeypatch: pytest.MonkeyPatch, script_count: int
+) -> None:
+    redirect(monkeypatch, valkey, None)
+    async with Connection(valkey.url) as connection:
+        await orders(connection)
+        async with billing(valkey.url, exactly_once=True):
+            await send(connection, "early", 1)
+            await asyncio.sleep(2)
+            snapshots = [Snapshot(valkey, pattern) for pattern in (MASTERS["output"], MASTERS["group"], COORDINATOR)]
+            await send(connection, "after the snapshot", 3)
+            await asyncio.sleep(1)
+
+            def restore() -> None:
+                for snapshot in snapshots:
+                    snapshot.restore()
+
+            restored = after_scripts(valkey, script_count, restore)
+            await send(connection, "under way", 1)
+            await restored.wait()
+            await send(connection, "later", 1)
+            await asyncio.sleep(WATCHED_S)
+        assert set((await count_invoices(connection)).values()) == {1}

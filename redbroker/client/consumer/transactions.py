@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from redbroker.client.consumer.config import ConsumerConfig
     from redbroker.client.producer.delivery import Delivery
     from redbroker.client.producer.producer import Producer
+    from redbroker.engine.groups.offsets import Commit
+    from redbroker.engine.interface import ClientEngine
 
 
 log = logging.getLogger(__name__)
@@ -60,6 +62,7 @@ class MemberTransactions:
         self._producer = producer
         self._random_id = str(uuid4())
         self._session: TransactionalSession | None = None
+        self._may_have_lost_commits = False  # a transaction has failed, perhaps because the broker has lost data
 
     async def commit(
         self, records: Sequence[EncodedRecord], offsets: Mapping[TopicPartition, OffsetAndMetadata]
@@ -119,18 +122,39 @@ class MemberTransactions:
             try:
                 if undecided and await session.was_committed():
                     return
-                await self._store(session, records, build_group_offsets())
+                group_offsets = build_group_offsets()
+                if self._may_have_lost_commits and session.state.engine.is_remote:
+                    await self._check_previous_offsets(session.state.engine, group_offsets.commits)
+                await self._store(session, records, group_offsets)
                 return
             except Aborted as error:
+                self._may_have_lost_commits = True
                 self._consumer_commits.note_failure("aborted_transaction", error)
                 log.info("Group %r: a transaction is repeated: %s", self._group, error)
             except KafkaError as error:
+                self._may_have_lost_commits = True
                 self._consumer_commits.note_failure("failed_commit", error)
                 undecided = session.undecided
                 if not undecided and error.code is not ErrorCode.REQUEST_TIMED_OUT:
                     raise
                 log.warning("Group %r: a transaction is not stored yet, and is repeated: %s", self._group, error)
             await asyncio.sleep(REPEAT_S)
+
+    async def _check_previous_offsets(self, engine: ClientEngine, commits: Sequence[Commit]) -> None:
+        """Raise FENCED_MEMBER_EPOCH if a commit would hide that the one before is lost. lost_commits.py repairs that.
+
+        Redis rejects such a commit itself, but Kafka's protocol has no field for the previous offset.
+        """
+        previous_offsets = {
+            TopicPartition(commit.topic, commit.partition): commit.previous_offset
+            for commit in commits
+            if commit.previous_offset >= 0
+        }
+        if previous_offsets:
+            stored = await engine.offsets.fetch(self._group, list(previous_offsets))
+            if any(stored[partition].offset < offset for partition, offset in previous_offsets.items()):
+                raise KafkaError(ErrorCode.FENCED_MEMBER_EPOCH, "an earlier commit of the member is not stored")
+        self._may_have_lost_commits = False
 
     async def _store(
         self, session: TransactionalSession, records: Sequence[EncodedRecord], offsets: GroupOffsets
