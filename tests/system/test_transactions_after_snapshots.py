@@ -6,8 +6,9 @@ import asyncio
 
 import pytest
 
-from redbroker import Aborted, Fenced, Producer
+from redbroker import Aborted, Fenced, Producer, RedBroker
 from redbroker.client.connection import Connection
+from redbroker.client.consumer import lost_commits
 from tests.client.conftest import connection as connection
 from tests.support.reading import orders
 from tests.support.remote_engines import redirect
@@ -163,3 +164,35 @@ async def test_a_repeated_transaction_hides_no_lost_commit_with_kafkas_protocol(
             await send(connection, "later", 1)
             await asyncio.sleep(WATCHED_S)
         assert set((await count_invoices(connection)).values()) == {1}
+
+
+async def test_a_transaction_for_one_partition_hides_no_lost_commit_of_another_with_kafkas_protocol(
+    valkey: VirtualRedis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    redirect(monkeypatch, valkey, None)
+    monkeypatch.setattr(lost_commits, "CHECK_S", 20)  # both transactions come before the first regular check
+    app = RedBroker(valkey.url)
+    app.topic("invoices", value=str, partitions=1)
+    topic = app.topic("orders", value=str, partitions=2)
+
+    @topic.subscribe(group="billing", to="invoices", exactly_once=True)
+    async def bill(order: str) -> str:
+        return order
+
+    async def order(name: str, partition: int) -> None:
+        await topic.send(name, partition=partition)
+        await asyncio.sleep(2)
+
+    async with Connection(valkey.url) as connection:
+        async with app:
+            await order("early", partition=0)
+            await order("early, too", partition=1)
+            snapshots = [Snapshot(valkey, pattern) for pattern in (MASTERS["output"], MASTERS["group"], COORDINATOR)]
+            await order("after the snapshot", partition=0)
+            for snapshot in snapshots:
+                snapshot.restore()
+            await order("repeated", partition=1)
+            await order("later", partition=0)
+            await asyncio.sleep(WATCHED_S)
+        invoices = await read_all(connection, "invoices")
+    assert sorted(invoices) == ["after the snapshot", "early", "early, too", "later", "repeated"]

@@ -62,7 +62,8 @@ class MemberTransactions:
         self._producer = producer
         self._random_id = str(uuid4())
         self._session: TransactionalSession | None = None
-        self._may_have_lost_commits = False  # a transaction has failed, perhaps because the broker has lost data
+        # A transaction may have failed because the broker has lost data. These partitions were checked since then.
+        self._checked_since_failure: set[TopicPartition] | None = None
 
     async def commit(
         self, records: Sequence[EncodedRecord], offsets: Mapping[TopicPartition, OffsetAndMetadata]
@@ -123,16 +124,16 @@ class MemberTransactions:
                 if undecided and await session.was_committed():
                     return
                 group_offsets = build_group_offsets()
-                if self._may_have_lost_commits and session.state.engine.is_remote:
+                if session.state.engine.is_remote:
                     await self._check_previous_offsets(session.state.engine, group_offsets.commits)
                 await self._store(session, records, group_offsets)
                 return
             except Aborted as error:
-                self._may_have_lost_commits = True
+                self._checked_since_failure = set()
                 self._consumer_commits.note_failure("aborted_transaction", error)
                 log.info("Group %r: a transaction is repeated: %s", self._group, error)
             except KafkaError as error:
-                self._may_have_lost_commits = True
+                self._checked_since_failure = set()
                 self._consumer_commits.note_failure("failed_commit", error)
                 undecided = session.undecided
                 if not undecided and error.code is not ErrorCode.REQUEST_TIMED_OUT:
@@ -143,18 +144,22 @@ class MemberTransactions:
     async def _check_previous_offsets(self, engine: ClientEngine, commits: Sequence[Commit]) -> None:
         """Raise FENCED_MEMBER_EPOCH if a commit would hide that the one before is lost. lost_commits.py repairs that.
 
-        Redis rejects such a commit itself, but Kafka's protocol has no field for the previous offset.
+        Redis rejects such a commit itself, but Kafka's protocol has no field for the previous offset. Each partition
+        is checked only once after a failed transaction.
         """
-        previous_offsets = {
-            TopicPartition(commit.topic, commit.partition): commit.previous_offset
-            for commit in commits
-            if commit.previous_offset >= 0
-        }
+        checked = self._checked_since_failure
+        if checked is None:
+            return
+        previous_offsets = {}
+        for commit in commits:
+            partition = TopicPartition(commit.topic, commit.partition)
+            if commit.previous_offset >= 0 and partition not in checked:
+                previous_offsets[partition] = commit.previous_offset
         if previous_offsets:
             stored = await engine.offsets.fetch(self._group, list(previous_offsets))
             if any(stored[partition].offset < offset for partition, offset in previous_offsets.items()):
                 raise KafkaError(ErrorCode.FENCED_MEMBER_EPOCH, "an earlier commit of the member is not stored")
-        self._may_have_lost_commits = False
+        checked.update(previous_offsets)
 
     async def _store(
         self, session: TransactionalSession, records: Sequence[EncodedRecord], offsets: GroupOffsets
