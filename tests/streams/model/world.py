@@ -30,7 +30,7 @@ from redbroker.wire.partitioner import choose_partition
 from redbroker.wire.records import Record
 from tests.simulation.network import Network, Trouble
 from tests.simulation.processes import Machine, Process
-from tests.simulation.redis import MASTER, PORT
+from tests.simulation.redis import MASTER, PORT, Redis
 from tests.streams.model.cases import AHEAD_MS, BEHIND, App, Case, Change, Event
 from tests.streams.model.parts import IDLE_MS, STREAMS, Part, Window, Written
 from tests.support.apps import instance_of
@@ -113,7 +113,7 @@ class World(logging.Handler):
         self.case = case
         self.machine = Machine()
         self.wall_s = WALL_S
-        self.network = Network(self.machine, Random(1))
+        self.network = Network(self.machine, Random(1), {MASTER: Redis()})
         self.app = case.app
         self.seen = Seen(on_failure=case.on_failure)
         self.happened = Counter[str]()
@@ -267,14 +267,14 @@ class World(logging.Handler):
         if paused is not None:
             paused.is_paused = True
         elif what == "is down":
-            network.is_down = True
+            network.redis.is_down = True
             network.reset()
         else:
             network.troubles[NAME] = Trouble(loses_replies=True)
         await asyncio.gather(self._send(events), asyncio.sleep(OUTAGE_S))
         network.server.is_paused = False
         running.process.is_paused = False
-        network.is_down = False
+        network.redis.is_down = False
         if network.troubles.pop(NAME, Trouble()).loses_replies:
             network.reset()
         await self.write([])
