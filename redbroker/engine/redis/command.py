@@ -12,6 +12,8 @@ from redbroker.engine.storage import Argument, PendingReply
 
 INSPECTING_COMMANDS = frozenset({b"CLUSTER", b"CONFIG", b"HSCAN", b"INFO", b"MEMORY", b"ROLE", b"SCAN", b"WAIT"})
 """Commands that look at the server. Managed services forbid some of them, each in its own words."""
+SCRIPTS_OF_SEVERAL_SLOTS = frozenset({"open_new_partitions", "read_leader_epochs"})
+"""A proxy may reject these, also in its own words. Their callers then make one call for each partition."""
 
 
 class Command(PendingReply):
@@ -56,8 +58,10 @@ class Command(PendingReply):
         self.fail(ErrorCode.REQUEST_TIMED_OUT, "Too many commands wait for Redis (storage_pending_max).")
 
     @property
-    def inspects_server(self) -> bool:
-        """Whether this is one of `INSPECTING_COMMANDS`, whose callers expect that it may be forbidden."""
+    def may_be_forbidden(self) -> bool:
+        """Whether its caller expects that some servers never accept it, and copes with that."""
+        if self.prefix is not None:
+            return self.prefix.script.name in SCRIPTS_OF_SEVERAL_SLOTS
         head = self.payload if isinstance(self.payload, bytes) else bytes(self.payload[0])
         _argument_count, _name_length, name, _ = head.split(CRLF, 3)
         return name in INSPECTING_COMMANDS

@@ -121,7 +121,7 @@ class CommandRouter:
         elif code in TRANSIENT:
             self.masters.refresh_soon()
             self._retry_with_backoff(pipeline, command)
-        elif is_unknown(error_message) and not command.inspects_server:
+        elif is_unknown(error_message) and not command.may_be_forbidden:
             self._handle_unknown_error(pipeline, command, error_message)
         else:
             self._fail(pipeline, command, code, error_message)
