@@ -391,7 +391,8 @@ async def test_a_service_stops_in_time_while_a_handler_thread_hangs(valkey: Serv
         assert await asyncio.to_thread(lambda out: "began\n" in iter(out.readline, ""), process.stdout)
         process.send_signal(signal.SIGTERM)
         printed, _ = await asyncio.to_thread(process.communicate, None, 20)
-        assert (process.returncode, printed) == (0, "")
+        assert process.returncode == 0
+        assert printed == "Group 'g' of work: running calls were cancelled (1). Their records are handled again.\n"
         assert await committed(other) == 0  # the record is not done
     finally:
         process.kill()

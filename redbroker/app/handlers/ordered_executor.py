@@ -22,11 +22,12 @@ from typing import Any
 
 from redbroker.app.handlers.keyed_executor import Item, KeyedExecutor, KeyedQueue
 from redbroker.base.background import cancel_and_wait
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.client.clock import Clock
 from redbroker.client.types import ConsumerRecord
 
-log = logging.getLogger(__name__)
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.handlers.runner"))
 
 AHEAD_RECORDS_MAX = 10_000
 """Records from the oldest one that is not done, at which a partition is full. The rest of a poll may follow."""

@@ -352,9 +352,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         earlier_count = self.counts.interrupted
         yield
         if count := self.counts.interrupted - earlier_count:
-            log.warning(
-                "%s: %d calls of the handler were cancelled. Their records are handled again.", self.name, count
-            )
+            log.warning("%s: running calls were cancelled (%d). Their records are handled again.", self.name, count)
 
     def _find_unread_offsets(self) -> dict[TopicPartition, int]:
         """Return for each partition its first offset in the last poll, or else the offset where polling continues."""
