@@ -13,15 +13,15 @@ import contextlib
 import contextvars
 import logging
 import math
-import secrets
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.calls.runner import Runner
-from redbroker.app.outbox.database import CLOSE_S, Database, Statements, describe_error
+from redbroker.app.outbox.database import Database, Statements, describe_error
 from redbroker.app.outbox.events import Event, send_event
+from redbroker.app.outbox.lock import RelayLock
 from redbroker.base.background import TaskSet, run_all
 from redbroker.base.timeouts import timeout
 
@@ -55,10 +55,6 @@ SELECTED_ROWS = "id IN ? AND event_id IN ?"  # SQLite uses an id again, and so c
 DELETE = f"DELETE FROM redbroker_outbox WHERE {SELECTED_ROWS}"
 FAIL = f"UPDATE redbroker_outbox SET error = ?, retry_ms = NOW_MS + ? WHERE {SELECTED_ROWS}"
 COUNT = "SELECT count(*), count(retry_ms), coalesce(NOW_MS - min(added_ms), 0), min(error) FROM redbroker_outbox"
-LOCK = """INSERT INTO redbroker_relay (id, owner, until_ms) VALUES ('relay', ?, NOW_MS + ?)
-    ON CONFLICT (id) DO UPDATE SET owner = excluded.owner, until_ms = excluded.until_ms
-    WHERE redbroker_relay.owner = excluded.owner OR redbroker_relay.until_ms < NOW_MS RETURNING id"""
-UNLOCK = "DELETE FROM redbroker_relay WHERE owner = ?"
 
 
 class OutboxUsage:
@@ -86,11 +82,8 @@ class Relay(Runner):
         self._sql = Statements(database)
         self._usage = usage
         self._poll_s = poll_ms / 1000
-        self._lock_ms = lock_ms
-        self._owner = secrets.token_hex(8)
+        self._lock = RelayLock(declared.sender, self._sql, lock_ms)
         self._under_test = declared.sender.instance is not None and declared.sender.instance.under_test
-        # When this relay's lock in the database expires. -inf: it does not hold it. inf: a test needs no lock.
-        self._locked_until_s = math.inf if self._under_test else -math.inf
         self._retried_s = -math.inf
         self._logged_s = -math.inf
         self._problems: dict[object, str] = {}  # the last error of each step that is failing, by its method
@@ -123,14 +116,14 @@ class Relay(Runner):
     @property
     def _may_send(self) -> bool:
         """Whether this process holds the lock, and is not stopping."""
-        return time.monotonic() < self._locked_until_s and not self.is_stopping
+        return (self._under_test or self._lock.is_held) and not self.is_stopping
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:
         """Start the tasks that hold the lock, send rows, and count the backlog. `app.test()` needs none."""
         if self._under_test:
             return []
         tasks = []
-        for step in (self._take_lock, self._poll, self._count_backlog):
+        for step in (self._lock.take, self._poll, self._count_backlog):
             task = self._supervisor.start(self._repeat(step))
             tasks.append(self._steps.keep(task))
         return tasks
@@ -141,10 +134,7 @@ class Relay(Runner):
         await self._steps.wait(DRAIN_S)
         await self._supervisor.stop()
         self._usage.has_added = False
-        if math.isfinite(self._locked_until_s):  # it is infinite without a lock, and in a test
-            with contextlib.suppress(Exception):  # the lock expires anyway
-                async with timeout(CLOSE_S):
-                    await self._sql.run(UNLOCK, self._owner)
+        await self._lock.release()
         await self._sql.close()
 
     async def _repeat(self, step: Callable[[], Awaitable[float]]) -> None:
@@ -162,22 +152,6 @@ class Relay(Runner):
             with contextlib.suppress(TimeoutError):
                 async with timeout(delay_s):
                     await self._stopped.wait()
-
-    async def _take_lock(self) -> float:
-        """Take or renew the lock in the database that lets one relay send. Return the seconds until the next attempt.
-
-        If this process cannot reach Redis, it does neither, so that a process that can send gets the lock.
-        """
-        began_s = time.monotonic()
-        lock_s = self._lock_ms / 1000
-        is_reachable = False
-        with contextlib.suppress(TimeoutError):
-            async with timeout(lock_s / 2):
-                is_reachable = await self._declared.sender.engine.is_reachable()
-        if is_reachable:
-            is_ours = await self._sql.run(LOCK, self._owner, self._lock_ms)
-            self._locked_until_s = began_s + lock_s if is_ours else -math.inf
-        return min(LOOK_S, lock_s / 5)
 
     async def _count_backlog(self) -> float:
         """Count the rows that are not sent, for `health`. Return the seconds until the next count."""

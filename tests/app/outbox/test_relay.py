@@ -19,7 +19,7 @@ from redbroker import (
 )
 from redbroker.app.hosting.probes.routes import Routes
 from redbroker.app.hosting.probes.state import Watch
-from redbroker.app.outbox import relay
+from redbroker.app.outbox import lock, relay
 from tests.support.apps import host_of
 from tests.support.outbox_service import KEYS, METADATA, column
 from tests.support.postgres import Postgres
@@ -123,6 +123,7 @@ class Shop:
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay, "LOOK_S", 0.05)
     monkeypatch.setattr(relay, "RETRY_MS", 50)
+    monkeypatch.setattr(lock, "ATTEMPT_S", 0.05)
 
 
 async def test_a_row_is_sent_that_commits_after_later_ones(valkey: Server, engine: sa.Engine) -> None:

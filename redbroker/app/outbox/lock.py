@@ -1,0 +1,64 @@
+"""The lock in the database that lets one relay send. It only avoids repeated events: their order does not need it."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import secrets
+import time
+from typing import TYPE_CHECKING
+
+from redbroker.app.outbox.database import CLOSE_S, Statements
+from redbroker.base.timeouts import timeout
+
+if TYPE_CHECKING:
+    from redbroker.app.sending.sender import Sender
+
+ATTEMPT_S = 1.0
+"""The longest time between two attempts of a relay that does not hold the lock."""
+LOCK = """INSERT INTO redbroker_relay (id, owner, until_ms) VALUES ('relay', ?, NOW_MS + ?)
+    ON CONFLICT (id) DO UPDATE SET owner = excluded.owner, until_ms = excluded.until_ms
+    WHERE redbroker_relay.owner = excluded.owner OR redbroker_relay.until_ms < NOW_MS RETURNING id"""
+UNLOCK = "DELETE FROM redbroker_relay WHERE owner = ?"
+
+
+class RelayLock:
+    """Takes, renews and releases the lock for one relay. It expires `lock_ms` after its last renewal."""
+
+    def __init__(self, sender: Sender, sql: Statements, lock_ms: int) -> None:
+        self._sender = sender
+        self._sql = sql
+        self._lock_ms = lock_ms
+        self._owner = secrets.token_hex(8)
+        self._held_until_s = -math.inf
+
+    @property
+    def is_held(self) -> bool:
+        """Whether this relay holds the lock."""
+        return time.monotonic() < self._held_until_s
+
+    async def take(self) -> float:
+        """Take or renew the lock. Return the seconds until the next attempt.
+
+        If this process cannot reach Redis, it does neither, so that a process that can send gets the lock.
+        """
+        began_s = time.monotonic()
+        lock_s = self._lock_ms / 1000
+        is_reachable = False
+        with contextlib.suppress(TimeoutError):
+            async with timeout(lock_s / 2):
+                is_reachable = await self._sender.engine.is_reachable()
+        if is_reachable:
+            is_ours = await self._sql.run(LOCK, self._owner, self._lock_ms)
+            self._held_until_s = began_s + lock_s if is_ours else -math.inf
+        if is_reachable and self.is_held:
+            return lock_s / 5
+        return min(ATTEMPT_S, lock_s / 5)
+
+    async def release(self) -> None:
+        """Release the lock, if this relay has it. Errors are ignored, because the lock expires anyway."""
+        if self._held_until_s == -math.inf:
+            return
+        with contextlib.suppress(Exception):
+            async with timeout(CLOSE_S):
+                await self._sql.run(UNLOCK, self._owner)
