@@ -18,7 +18,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from redbroker import Context, RedBroker, outbox_tables
-from redbroker.app.outbox import relay
+from redbroker.app.outbox import dispatcher, reader
 from redbroker.app.outbox.database import Statements
 
 METADATA = sa.MetaData()
@@ -48,17 +48,17 @@ async def main(storage: str, address: str, library: str, step: str, name: str, f
             os.kill(os.getpid(), signal.Signals[name])
 
     async def run(self: Statements, sql: str, *arguments: Any, run: Any = Statements.run) -> Any:
-        reach("sent" if sql == relay.DELETE else "")
+        reach("sent" if sql == dispatcher.DELETE else "")
         rows = await run(self, sql, *arguments)
-        reach("deleted" if sql == relay.DELETE else "read" if sql == relay.NEW and rows else "")
+        reach("deleted" if sql == dispatcher.DELETE else "read" if sql == reader.NEW and rows else "")
         return rows
 
-    async def send(*arguments: Any, send: Any = relay.send_event) -> None:
+    async def send(*arguments: Any, send: Any = dispatcher.send_event) -> None:
         reach("sending")
         await send(*arguments)
 
     Statements.run = run
-    relay.send_event = send
+    dispatcher.send_event = send
     if library == "django":
         from django.conf import settings
         from django.db import connection, transaction

@@ -1,28 +1,33 @@
 """The relay: reads the oldest rows of the outbox, sends them, and deletes those that are stored.
 
-It has no cursor, so it finds a row whose transaction commits late. An event is sent only when the one before it with
-the same key is stored. So the first copies are in order even with two relays: the lock only avoids repeated events.
+This file runs its steps. Their rules are in these files:
 
-It polls. LISTEN does not work through PgBouncer, and NOTIFY makes the commits of a database wait for each other.
+lock.py        which of the relays sends
+reader.py      which rows are next
+dispatcher.py  the order of each key, and the limits of memory
+wakeups.py     when an idle relay reads again
+backlog.py     what waits in the table
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import contextvars
 import logging
 import math
 import time
-from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.calls.runner import Runner
+from redbroker.app.outbox.backlog import Backlog, count_backlog
 from redbroker.app.outbox.database import Database, Statements, describe_error
-from redbroker.app.outbox.events import Event, send_event
+from redbroker.app.outbox.dispatcher import Dispatcher
 from redbroker.app.outbox.lock import RelayLock
-from redbroker.base.background import TaskSet, run_all
+from redbroker.app.outbox.reader import DUE, RowReader, read_rows
+from redbroker.app.outbox.wakeups import Wakeups
+from redbroker.base.background import TaskSet
+from redbroker.base.progress import DueStep
 from redbroker.base.timeouts import timeout
 
 if TYPE_CHECKING:
@@ -30,31 +35,16 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-RowIds = tuple[int, str]
-"""The `id` and the `event_id` of a row."""
-
-ROWS_MAX = 1_000
-BYTES_MAX = 8 << 20
-RETRY_MS = 5_000
+POLL_MS = 20
+ROUND_S = 0.1
+"""How long the relay waits for the keys of one read. Slower ones continue while it reads for the others."""
 LOOK_S = 1.0
 LOG_S = 30.0
 DRAIN_S = 3.0
+LAST_SENDS_S = 2.0
+"""The part of `DRAIN_S` in which a stop waits for sends. The rest is for deleting their rows."""
 COUNTED_PER_S = 50_000
 """A larger backlog is counted less often."""
-
-COLUMNS = f"id, {', '.join(Event._fields)}"
-SIZE = "coalesce(length(key), 0) + coalesce(length(value), 0) + length(details)"
-READ = f"""SELECT {COLUMNS} FROM (
-    SELECT *, sum({SIZE}) OVER (ORDER BY {{order}}) - ({SIZE}) AS earlier_bytes
-    FROM (SELECT * FROM redbroker_outbox WHERE {{which}} ORDER BY {{order}} LIMIT {ROWS_MAX}) AS oldest
-) AS sized WHERE earlier_bytes < {BYTES_MAX} ORDER BY id"""
-FAILED_KEYS = "SELECT key_hash FROM redbroker_outbox WHERE retry_ms > 0"
-NEW = READ.format(which=f"retry_ms IS NULL AND key_hash NOT IN ({FAILED_KEYS})", order="id")
-DUE = READ.format(which="retry_ms <= NOW_MS", order="retry_ms, id")
-SELECTED_ROWS = "id IN ? AND event_id IN ?"  # SQLite uses an id again, and so can PostgreSQL after a failover
-DELETE = f"DELETE FROM redbroker_outbox WHERE {SELECTED_ROWS}"
-FAIL = f"UPDATE redbroker_outbox SET error = ?, retry_ms = NOW_MS + ? WHERE {SELECTED_ROWS}"
-COUNT = "SELECT count(*), count(retry_ms), coalesce(NOW_MS - min(added_ms), 0), min(error) FROM redbroker_outbox"
 
 
 class OutboxUsage:
@@ -70,25 +60,31 @@ class Relay(Runner):
     """Sends the rows of the outbox. Each process has a relay, and the one that holds the lock in the database sends.
 
     In `app.test()`, it needs no lock, and sends only while the test waits.
+
+    With `poll_ms`, it reads an empty table at this interval. With None, it sleeps where the database can wake it.
     """
 
     name = "The outbox"
 
     def __init__(
-        self, declared: Declarations, database: Database, poll_ms: int, lock_ms: int, usage: OutboxUsage
+        self, declared: Declarations, database: Database, poll_ms: int | None, lock_ms: int, usage: OutboxUsage
     ) -> None:
         super().__init__()
         self._declared = declared
         self._sql = Statements(database)
         self._usage = usage
-        self._poll_s = poll_ms / 1000
+        self._poll_s = (poll_ms or POLL_MS) / 1000
+        self._may_sleep = poll_ms is None
         self._lock = RelayLock(declared.sender, self._sql, lock_ms)
         self._under_test = declared.sender.instance is not None and declared.sender.instance.under_test
         self._retried_s = -math.inf
         self._logged_s = -math.inf
         self._problems: dict[object, str] = {}  # the last error of each step that is failing, by its method
-        self._backlog: dict[str, Any] = {"waiting": 0, "failed": 0, "oldest_s": 0.0, "error": None}
-        self._sent_count = 0
+        self._reader = RowReader(self._sql)
+        self._wakeups = Wakeups(database, self._sql, lambda: self._may_send)
+        self._dispatcher = Dispatcher(declared, self._sql, lambda: self._may_send, self._wakeups.wake)
+        self._backlog = Backlog()
+        self._sent_before_count = 0  # when the backlog was counted
         self._steps = TaskSet()
         self._stopped = asyncio.Event()
         self._settle_lock = asyncio.Lock()
@@ -99,19 +95,29 @@ class Relay(Runner):
 
     def health(self) -> dict[str, Any]:
         """Return the state of the relay, and the backlog as it was last counted: `app.health()["outbox"]`."""
-        health = {"state": "sending" if self._may_send else "standby", "sent": self._sent_count, **self._backlog}
+        state = "sending" if self._may_send else "standby"
+        health = {"state": state, "sent": self._dispatcher.sent_count, **self._backlog._asdict()}
         if self._problems:
             health["state"] = "unreachable"
             health["error"] = min(self._problems.values())
         return health
 
+    def list_due_steps(self) -> list[DueStep]:
+        return self._dispatcher.list_due_steps()
+
     async def is_settled(self) -> bool:
-        """Send the new rows for `app.test()`, and return whether there were none."""
+        """Send the new rows for `app.test()`, and return whether there were none. Raises if one is rejected."""
         async with self._settle_lock:
             if not self._usage.has_added:
                 return True
-            had_rows = await self._send_rows(NEW)
-            return not had_rows
+            rows = await self._reader.read_new(self._dispatcher.list_skipped(), waiting_count=0)
+            await self._dispatcher.send(rows, wait_s=None)
+            await self._dispatcher.wait(None)  # also for those of a call that was cancelled
+            done_keys = await self._dispatcher.release_done_keys(marks_failures=False)
+            for key in done_keys:
+                if key.error is not None:
+                    raise key.error
+            return not done_keys
 
     @property
     def _may_send(self) -> bool:
@@ -122,17 +128,18 @@ class Relay(Runner):
         """Start the tasks that hold the lock, send rows, and count the backlog. `app.test()` needs none."""
         if self._under_test:
             return []
-        tasks = []
-        for step in (self._lock.take, self._poll, self._count_backlog):
-            task = self._supervisor.start(self._repeat(step))
-            tasks.append(self._steps.keep(task))
-        return tasks
+        loops = [self._repeat(self._lock.take), self._send_until_stopped(), self._repeat(self._count_backlog)]
+        if self._may_sleep:
+            loops.append(self._repeat(self._wakeups.listen))
+        return [self._steps.keep(self._supervisor.start(loop)) for loop in loops]
 
     async def _drain(self) -> None:
         """Let the running steps finish within `DRAIN_S`, release the lock, and close the connection."""
         self._stopped.set()
+        self._wakeups.stop()
         await self._steps.wait(DRAIN_S)
         await self._supervisor.stop()
+        await self._dispatcher.cancel()
         self._usage.has_added = False
         await self._lock.release()
         await self._sql.close()
@@ -154,70 +161,80 @@ class Relay(Runner):
                     await self._stopped.wait()
 
     async def _count_backlog(self) -> float:
-        """Count the rows that are not sent, for `health`. Return the seconds until the next count."""
-        [(waiting, failed, oldest_ms, error)] = await self._sql.run(COUNT)
-        self._backlog = {"waiting": waiting, "failed": failed, "oldest_s": max(0, oldest_ms) / 1000, "error": error}
-        return max(LOOK_S, int(waiting) / COUNTED_PER_S)
+        """Count the rows that are not sent. Return the seconds until the next count.
+
+        If there are any, the relay reads the table. So it also finds rows that no notification has announced.
+        """
+        self._backlog = await count_backlog(self._sql)
+        self._sent_before_count = self._dispatcher.sent_count
+        self._reader.expect_rows()
+        if self._backlog.waiting and self._may_sleep:
+            self._wakeups.wake()
+        return max(LOOK_S, self._backlog.waiting / COUNTED_PER_S)
+
+    async def _send_until_stopped(self) -> None:
+        """Send rows until the app stops. Then wait for the sends that have begun, and delete their rows."""
+        await self._repeat(self._poll)
+        await self._dispatcher.wait(LAST_SENDS_S)
+        with contextlib.suppress(Exception):  # the next relay sends these rows again
+            await self._release_done_keys()
 
     async def _poll(self) -> float:
-        """Send new rows, and every `LOOK_S` failed ones that are due. Return the seconds until the next poll."""
-        if self._may_send and time.monotonic() - self._retried_s > LOOK_S:
-            await self._send_rows(DUE)
-            self._retried_s = time.monotonic()
-        if self._may_send and await self._send_rows(NEW):
-            return 0  # there may be more
-        return self._poll_s
+        """Send the rows that are ready. If there are none, wait until there may be some."""
+        if self._wakeups.is_woken:
+            self._reader.expect_rows()
+        self._wakeups.begin_read()
+        await self._release_done_keys()
+        await self._retry_due_rows()
+        has_sent = await self._send_new_rows()
+        if self._dispatcher.is_busy:
+            self._wakeups.stay_awake()
+        if not has_sent:
+            await self._wakeups.wait(self._poll_s, sleep_s=LOOK_S if self._backlog.failed else None)
+        return 0
 
-    async def _send_rows(self, query: str) -> bool:
-        """Send the rows that a query selects, and return whether there were any.
+    async def _retry_due_rows(self) -> None:
+        """Every `LOOK_S`, send the failed rows that are due."""
+        if not self._backlog.waiting or time.monotonic() - self._retried_s < LOOK_S:
+            return
+        if not (self._may_send and self._dispatcher.make_room()):
+            return
+        rows = await read_rows(self._sql, DUE, self._dispatcher.list_skipped())
+        if rows:
+            self._wakeups.stay_awake()
+            await self._dispatcher.send(rows, ROUND_S)
+            await self._release_done_keys()
+            self._reader.expect_old_rows()
+        self._retried_s = time.monotonic()
 
-        Keys are sent concurrently, and the rows of one key in order, up to the first that fails. Stored rows are
-        deleted. A failed one gets its error, and the time of its retry.
-        """
-        events_by_key = defaultdict[int, list[tuple[int, Event]]](list)
-        failed_by_problem = defaultdict[str, list[RowIds]](list)
-        stored: list[RowIds] = []
-        for row_id, *columns in await self._sql.run(query):
-            event = Event(*columns)
-            events_by_key[event.key_hash].append((row_id, event))
+    async def _send_new_rows(self) -> bool:
+        """Send the oldest rows of the keys that are not busy, and return whether there were any."""
+        if not (self._may_send and self._dispatcher.make_room()):
+            return False
+        sent_since_count = self._dispatcher.sent_count - self._sent_before_count
+        waiting_count = self._backlog.waiting - sent_since_count
+        if self._reader.is_too_soon(waiting_count):
+            self._wakeups.stay_awake()
+            return False
+        rows = await self._reader.read_new(self._dispatcher.list_skipped(), waiting_count)
+        if rows:
+            self._wakeups.stay_awake(has_new_rows=True)
+            await self._dispatcher.send(rows, ROUND_S)
+        return bool(rows)
 
-        async def send_in_order(events: list[tuple[int, Event]]) -> None:
-            for row_id, event in events:
-                if not self._may_send:
-                    return
-                try:
-                    await send_event(self._declared, event)
-                except Exception as error:
-                    if self._under_test:
-                        raise
-                    failed_by_problem[describe_error(error)].append((row_id, event.event_id))
-                    return
-                stored.append((row_id, event.event_id))
-
-        # Each task has an empty context: a span around the start of the app must not replace the traces of the events.
-        tasks = [
-            asyncio.create_task(send_in_order(events), context=contextvars.Context())
-            for events in events_by_key.values()
-        ]
-        await run_all(*tasks)
-        if stored:
-            self._sent_count += len(stored)
-            await self._sql.run(DELETE, *_split_ids(stored))
-        for problem, rows in failed_by_problem.items():
-            first_row_id, _ = rows[0]
-            self._log_throttled(
-                f"Row {first_row_id} of redbroker_outbox is not sent, so later ones with its key wait: {problem}"
-            )
-            await self._sql.run(FAIL, problem, RETRY_MS, *_split_ids(rows))
-        return bool(events_by_key)
+    async def _release_done_keys(self) -> None:
+        """Write the outcomes of the sends to the table, and log a failure."""
+        for key in await self._dispatcher.release_done_keys():
+            if key.is_slow:
+                self._reader.expect_old_rows()
+            if key.error is not None:
+                self._log_throttled(
+                    f"Row {key.rows[0].id} of redbroker_outbox is not sent, so later ones with its key wait:"
+                    f" {describe_error(key.error)}"
+                )
 
     def _log_throttled(self, message: str) -> None:
         """Log an error, unless one was logged within the last `LOG_S`."""
         if time.monotonic() - self._logged_s > LOG_S:
             self._logged_s = time.monotonic()
             log.error("%s", message)
-
-
-def _split_ids(rows: list[RowIds]) -> tuple[list[int], list[str]]:
-    """Return the two arguments of `SELECTED_ROWS`: a list of the rows' ids, and one of their event ids."""
-    return [row_id for row_id, _ in rows], [event_id for _, event_id in rows]

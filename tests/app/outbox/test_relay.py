@@ -19,7 +19,7 @@ from redbroker import (
 )
 from redbroker.app.hosting.probes.routes import Routes
 from redbroker.app.hosting.probes.state import Watch
-from redbroker.app.outbox import lock, relay
+from redbroker.app.outbox import dispatcher, lock, reader, relay
 from tests.support.apps import host_of
 from tests.support.outbox_service import KEYS, METADATA, column
 from tests.support.postgres import Postgres
@@ -122,7 +122,7 @@ class Shop:
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay, "LOOK_S", 0.05)
-    monkeypatch.setattr(relay, "RETRY_MS", 50)
+    monkeypatch.setattr(dispatcher, "RETRY_MS", 50)
     monkeypatch.setattr(lock, "ATTEMPT_S", 0.05)
 
 
@@ -143,7 +143,7 @@ async def test_a_rejected_row_stays_and_delays_only_its_key(
     shop = Shop(valkey.url, engine)
     registry = CollectorRegistry()
     shop.app.metrics(registry)
-    later = [f"a{number}" for number in range(2, relay.ROWS_MAX + 2)]
+    later = [f"a{number}" for number in range(2, reader.ROWS_MAX + 2)]
     shop.add("a0", "a1".ljust(3_000), *later, "b0")
     async with shop.app:
         await until(lambda: shop.seen == ["a0", "b0"] and shop["waiting"] == len(later) + 1)
@@ -205,7 +205,8 @@ def test_rejected_rows_are_not_compared_with_each_other(engine: sa.Engine) -> No
             " SELECT '', '', n, '', 1, 1 FROM generate_series(1, 8000) AS n; ANALYZE redbroker_outbox;"
             " SET work_mem = '64kB'"
         )
-        assert "loops=8000" not in str(db.exec_driver_sql(f"EXPLAIN (ANALYZE, TIMING OFF) {relay.NEW}").all())
+        query = reader.NEW.replace("IN ?", "= ANY('{}')")
+        assert "loops=8000" not in str(db.exec_driver_sql(f"EXPLAIN (ANALYZE, TIMING OFF) {query}").all())
 
 
 @pytest.mark.parametrize("driver", ["pysqlite"])

@@ -1,0 +1,202 @@
+"""Lets an idle relay sleep instead of polling, on PostgreSQL. The commit of the next `add` wakes it.
+
+NOTIFY makes the commits of a database wait for each other. So `add` notifies only while the relay sleeps, and a relay
+with work polls. An advisory lock tells which is the case: the relay holds it while it sleeps, and `add` tries to share
+it until its commit. If `add` gets it, the relay cannot fall asleep before that commit. If not, `add` notifies.
+
+Notifications can be lost without an error: poolers drop them, and the `add` of 0.8.0 sends none. So the relay sleeps
+only after one has arrived, still counts the rows meanwhile, and polls again if it finds one that nobody has announced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Callable
+from importlib import import_module
+
+from redbroker.app.outbox.database import Database, Statements, describe_error
+from redbroker.app.outbox.listener import Listener, open_listener
+from redbroker.base.timeouts import timeout
+
+log = logging.getLogger("redbroker.app.outbox.relay")
+
+AWAKE_S = 0.2
+"""How long the relay polls after its last work."""
+ARRIVAL_S = 2.0
+"""A notification that takes longer counts as lost."""
+SLEEP_S_MAX = 30.0
+"""The relay uses its connection this often. After three times as long, PostgreSQL ends that of a frozen relay."""
+RECONNECT_S = 5.0
+DISTRUST_S = 300.0
+"""How long the relay polls after a notification has not arrived."""
+
+LOCK_CLASS = 0x52424F58  # "RBOX"
+TABLE_ID = "CAST(CAST(CAST('redbroker_outbox' AS regclass) AS oid) AS integer)"  # each schema can have such a table
+NOTIFY = f"CAST(pg_notify('redbroker_outbox_' || abs({TABLE_ID}), '') AS text)"
+WAKE_RELAY = f"RETURNING CASE WHEN NOT pg_try_advisory_xact_lock_shared({LOCK_CLASS}, {TABLE_ID}) THEN {NOTIFY} END"
+"""The end of an INSERT into the outbox."""
+DESCRIBE = f"SELECT {TABLE_ID}, current_setting('max_prepared_transactions') <> '0'"
+
+
+class NoNotificationsError(Exception):
+    """The relay cannot rely on notifications. The message says why."""
+
+
+class Wakeups:
+    """Tells the relay when to read the table. It polls unless `listen` has found that it may sleep."""
+
+    def __init__(self, database: Database, sql: Statements, may_send: Callable[[], bool]) -> None:
+        self._database = database
+        self._sql = sql
+        self._may_send = may_send
+        self._woken = asyncio.Event()
+        self._interrupted = asyncio.Event()  # ends the time in which the advisory lock is held
+        self._notified = asyncio.Event()
+        self._stopped = asyncio.Event()
+        self._worked_s = time.monotonic()
+        self._has_advisory_lock = False
+        self._is_asleep = False  # a read under the advisory lock has found nothing, so each new row is announced
+        self._expects_notification = False
+        self._logged_reason = ""
+
+    @property
+    def is_woken(self) -> bool:
+        """Whether `wake` was called since the last `begin_read`."""
+        return self._woken.is_set()
+
+    def wake(self) -> None:
+        """End the current or the next `wait`."""
+        self._woken.set()
+
+    def begin_read(self) -> None:
+        """Forget earlier calls of `wake`, because the relay now reads the table."""
+        self._woken.clear()
+
+    def stay_awake(self, *, has_new_rows: bool = False) -> None:
+        """Note that the relay has work. It polls for `AWAKE_S` from now."""
+        if has_new_rows and self._is_asleep:
+            self._expects_notification = True
+        self._worked_s = time.monotonic()
+        self._end_sleep()
+
+    def stop(self) -> None:
+        """End all waits, because the relay stops. `may_send` must return false from now on."""
+        self._stopped.set()
+        self._end_sleep()
+        self.wake()
+
+    async def wait(self, poll_s: float, sleep_s: float | None) -> None:
+        """Wait until `wake` is called, but at most for `sleep_s` if the relay may sleep, and otherwise for `poll_s`."""
+        if self.is_woken or self._stopped.is_set():
+            return
+        self._is_asleep = self._has_advisory_lock
+        await _wait_for(self._woken, sleep_s if self._is_asleep else poll_s)
+
+    async def listen(self) -> float:
+        """Let the relay sleep when it is idle, for as long as it sends. Return the seconds until the next attempt.
+
+        A problem is only logged, because the relay then polls.
+        """
+        try:
+            if self._may_send() and can_notify(self._database):
+                await self._listen()
+        except NoNotificationsError as error:
+            self._log_once(str(error))
+            return DISTRUST_S
+        except Exception as error:
+            self._log_once(describe_error(error))
+            return RECONNECT_S
+        return AWAKE_S
+
+    async def _listen(self) -> None:
+        """Connect, prove that notifications arrive, and hold the advisory lock whenever the relay is idle."""
+        [(table_id, has_two_phase_commits)] = await self._sql.run(DESCRIBE)
+        if has_two_phase_commits:
+            raise NoNotificationsError("max_prepared_transactions is set, and a prepared transaction cannot notify")
+        async with open_listener(self._database, self._on_notified) as listener:
+            await self._subscribe(listener, table_id)
+            used_s = time.monotonic()
+            while self._may_send():
+                if await _wait_for(self._stopped, AWAKE_S):
+                    return
+                if time.monotonic() - self._worked_s >= AWAKE_S:
+                    await self._sleep(listener, table_id)
+                elif time.monotonic() - used_s > SLEEP_S_MAX:
+                    await listener.selects_row("SELECT 1")
+                else:
+                    continue
+                used_s = time.monotonic()
+
+    async def _subscribe(self, listener: Listener, table_id: int) -> None:
+        """Listen, and prove that a notification from another connection arrives. Raises `NoNotificationsError`."""
+        # A pooler invents the process id. This check comes first, because LISTEN would stay on one of its connections.
+        if not await listener.selects_row(f"SELECT 1 WHERE pg_backend_pid() = {listener.process_id}"):
+            raise NoNotificationsError("its connection goes through a pooler, such as PgBouncer")
+        idle_ms = round(3 * SLEEP_S_MAX * 1000)
+        await listener.selects_row(  # PostgreSQL before 14 lacks this setting
+            f"SELECT set_config(name, '{idle_ms}', false) FROM pg_settings WHERE name = 'idle_session_timeout'"
+        )
+        await listener.listen(f"redbroker_outbox_{abs(table_id)}")
+        self._notified.clear()
+        await self._sql.run(f"SELECT {NOTIFY}")
+        if not await _wait_for(self._notified, ARRIVAL_S):
+            raise NoNotificationsError("a test notification has not arrived")
+
+    async def _sleep(self, listener: Listener, table_id: int) -> None:
+        """Hold the advisory lock until there is work, or for `SLEEP_S_MAX`. Return at once if an `add` shares it.
+
+        Raises `NoNotificationsError` if the relay has found a row meanwhile whose notification does not arrive.
+        """
+        self._notified.clear()
+        self._interrupted.clear()
+        self._expects_notification = False
+        if not await listener.selects_row(f"SELECT 1 WHERE pg_try_advisory_lock({LOCK_CLASS}, {table_id})"):
+            return
+        try:
+            self._has_advisory_lock = True
+            self.wake()  # rows may have been committed since the last read
+            end_s = time.monotonic() + SLEEP_S_MAX
+            while self._may_send() and time.monotonic() < end_s and not self._interrupted.is_set():
+                await _wait_for(self._interrupted, AWAKE_S)
+        finally:
+            self._end_sleep()
+        await listener.selects_row(f"SELECT pg_advisory_unlock({LOCK_CLASS}, {table_id})")
+        if self._expects_notification and not await _wait_for(self._notified, ARRIVAL_S):
+            raise NoNotificationsError("a row was added without a notification, for example by an earlier version")
+
+    def _on_notified(self) -> None:
+        self._notified.set()
+        self._end_sleep()
+        self.wake()
+
+    def _end_sleep(self) -> None:
+        if self._has_advisory_lock:
+            self.wake()
+        self._has_advisory_lock = False
+        self._is_asleep = False
+        self._interrupted.set()
+
+    def _log_once(self, reason: str) -> None:
+        if reason != self._logged_reason:
+            self._logged_reason = reason
+            log.info("The relay of the outbox polls, and does not wait for notifications: %s", reason)
+
+
+def can_notify(database: Database) -> bool:
+    """Return whether this is a PostgreSQL, without connecting to it."""
+    if database.is_django:
+        dialect: str = import_module("django.db").connections[database.source].vendor
+    else:
+        dialect = database.source.dialect.name
+    return dialect == "postgresql"
+
+
+async def _wait_for(event: asyncio.Event, wait_s: float | None) -> bool:
+    """Wait until the event is set, but at most for `wait_s`. Return whether it is set."""
+    with contextlib.suppress(TimeoutError):
+        async with timeout(wait_s):
+            await event.wait()
+    return event.is_set()

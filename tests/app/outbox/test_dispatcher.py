@@ -1,0 +1,131 @@
+"""Keys do not wait for each other, keep their order, and use limited memory."""
+
+import asyncio
+import random
+from collections import defaultdict
+
+import pytest
+import sqlalchemy as sa
+
+from redbroker.app.outbox import backlog, dispatcher, lock, reader, relay
+from redbroker.app.outbox.events import Event
+from tests.support.apps import host_of
+from tests.support.outbox_service import column
+from tests.support.relays import RelayWatch, Service
+from tests.support.servers import Server
+from tests.support.waiting import until
+
+
+@pytest.fixture
+def watch(monkeypatch: pytest.MonkeyPatch) -> RelayWatch:
+    monkeypatch.setattr(relay, "LOOK_S", 0.05)
+    monkeypatch.setattr(relay, "ROUND_S", 0.005)
+    monkeypatch.setattr(dispatcher, "RETRY_MS", 20)
+    return RelayWatch(monkeypatch)
+
+
+def hold_back(watch: RelayWatch, topic: str) -> asyncio.Event:
+    """Let the sends to a topic hang until the returned event is set."""
+    is_writable = asyncio.Event()
+
+    async def wait(event: Event) -> None:
+        if event.topic == topic:
+            await is_writable.wait()
+
+    watch.before_send = wait
+    return is_writable
+
+
+def count_held_rows(service: Service) -> int:
+    [runner] = host_of(service.app).instance.runners
+    return sum(len(key.rows) for key in runner._dispatcher._busy_keys.values())
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
+@pytest.mark.parametrize("key_count", [1, 2_100], ids=["one key", "many keys"])
+async def test_sends_that_hang_delay_no_other_topic_and_fill_no_memory(
+    valkey: Server, engine: sa.Engine, watch: RelayWatch, monkeypatch: pytest.MonkeyPatch, key_count: int
+) -> None:
+    monkeypatch.setattr(dispatcher, "HELD_ROWS_MAX", reader.ROWS_MAX + key_count // 100)
+    service = Service(valkey.url, engine)
+    is_writable = hold_back(watch, "audit")
+    audits = [f"{number % key_count}:{number}" for number in range(2_100)]
+    service.commit(engine, *audits, topic="audit")
+    service.commit(engine, "ann:1")
+    async with service.app:
+        await until(lambda: watch.stored == ["ann:1"] and service["waiting"] == len(audits))
+        assert count_held_rows(service) <= reader.ROWS_MAX
+        is_writable.set()
+        await until(lambda: len(watch.stored) > len(audits))
+    assert group_by_key(watch.stored[1:]) == group_by_key(audits)
+    assert not column(engine, "SELECT id FROM redbroker_outbox")
+
+
+async def test_a_stop_deletes_the_stored_rows_although_a_send_hangs(
+    valkey: Server, engine: sa.Engine, watch: RelayWatch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(relay, "LAST_SENDS_S", 0.05)
+    service = Service(valkey.url, engine)
+    hold_back(watch, "audit")
+    service.commit(engine, "ann:1", topic="audit")
+    service.commit(engine, "ann:2")
+    async with service.app:
+        await until(lambda: watch.stored == ["ann:2"])
+    assert column(engine, "SELECT topic FROM redbroker_outbox") == ["audit"]
+
+
+async def test_rows_behind_a_rejected_one_are_read_only_after_a_count(
+    valkey: Server, engine: sa.Engine, watch: RelayWatch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(relay, "LOOK_S", 1.0)
+    monkeypatch.setattr(dispatcher, "RETRY_MS", 3_600_000)
+    service = Service(valkey.url, engine, poll="1ms")
+    service.commit(engine, "ann:" + "x" * 3_000, *(f"ann:{number}" for number in range(reader.ROWS_MAX)))
+    async with service.app:
+        await until(lambda: service["failed"] == 1)
+        watch.statements.clear()
+        await until(lambda: len(watch.statements) > 50)
+        assert watch.statements.count(reader.NEW) <= watch.statements.count(backlog.COUNT) + 2
+        with engine.begin() as late:
+            service.add(late, "bob:late")
+            service.commit(engine, "eve:early")
+            await until(lambda: watch.stored == ["eve:early"])
+        await until(lambda: watch.stored == ["eve:early", "bob:late"])
+
+
+def group_by_key(values: list[str]) -> dict[str, list[str]]:
+    groups = defaultdict[str, list[str]](list)
+    for value in values:
+        groups[value.split(":")[0]].append(value)
+    return groups
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
+async def test_the_first_copies_of_each_key_are_in_order_with_two_relays(
+    valkey: Server, engine: sa.Engine, watch: RelayWatch, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """Both relays send all the time. Sends are slow or fail at random, and the limits of memory are tiny."""
+    draws = random.Random(seed)
+    monkeypatch.setattr(lock.RelayLock, "is_held", True)
+    monkeypatch.setattr(dispatcher, "HELD_ROWS_MAX", draws.randint(5, 30))
+    monkeypatch.setattr(dispatcher, "TOPIC_KEYS_MAX", draws.randint(2, 6))
+
+    async def disturb(_: Event) -> None:
+        await asyncio.sleep(draws.choice([0, 0, 0, 0, 0.002, 0.04]))
+        if draws.random() < 0.05:
+            raise ConnectionError
+
+    watch.before_send = disturb
+    first = Service(valkey.url, engine, poll="5ms")
+    second = Service(valkey.url, engine, poll="5ms")
+    committed: list[str] = []
+    async with first.app, second.app:
+        for _ in range(30):
+            topic = draws.choice(["orders", "audit"])
+            keys = draws.choices("aaaabcdef", k=draws.randint(1, 12))
+            values = [f"{topic}-{key}:{number}" for number, key in enumerate(keys, len(committed))]
+            await asyncio.to_thread(first.commit, engine, *values, topic=topic)
+            committed += values
+        await until(lambda: set(watch.stored) == set(committed) and first["waiting"] == 0)
+    assert group_by_key(list(dict.fromkeys(watch.stored))) == group_by_key(committed)
