@@ -270,8 +270,11 @@ class RedBroker(StreamSources, EarlierAttributes):
 
         status = await app.job(job_id).status()
 
-        Any process may have sent the job, but it must have done so with `result=True`.
+        Any process may have sent the job, but it must have done so with `result=True`. If this app has an
+        outbox, the job can also be a committed row of it.
         """
+        if self._declared.unsent_jobs is not None:
+            return self._declared.unsent_jobs.get_job(str(id))
         return SentJob(str(id), self._sender)
 
     def outbox(self, database: Any, *, poll: Duration = "20ms", lock: Duration = "10s") -> Outbox:

@@ -9,11 +9,12 @@ from __future__ import annotations
 import json
 import os
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property, partial
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from redbroker.app.app import RedBroker
 from redbroker.app.jobs.job import PROGRESS_BYTES_MAX, Job, TryAgain, parse_result_keep_ms
@@ -21,10 +22,22 @@ from redbroker.app.jobs.job_results import encode_result
 from redbroker.app.jobs.sent_job import JobStatus
 from redbroker.app.jobs.signature import Signature
 from redbroker.app.jobs.worker import Target
+from redbroker.app.outbox.outbox import Outbox
 from redbroker.app.retries import Retry
 from redbroker.base.error_text import format_traceback
 from redbroker.base.errors import KafkaError
-from redbroker.django_tasks.framework import backends, base, checks, exceptions, import_tasks, now, signals
+from redbroker.django_tasks.framework import (
+    backends,
+    base,
+    checks,
+    db,
+    exceptions,
+    import_tasks,
+    now,
+    settings,
+    signals,
+    transaction,
+)
 from redbroker.django_tasks.results import build_task_result
 from redbroker.engine.storage_url import is_kafka
 from redbroker.jobs.records import Priority
@@ -38,6 +51,8 @@ TASKS: dict[str, Any] = {}
 """All tasks that this process has declared, by their paths."""
 APPS: dict[str, RedBroker] = {}
 """The apps by their settings. Django creates a backend for each thread, and these share one app."""
+OUTBOXES = WeakKeyDictionary[RedBroker, Outbox]()
+"""The outboxes of the apps whose backends have the option `outbox`."""
 
 
 class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
@@ -85,7 +100,25 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         """Store a job for a task, send the signal `task_enqueued`, and return the `TaskResult`.
 
+        With the option `outbox`, the job is stored in the current transaction of that database, or in a new one.
+
         Raises KafkaError if the job cannot be stored, and ValueError if it is too large for a `kafka://` URL.
+        """
+        outbox = OUTBOXES.get(self._app)
+        if outbox is None:
+            return self._enqueue_with(_send_job, task, args, kwargs)
+        alias = self.options["outbox"]
+
+        def add_job(queue: Any, value: bytes, **options: Any) -> str:
+            with transaction.atomic(using=alias, savepoint=False):
+                return outbox.add(db.connections[alias], queue, value, **options)
+
+        return self._enqueue_with(add_job, task, args, kwargs)
+
+    def _enqueue_with(self, store_job: Callable[..., str], task: Any, args: Any, kwargs: Any) -> Any:
+        """Do what `enqueue` does, but store the job with `store_job(queue, value, **options)`, which returns its id.
+
+        `Outbox.add` calls this, too.
         """
         self.validate_task(task)
         sent_at = now()
@@ -101,13 +134,14 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
         value = json.dumps(job, ensure_ascii=False, separators=(",", ":")).encode()
         if len(value) > PROGRESS_BYTES_MAX and is_kafka(self._app.connection.settings.storage_url):
             raise ValueError(f"With kafka://, a task has at most {PROGRESS_BYTES_MAX:,} bytes. Fix: pass an id.")
-        sent = self._app.queues[task.queue_name].blocking.send(
+        job_id = store_job(
+            self._app.queues[task.queue_name],
             value,
             at=None if due_at is None else due_at.astimezone(),
             result=(DEFAULTS | self.options)["result"],
             priority=_to_queue_priority(task.priority),
         )
-        status = JobStatus(sent.id, task.queue_name, task.module_path, "waiting")
+        status = JobStatus(job_id, task.queue_name, task.module_path, "waiting")
         result = build_task_result(task, self.alias, call, status)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
@@ -140,6 +174,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
         """Create an app with the queues of this backend, without connecting. Raises SettingsError."""
         options = DEFAULTS | self.options
         queue_options = {name: options.pop(name) for name in QUEUE_OPTION_NAMES if name in options}
+        outbox_alias = options.pop("outbox", None)
         try:
             if not self.queues:
                 raise ValueError("QUEUES is empty, so no process would know what to run. Fix: list all queues.")
@@ -148,6 +183,10 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
             for name in sorted(self.queues):
                 queue = app.queue(name, priorities=True, **queue_options)
                 queue._stores_calls = True  # keep each job's function and arguments with its state, for `get_result`
+            if outbox_alias is not None:
+                if outbox_alias not in settings.DATABASES:
+                    raise ValueError(f'DATABASES has no {outbox_alias!r}. Fix: name one, as in "outbox": "default".')
+                OUTBOXES[app] = app.outbox(outbox_alias)
         except (TypeError, ValueError, KafkaError) as error:
             raise SettingsError(f"TASKS[{self.alias!r}]: {error}") from None
         return app
@@ -191,6 +230,11 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
         attempt["finished_at"] = now().isoformat()
         publish_state(signals.task_finished, "succeeded", value)
         return value
+
+
+def _send_job(queue: Any, value: bytes, **options: Any) -> str:
+    """Send a job, wait until it is stored, and return its id."""
+    return str(queue.blocking.send(value, **options).id)
 
 
 def _to_queue_priority(task_priority: int) -> Priority:

@@ -16,6 +16,8 @@ exceptions = import_module(f"{tasks.__name__}.exceptions")
 signals = import_module(f"{tasks.__name__}.signals")
 now = import_module("django.utils.timezone").now
 checks = import_module("django.core.checks")
+db = import_module("django.db")
+transaction = import_module("django.db.transaction")
 
 
 def import_tasks() -> list[Any]:

@@ -23,6 +23,10 @@ def test_without_a_server() -> None:
     assert start("django test project.cases.InMemory").wait(100) == 0
 
 
+def test_through_the_outbox() -> None:
+    assert start("django test project.outbox_cases", settings="project.outbox_settings").wait(100) == 0
+
+
 @pytest.mark.parametrize(("options", "case"), [("", "WithWorker"), *in_long(("--processes 1", "WithProcesses"))])
 def test_with_redbroker_run(valkey: Server, options: str, case: str) -> None:
     with start(f"redbroker run redbroker.django_tasks:default {options}", valkey.url) as service:

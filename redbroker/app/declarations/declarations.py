@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Coroutine
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.app.calls.hooks import Hooks
 from redbroker.app.sending.sender import Sender
@@ -19,8 +19,17 @@ if TYPE_CHECKING:
     from redbroker.app.declarations.typed_topic import TypedTopic
     from redbroker.app.handlers.subscription import Subscription
     from redbroker.app.jobs.queue import Queue
+    from redbroker.app.jobs.sent_job import SentJob
     from redbroker.app.sending.app_loop import AppLoop
     from redbroker.streams.values.serdes import Serde
+
+
+class JobFinder(Protocol):
+    """Finds jobs that are still in the outbox: the part of `UnsentJobs` that the app uses."""
+
+    def get_job(self, job_id: str) -> SentJob[Any]: ...
+    def start(self) -> None: ...
+    async def close(self) -> None: ...
 
 
 class Declarations:
@@ -32,6 +41,7 @@ class Declarations:
         self.subscriptions: list[Subscription] = []
         self.queues: dict[str, Queue[Any]] = {}
         self.relay: Callable[[], Runner] | None = None  # creates the relay; None if the app has no outbox
+        self.unsent_jobs: JobFinder | None = None  # None if the app has no outbox
         self.inbox_cleaners: list[Callable[[], Coroutine[Any, Any, None]]] = []  # each deletes one inbox's old rows
         self.hooks = Hooks()
         self.topology = Topology(types=Types(cached_serializer))

@@ -165,6 +165,9 @@ class Instance:
             producer_settings = declared.config.explicit_settings_for(ProducerConfig)
             self.producer = await Producer(self.connection, **producer_settings).__aenter__()
             stack.callback(setattr, sender, "instance", None)
+            if declared.unsent_jobs is not None:
+                declared.unsent_jobs.start()
+                stack.push_async_callback(declared.unsent_jobs.close)
             stack.push_async_callback(self._finish_sending)
             stack.push_async_callback(cancel_and_wait, asyncio.create_task(self._sending_watch.run()))
             queues = [queue.options for queue in declared.queues.values()]

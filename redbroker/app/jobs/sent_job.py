@@ -6,6 +6,7 @@ find out that it has ended without a result.
 
 from __future__ import annotations
 
+import asyncio
 import time
 from dataclasses import dataclass
 from functools import partial
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple
 from typing_extensions import TypeVar
 
 from redbroker.app.jobs.awaited_job import AwaitedJob
+from redbroker.app.jobs.duplicates import parse_first_id
 from redbroker.app.jobs.job_results import JobError, decode_result, has_succeeded
 from redbroker.app.jobs.stores import get_queue_store
 from redbroker.base.durations import Duration, parse_wait_s
@@ -34,6 +36,7 @@ R = TypeVar("R", default=Any)
 State = Literal["delayed", "waiting", "running", "retrying", "succeeded", "failed", "cancelled"]
 REQUEST_TIMEOUT_S = 5.0
 """Time limit of `status` and `cancel` while Redis is unreachable: a web request waits."""
+NO_SUCH_JOB = "There is no job with this id: it was sent without result=True, or its result has expired."
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +73,11 @@ class LoadedJob(NamedTuple):
     state: StoredJob
     origin: Origin
     location: RecordLocation | None
+
+    @property
+    def first_id(self) -> str | None:
+        """The id of the job that had the `unique` key, if the outbox has not stored this one for that reason."""
+        return parse_first_id(self.state.value)
 
 
 class SentJob(Generic[R]):
@@ -136,9 +144,8 @@ class SentJob(Generic[R]):
                 " Fix: let the worker send the result to a topic."
             )
         if not self._queue and await self.status() is None:  # after `app.job(id)`, this finds out the queue
-            raise JobError("There is no job with this id: it was sent without result=True, or its result has expired.")
-        wait_for_result = partial(self._store.wait_for_result, self.id, timeout_s, self._find_final_error)
-        stored_result = await sender.calls.run_async(wait_for_result)
+            raise JobError(NO_SUCH_JOB)
+        stored_result = await sender.calls.run_async(partial(self._wait_for_result, timeout_s))
         if stored_result is None:
             raise TimeoutError(f"Job {self.id} of queue {self._queue} has no result after {round(timeout_s, 1):g} s.")
         result: R = self._decode_result(stored_result)
@@ -202,6 +209,33 @@ class SentJob(Generic[R]):
         """
         return GENERATED_ID.fullmatch(self.id) is not None
 
+    def _prepare_blocking_call(self) -> None:
+        """Do what needs the thread of the caller, before a method of `BlockingSentJob` continues in the event loop."""
+
+    async def _load_first(self) -> tuple[SentJob[R], LoadedJob | None]:
+        """Return the job to which this id leads, and its state. That is this job, unless it is a duplicate."""
+        job = await self._load()
+        if job is None or job.first_id is None:
+            return self, job
+        first = SentJob[R](job.first_id, self._sender, self._queue)
+        first_job = await first._load()
+        self._function = first._function  # for the type of the result
+        return first, first_job
+
+    async def _wait_for_result(self, timeout_s: float) -> bytes | None:
+        """Return the encoded result of the job to which this id leads, or None after `timeout_s`."""
+        now_s = asyncio.get_running_loop().time
+        end_s = now_s() + timeout_s
+        stored_result = await self._store.wait_for_result(self.id, timeout_s, self._find_final_error)
+        if parse_first_id(stored_result) is None:
+            return stored_result
+        first, job = await call_with_retries(self._load_first, REQUEST_TIMEOUT_S, setting="")
+        if job is None:
+            raise JobError(NO_SUCH_JOB)
+        if job.state.value is not None:
+            return job.state.value
+        return await first._store.wait_for_result(first.id, max(0.0, end_s - now_s()), first._find_final_error)
+
     async def _load(self) -> LoadedJob | None:
         """Load the state of the job and find out where it is. Return None if nothing is stored.
 
@@ -220,6 +254,9 @@ class SentJob(Generic[R]):
         self._function = self._function or origin.function
         if state.cancel and state.value is None and not state.is_running:
             # The job was cancelled and no process runs it, so none will ever store a result for it.
+            state = state._replace(value=encode_no_result(self.id, self._queue, "cancelled"))
+        if state.cancel and parse_first_id(state.value):
+            # It was cancelled before it turned out to be a duplicate, so it does not lead to the other job.
             state = state._replace(value=encode_no_result(self.id, self._queue, "cancelled"))
         if state.sent:
             self._awaited = None  # forget the position: after a redrive, the stored one is another
@@ -259,10 +296,12 @@ class SentJob(Generic[R]):
         return None
 
     async def _load_status(self) -> JobStatus | None:
-        """Load the status once, without retries. A job that has left its queue without a result has ended."""
-        job = await self._load()
-        if job is None:
-            return None
+        """Load the status once, without retries."""
+        first, job = await self._load_first()
+        return None if job is None else await first._find_status(job)
+
+    async def _find_status(self, job: LoadedJob) -> JobStatus:
+        """Return the status for the loaded state. A job that has left its queue without a result has ended."""
         state = job.state
         gone_error = await self._find_error_if_gone(state)
         if gone_error is not None:
@@ -298,9 +337,19 @@ class SentJob(Generic[R]):
 
     async def _cancel(self) -> bool:
         """Try once to cancel the job. Return False if it is unknown, or has ended without being cancelled."""
-        job = await self._load()
+        first, job = await self._load_first()
         if job is None:
             return False
+        if await first._cancel_loaded(job):
+            return True
+        if first is not self or job.state.value is not None:
+            return False
+        # The job has got its result since it was loaded. That may say that it is a duplicate.
+        first, job = await self._load_first()
+        return first is not self and job is not None and await first._cancel_loaded(job)
+
+    async def _cancel_loaded(self, job: LoadedJob) -> bool:
+        """Cancel the job whose state is loaded. Return False if it has ended without being cancelled."""
         state = job.state
         if not state.cancel:
             has_ended = state.value or await self._find_error_if_gone(state)
@@ -349,6 +398,7 @@ class BlockingSentJob(Generic[R]):
         because it was cancelled. Raises TimeoutError after `timeout_s`; the job continues then.
         """
         end_s = time.monotonic() + parse_wait_s("timeout_s", timeout_s)
+        self._job._prepare_blocking_call()
         return self._sender.calls.run(lambda: self._job.result(end_s - time.monotonic()), only_reads=True)
 
     def status(self) -> JobStatus | None:
@@ -356,6 +406,7 @@ class BlockingSentJob(Generic[R]):
 
         Raises KafkaError if Redis is unreachable for 5 s.
         """
+        self._job._prepare_blocking_call()
         return self._sender.calls.run(self._job.status, only_reads=True)
 
     def cancel(self) -> bool:
@@ -364,6 +415,7 @@ class BlockingSentJob(Generic[R]):
         A job that waits does not start. A running one is stopped soon, unless it is a synchronous function in a thread.
         Raises KafkaError after 5 s if Redis is unreachable or a replica is missing: call it again then.
         """
+        self._job._prepare_blocking_call()
         return self._sender.calls.run(self._job.cancel)
 
     def __repr__(self) -> str:

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redbroker.app.jobs.job import parse_result_keep_ms
 from redbroker.app.jobs.plain import build_unsupported_error
 from redbroker.app.jobs.queue import Queue, check_unique, check_user_headers, join_headers
+from redbroker.app.outbox.job_rows import build_origin, is_known_duplicate, store_duplicate
 from redbroker.app.values.encoding import encode_parts
 from redbroker.client.errors import SerializationError
 from redbroker.client.producer.validation import encode_record
 from redbroker.client.tracing import load_opentelemetry, make_trace_headers, merge_headers
 from redbroker.engine.shares.delayed import RecordLocation, new_id
-from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import ID_HEADER, RESULT_HEADER, UNIQUE_HEADER
 
 if TYPE_CHECKING:
@@ -106,6 +106,8 @@ def make_job_event(
         "keep_ms": keep_ms,
         "due_ms": due_ms,  # 0: it has no delay
     }
+    if queue._stores_calls:
+        job["stores_call"] = True
     _, value_bytes = queue.sender.to_bytes(topic, None, value)
     return _make_event(job_id, topic, key, value_bytes, headers, job=job)
 
@@ -118,7 +120,12 @@ def _make_event(event_id: str, topic: str, key: Any, value: bytes | None, header
     id_header = (HEADER, f"{topic}/{event_id}".encode())
     headers = merge_headers(headers, (*trace_headers, id_header))
     details["headers"] = [(name, None if data is None else data.decode("latin-1")) for name, data in headers]
-    ordering_key = event_id.encode() if key is None else topic.encode() + b"/" + key  # without a key, it has no order
+    if key is not None:
+        ordering_key = topic.encode() + b"/" + key
+    elif unique := details.get("job", {}).get("unique"):  # of two such jobs, the first one must be stored
+        ordering_key = f"{topic} {unique}".encode()
+    else:
+        ordering_key = event_id.encode()  # it has no order
     digest = hashlib.blake2b(ordering_key, digest_size=8).digest()
     key_hash = int.from_bytes(digest, signed=True)
     return Event(event_id=event_id, topic=topic, key_hash=key_hash, key=key, value=value, details=json.dumps(details))
@@ -162,14 +169,18 @@ async def _send_job(
     queue = declared.queues[job["queue"]]
     job_id = event.event_id
     # Only a job whose result is kept has an `Origin`: the data with which its status is stored.
-    origin = Origin(job["function"], job["keep_ms"], job["due_ms"]) if job["keep_ms"] else None
+    origin = build_origin(job, value)
     if (origin or job["due_ms"] or job["unique"]) and queue._waiting_jobs.store.has_only_kafka_apis:
         raise build_unsupported_error(queue.name, "delay=, at=, unique= or result=")
+    if await is_known_duplicate(sender, job_id, job):
+        return
     if job["due_ms"] or job["unique"]:
         record = await sender.encode_bytes(event.topic, value, key, headers)
-        await queue._waiting_jobs.add(
+        location = await queue._waiting_jobs.add(
             record, due_ms=job["due_ms"], delay_ms=0, id=job_id, unique=job["unique"], origin=origin
         )
+        if origin is not None and location.id != job_id:
+            await store_duplicate(sender, event.topic, job_id, job, first_id=location.id)
         return
     partition = queue._choose_partition(event.topic, event.key)
     sent = await sender.store(event.topic, value, key, headers, partition)

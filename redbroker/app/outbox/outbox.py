@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, overload
+from functools import partial
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.jobs.function import FunctionSender
@@ -11,6 +12,7 @@ from redbroker.app.jobs.queue import Queue
 from redbroker.app.outbox.database import AsyncTransaction, Database
 from redbroker.app.outbox.events import Event, make_job_event, make_record_event
 from redbroker.app.outbox.relay import OutboxUsage, Relay
+from redbroker.app.outbox.unsent_jobs import UnsentJobs
 from redbroker.base.durations import Duration, to_ms
 from redbroker.settings.config import SettingsError
 
@@ -23,6 +25,12 @@ V = TypeVar("V")
 P = ParamSpec("P")
 Later = Coroutine[Any, Any, str]
 INSERT = f"INSERT INTO redbroker_outbox ({', '.join(Event._fields)}, added_ms) VALUES (?, ?, ?, ?, ?, ?, NOW_MS)"
+
+
+class DjangoTask(Protocol):
+    """A task of `django.tasks`."""
+
+    def get_backend(self) -> Any: ...
 
 
 class Outbox:
@@ -44,6 +52,7 @@ class Outbox:
         self._database = Database(database)
         self._usage = OutboxUsage()
         declared.relay = lambda: Relay(declared, self._database, poll_ms, lock_ms, self._usage)
+        declared.unsent_jobs = UnsentJobs(declared.sender, self._database, self._usage)
 
     @overload
     def add(
@@ -61,6 +70,8 @@ class Outbox:
     def add(self, db: Any, to: Queue[V], value: V, /, **options: Unpack[SendOptions]) -> str: ...
     @overload
     def add(self, db: Any, to: FunctionSender[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> str: ...
+    @overload
+    def add(self, db: Any, to: DjangoTask, /, *args: Any, **kwargs: Any) -> str: ...
     def add(self, db: Any, to: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Store an event or a job in a transaction, and return its id. It is sent after the commit.
 
@@ -69,11 +80,14 @@ class Outbox:
         db   a session or connection of SQLAlchemy, or Django's `connection`. A session is flushed first. If it is
              async, await the result
         to   a topic, a queue or a job function. The other arguments are those of its `send`, except for `partition`,
-             `timestamp_ms` and `every`. A `delay` begins now
+             `timestamp_ms` and `every`. A `delay` begins now. It can also be a task of `django.tasks`, with the
+             arguments of its `enqueue`
 
         Raises `SerializationError` if a value cannot be encoded. Raises TypeError if `db` or `to` is wrong, ValueError
         if `db` belongs to another database, and RuntimeError if it is not in a transaction.
         """
+        if hasattr(to, "get_backend"):
+            return self._add_task(db, to, args, kwargs)
         if isinstance(to, FunctionSender):
             function = to  # its call becomes one value, which is sent to its queue
             to = function.queue
@@ -86,3 +100,13 @@ class Outbox:
         event = make_job_event(to, *args, **kwargs) if isinstance(to, Queue) else make_record_event(to, *args, **kwargs)
         self._usage.has_added = True
         return self._database.run_in_transaction(db, lambda _: event.event_id, INSERT, *event)
+
+    def _add_task(self, db: Any, task: DjangoTask, args: Any, kwargs: Any) -> str:
+        """Store a task of `django.tasks` as its backend encodes it, and return the id of its `TaskResult`."""
+        backend = task.get_backend()
+        if getattr(backend, "_app", None) is not self._declared.sender.app:
+            raise TypeError("The backend of this task has another app, or none. Fix: task.get_backend().app.outbox(…).")
+        if not self._database.is_django:
+            raise TypeError('A task needs an outbox in a database of Django. Fix: app.outbox("default").')
+        task_result = backend._enqueue_with(partial(self.add, db), task, args, kwargs)
+        return str(task_result.id)

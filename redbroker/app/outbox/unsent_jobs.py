@@ -1,0 +1,175 @@
+"""Lets `app.job(id)` find a job that is still a row of the outbox.
+
+The relay stores the state of a job in Redis before it deletes the row. So a committed job is always found by reading
+Redis, then the table, and then Redis again.
+
+A cancellation leaves the row alone, because a relay may have read it already. It marks the job in Redis, as for any
+other job, and the process that gets the job does not run it.
+"""
+
+from __future__ import annotations
+
+import json
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from redbroker.app.calls.threads import TEST_THREAD
+from redbroker.app.jobs.sent_job import REQUEST_TIMEOUT_S, LoadedJob, SentJob
+from redbroker.app.outbox.database import Database, Rows, Statements, describe_error
+from redbroker.app.outbox.job_rows import build_origin
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.timeouts import timeout
+from redbroker.engine.shares.results import StoredJob
+from redbroker.jobs.origin import Origin
+from redbroker.jobs.records import NO_OFFSET
+
+if TYPE_CHECKING:
+    from redbroker.app.outbox.relay import OutboxUsage
+    from redbroker.app.sending.sender import Sender
+
+FIND = "SELECT details, value FROM redbroker_outbox WHERE event_id = ? LIMIT 1"
+FIND_S = REQUEST_TIMEOUT_S - 1
+"""It is below the limit of the whole call, whose error would blame Redis."""
+
+
+class UnsentJob(NamedTuple):
+    """A job with `result=` that is a row of the outbox."""
+
+    queue: str
+    origin: Origin
+
+
+class UnsentJobs:
+    """Finds jobs in the table of an app's outbox. It connects at the first search, and searches for one at a time."""
+
+    def __init__(self, sender: Sender, database: Database, usage: OutboxUsage) -> None:
+        self._sender = sender
+        self._database = database
+        self._usage = usage
+        self._sql: Statements | None = None
+
+    def get_job(self, job_id: str) -> SentJob[Any]:
+        """Return the result of `app.job(id)`."""
+        return OutboxJob(job_id, self._sender, self)
+
+    def start(self) -> None:
+        """Forget the connection of an earlier run of the app. After a fork, it belongs to the parent."""
+        self._sql = None
+
+    async def close(self) -> None:
+        """Close the connection, if there is one."""
+        if self._sql is not None:
+            await self._sql.close()
+
+    async def find(self, job_id: str) -> Rows:
+        """Return the committed row of a job, or no row. Raises a retriable KafkaError if the table cannot be read."""
+        if self._is_under_test and not self._usage.has_added:  # the test may have no database
+            return []
+        if self._sql is None:
+            self._sql = Statements(self._database)
+        token = TEST_THREAD.set(None)  # the thread of a test may be the one that waits for this call
+        try:
+            async with timeout(FIND_S):
+                return await self._sql.run(FIND, job_id)
+        except Exception as error:
+            message = f"Job {job_id} may be in the outbox, whose table cannot be read: {describe_error(error)}"
+            raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, message) from error
+        finally:
+            TEST_THREAD.reset(token)
+
+    def find_in_django_test(self, job_id: str) -> Rows | None:
+        """Return what `find` does, but with Django's connection of this thread. Outside of such tests, return None.
+
+        A `TestCase` never commits, so no other connection sees its rows.
+        """
+        if not (self._is_under_test and self._database.is_django and self._usage.has_added):
+            return None
+        alias = self._database.source
+        connection = import_module("django.db").connections[alias]
+        with import_module("django.db.transaction").atomic(using=alias):
+            rows: Rows = self._database.run_in_transaction(connection, list, FIND, job_id)
+        return rows
+
+    @property
+    def _is_under_test(self) -> bool:
+        instance = self._sender.instance
+        return instance is not None and instance.under_test
+
+
+class OutboxJob(SentJob[Any]):
+    """A handle for a job that is stored in Redis, or is still a row of the outbox."""
+
+    __slots__ = ("_rows_of_test", "_unsent_jobs")
+
+    def __init__(self, id: str, sender: Sender, unsent_jobs: UnsentJobs) -> None:
+        super().__init__(id, sender)
+        self._unsent_jobs = unsent_jobs
+        self._rows_of_test: Rows | None = None
+
+    def _prepare_blocking_call(self) -> None:
+        if self._has_valid_id:
+            self._rows_of_test = self._unsent_jobs.find_in_django_test(self.id)
+
+    async def _load(self) -> LoadedJob | None:
+        """Load the state of the job from Redis. If its sender has stored none there, derive it from its row."""
+        job = await super()._load()
+        if job is not None and (job.state.sent or job.first_id):
+            return job
+        try:
+            unsent = await self._find_unsent()
+        except KafkaError:
+            if job is None:
+                raise
+            return job
+        job = await super()._load()  # the relay may have sent and deleted the row meanwhile
+        if unsent is None or (job is not None and job.state.sent):
+            return job
+        self._queue = unsent.queue
+        self._function = unsent.origin.function
+        self._call = unsent.origin.call
+        if job is not None:  # a process has begun the job, before the relay could store its first state
+            return job._replace(origin=unsent.origin)
+        state = StoredJob(
+            now_ms=self._get_sender().clock.now_ms(),
+            value=None,
+            queue=unsent.queue,
+            sent=None,
+            attempt=0,
+            is_running=False,
+            progress=None,
+            error=None,
+            cancel=False,
+            until=b"",
+        )
+        return LoadedJob(state, unsent.origin, location=None)
+
+    async def _cancel_loaded(self, job: LoadedJob) -> bool:
+        """Cancel the job. If the relay has not stored its first state, store it here: it is what gets the mark."""
+        if not job.state.sent and not job.state.attempt and job.state.value is None:
+            origin = job.origin
+            await self._store.register(
+                topic=None,
+                number=0,
+                id=self.id,
+                offset=NO_OFFSET,
+                unique="",
+                function=origin.function,
+                keep_ms=origin.keep_ms,
+                due_ms=origin.due_ms,
+                delay_ms=max(0, origin.due_ms - job.state.now_ms),
+                durable=False,  # the cancellation waits for the replicas
+                data=origin.call.encode(),
+            )
+        return await super()._cancel_loaded(job)
+
+    async def _find_unsent(self) -> UnsentJob | None:
+        """Return the job from its row. Return None if there is no row, or if the job has no `result=`."""
+        rows = self._rows_of_test
+        if rows is None:
+            rows = await self._unsent_jobs.find(self.id)
+        if not rows:
+            return None
+        [(details, value)] = rows
+        options = json.loads(details).get("job")
+        origin = None if options is None else build_origin(options, value)
+        return None if origin is None else UnsentJob(options["queue"], origin)

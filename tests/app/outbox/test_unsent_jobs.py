@@ -1,0 +1,244 @@
+"""The id that `Outbox.add` returns for a job works before, while and after the relay sends its row."""
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from redbroker import JobError, KafkaError, RedBroker
+from redbroker.app.jobs import sent_job
+from redbroker.app.outbox.unsent_jobs import UnsentJobs
+from redbroker.jobs.redis_store import RedisStore
+from tests.support.outbox_service import METADATA, column
+from tests.support.repetitions import in_long
+from tests.support.servers import Server
+
+
+class Shop:
+    """An app with one job function. In `app.test()`, its relay sends only while the test waits."""
+
+    def __init__(self, engine: sa.Engine, *storage: str) -> None:
+        self.app = RedBroker(*storage)
+        self.engine = engine
+        self.outbox = self.app.outbox(engine)
+        self.ran: list[int] = []
+        self.t: Any = None
+
+        @self.app.queue("work").function(result=True)
+        async def echo(number: int) -> int:
+            self.ran.append(number)
+            return number
+
+        self.echo = echo
+
+    def add(self, number: int, **options: Any) -> str:
+        with self.engine.begin() as db:
+            return self.outbox.add(db, self.echo.options(**options), number)
+
+    async def load_state(self, job_id: str) -> str | None:
+        status = await self.app.job(job_id).status()
+        return None if status is None else status.state
+
+
+@pytest.fixture
+def driver() -> str:
+    return "pysqlite"
+
+
+@pytest.fixture
+async def shop(engine: sa.Engine) -> AsyncIterator[Shop]:
+    shop = Shop(engine)
+    async with shop.app.test() as shop.t:
+        yield shop
+
+
+def interleave(
+    monkeypatch: pytest.MonkeyPatch, owner: type, name: str, step: Callable[[], Awaitable[Any]], *, is_before: bool
+) -> list[Any]:
+    """Run `step` before or after the next call of a method. The returned list gets its result."""
+    method = getattr(owner, name)
+    results = []
+
+    async def call(*args: Any, **kwargs: Any) -> Any:
+        monkeypatch.setattr(owner, name, method)
+        if is_before:
+            results.append(await step())
+        result = await method(*args, **kwargs)
+        if not is_before:
+            results.append(await step())
+        return result
+
+    monkeypatch.setattr(owner, name, call)
+    return results
+
+
+@dataclass
+class ModelJob:
+    """What is promised of one call of `add`. All jobs have a delay, so none runs before the clock moves."""
+
+    id: str
+    number: int
+    unique: str | None
+    state: str = "delayed"
+    is_sent: bool = False
+    first: "ModelJob | None" = None
+
+    @property
+    def target(self) -> "ModelJob":
+        return self.first or self
+
+
+def send_model_rows(jobs: list[ModelJob]) -> None:
+    for job in jobs:
+        if not job.is_sent and job.unique and job.state == "delayed":
+            holders = [other for other in jobs if other.is_sent and not other.first and other.state == "delayed"]
+            job.first = next((other for other in holders if other.unique == job.unique), None)
+        job.is_sent = True
+
+
+@pytest.mark.parametrize("seed", [*range(4), *in_long(*range(4, 60))])
+async def test_random_programs_end_as_in_a_model(shop: Shop, seed: int) -> None:
+    draw = random.Random(seed)
+    jobs: list[ModelJob] = []
+    expected_runs = []
+    for number in range(40):
+        step = draw.choice(["add"] * 4 + ["cancel", "cancel", "send", "run"]) if jobs else "add"
+        if step == "add":
+            unique = draw.choice([None, "a", "a", "b"])
+            jobs.append(ModelJob(shop.add(number, delay="1m", unique=unique), number, unique))
+        elif step == "cancel":
+            job = draw.choice(jobs[-5:])
+            assert await shop.app.job(job.id).cancel() == (job.target.state != "succeeded")
+            if job.target.state == "delayed":
+                job.target.state = "cancelled"
+        else:
+            await shop.t.settle()
+            send_model_rows(jobs)
+        if step == "run":
+            await shop.t.advance(61)
+            for job in jobs:
+                if not job.first and job.state == "delayed":
+                    job.state = "succeeded"
+                    expected_runs.append(job.number)
+        for job in jobs:
+            status = await shop.app.job(job.id).status()
+            assert status is not None
+            assert (status.id, status.function, status.state) == (job.target.id, "echo", job.target.state)
+            assert status.result == (job.target.number if status.state == "succeeded" else None)
+        assert sorted(shop.ran) == sorted(expected_runs)
+
+
+@pytest.mark.parametrize("is_before", [True, False])
+@pytest.mark.parametrize(("owner", "name"), [(UnsentJobs, "find"), (RedisStore, "register"), (RedisStore, "cancel")])
+@pytest.mark.parametrize("is_duplicate", [False, True])
+async def test_the_relay_can_send_at_each_step_of_a_cancellation(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, owner: type, name: str, is_before: bool, is_duplicate: bool
+) -> None:
+    if is_duplicate:
+        await shop.echo.options(delay="1m", unique="u").send(1)
+    job_id = shop.add(2, delay="1m", unique="u")
+    steps = interleave(monkeypatch, owner, name, shop.t.settle, is_before=is_before)
+    assert await shop.app.job(job_id).cancel()
+    assert steps
+    await shop.t.advance(61)
+    assert await shop.load_state(job_id) == "cancelled"
+    was_cancelled_in_table = name == "cancel" and not is_before
+    assert shop.ran == ([1] if is_duplicate and was_cancelled_in_table else [])
+    with pytest.raises(JobError, match="cancelled"):
+        await shop.app.job(job_id).result()
+
+
+@pytest.mark.parametrize("is_before", [True, False])
+async def test_a_job_can_be_cancelled_while_the_relay_stores_it(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, is_before: bool
+) -> None:
+    job_id = shop.add(1, delay="1m")
+    results = interleave(monkeypatch, RedisStore, "add", shop.app.job(job_id).cancel, is_before=is_before)
+    await shop.t.advance(61)
+    assert (results, shop.ran, await shop.load_state(job_id)) == ([True], [], "cancelled")
+
+
+async def test_a_cancelled_job_without_a_delay_does_not_run(shop: Shop) -> None:
+    job_id = shop.add(1)
+    assert await shop.load_state(job_id) == "waiting"
+    assert await shop.app.job(job_id).cancel()
+    await shop.t.settle()
+    assert (shop.ran, await shop.load_state(job_id)) == ([], "cancelled")
+
+
+async def test_a_wait_that_began_in_the_table_gets_the_result_of_the_first_job(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop.add(1, delay="1m", unique="u")
+    job_id = shop.add(2, unique="u")
+    steps = interleave(monkeypatch, RedisStore, "wait_for_result", lambda: shop.t.advance(61), is_before=True)
+    assert await shop.app.job(job_id).result() == 1
+    assert (len(steps), shop.ran) == (1, [1])
+
+
+async def test_a_duplicate_whose_row_is_sent_again_stays_one(shop: Shop) -> None:
+    await shop.echo.options(delay="1m", unique="u").send(1)
+    job_id = shop.add(2, delay="1m", unique="u")
+    with shop.engine.begin() as db:
+        db.exec_driver_sql("CREATE TABLE kept AS SELECT * FROM redbroker_outbox")
+    await shop.t.settle()
+    assert await shop.app.job(job_id).cancel()
+    with shop.engine.begin() as db:  # as if the relay had died before it deleted the row
+        db.exec_driver_sql("INSERT INTO redbroker_outbox SELECT * FROM kept")
+    await shop.t.advance(61)
+    assert (shop.ran, await shop.load_state(job_id)) == ([], "cancelled")
+
+
+async def test_jobs_with_one_unique_key_are_sent_in_order(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fall_behind() -> None:
+        for _ in range(200):
+            await asyncio.sleep(0)
+
+    for number in (1, 2):
+        shop.add(number, delay="1m", unique="u")
+    interleave(monkeypatch, RedisStore, "add", fall_behind, is_before=True)
+    await shop.t.advance(61)
+    assert shop.ran == [1]
+
+
+async def test_only_committed_jobs_with_a_result_are_known(shop: Shop) -> None:
+    with shop.engine.connect() as db:
+        rolled_back_id = shop.outbox.add(db, shop.echo, 1)
+    for job_id in (rolled_back_id, shop.add(2, result=False)):
+        assert await shop.load_state(job_id) is None
+        assert not await shop.app.job(job_id).cancel()
+
+
+async def test_a_job_is_not_called_unknown_if_the_table_cannot_be_read(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sent_id = shop.add(1)
+    await shop.t.settle()
+    METADATA.drop_all(shop.engine)
+    assert await shop.load_state(sent_id) == "succeeded"
+    monkeypatch.setattr(sent_job, "call_with_retries", lambda call, *_, **__: call())
+    with pytest.raises(KafkaError, match="no such table"):
+        await shop.load_state("0" * 16)
+    METADATA.create_all(shop.engine)
+
+
+@pytest.mark.parametrize("driver", ["psycopg"])
+async def test_a_process_that_only_sends_finds_jobs_before_any_relay_runs(engine: sa.Engine, valkey: Server) -> None:
+    web = Shop(engine, valkey.url)
+    service = Shop(engine, valkey.url)
+    cancelled_id = web.add(1)
+    web.add(2, unique="u", delay="1h")
+    duplicate_id = web.add(3, unique="u")
+    awaited_id = web.add(4)
+    async with web.app.sending():
+        assert await web.app.job(cancelled_id).cancel()
+        result = asyncio.create_task(web.app.job(awaited_id).result(60))
+        assert await web.load_state(duplicate_id) == "waiting"
+        async with service.app:
+            assert await result == 4
+        assert await web.load_state(duplicate_id) == "delayed"
+    assert (service.ran, column(engine, "SELECT id FROM redbroker_outbox")) == ([4], [])
