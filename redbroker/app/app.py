@@ -29,6 +29,7 @@ from redbroker.app.earlier_attributes import EarlierAttributes
 from redbroker.app.jobs.options import LOCK_MS_MIN, QueueOptions
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.jobs.sent_job import SentJob
+from redbroker.app.outbox.default_poll import DEFAULT_POLL
 from redbroker.app.retries import Retry
 from redbroker.app.sending.blocking_sends import BlockingApp
 from redbroker.app.sending.handler_call import runs_in_app_loop
@@ -277,14 +278,15 @@ class RedBroker(StreamSources, EarlierAttributes):
             return self._declared.unsent_jobs.get_job(str(id))
         return SentJob(str(id), self._sender)
 
-    def outbox(self, database: Any, *, poll: Duration = "20ms", lock: Duration = "10s") -> Outbox:
+    def outbox(self, database: Any, *, poll: Duration = DEFAULT_POLL, lock: Duration = "10s") -> Outbox:
         """Declare the outbox, which sends events and jobs only if a transaction of your database commits.
 
         outbox = app.outbox(engine)
         outbox.add(session, orders, Order(id=1), key="42")  # within a transaction
 
         database  an engine of SQLAlchemy, synchronous or async, or the alias of a Django database, such as "default"
-        poll      how long the relay, which sends the stored rows, waits while the table is empty
+        poll      how long the relay, which sends the stored rows, waits while the table is empty. If you omit it, an
+                  idle relay on PostgreSQL waits for a notification instead
         lock      if the process that sends dies or hangs, another one continues after this time
 
         Raises RuntimeError if the app is running, ValueError if it has an outbox already, and `SettingsError` with
@@ -501,7 +503,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         queues         a dictionary for each queue whose jobs this process runs
         streams        the state of the streams, or None
         schema_waits   why records wait for the schema registry, by topic
-        outbox         the state and the backlog of the outbox. Only an app that runs one has this key
+        outbox         the state, the backlog and the `stalls` of the outbox. Only an app that runs one has this key
         """
         return self._host.instance.health()
 

@@ -192,7 +192,10 @@ class Instance:
         states = {}
         for restartable in self._restartable_runners:
             runner = restartable.runner
-            states[runner] = runner.health() if isinstance(runner, Relay) else restartable.health()
+            if isinstance(runner, Relay):  # it counts its backlog also while it is stalled, and counts no reruns
+                states[runner] = {**runner.health(), "stalls": [stall._asdict() for stall in restartable.watch.stalls]}
+            else:
+                states[runner] = restartable.health()
         is_working = self._sender.instance is self and self.failure is None
         send_stalls = [stall._asdict() for stall in self._sending_watch.stalls]
         is_stalled = bool(send_stalls) or any(state.get("stalls") for state in states.values())

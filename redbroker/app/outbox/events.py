@@ -28,7 +28,9 @@ if TYPE_CHECKING:
 HEADER = "outbox-id"
 """`<topic>/<id>`. With the topic, a record to which a handler has copied the headers is not taken for the event."""
 REGISTRY_S = 1.0
-"""How long the events of other topics wait for a schema registry."""
+"""How long an attempt to send an event waits for a schema registry."""
+NOT_DECLARED = "The process that sends does not declare"
+"""Begins the error of a row that another process may be able to send. Relays of all versions store these words."""
 
 
 class Event(NamedTuple):
@@ -134,27 +136,33 @@ def _make_event(event_id: str, topic: str, key: Any, value: bytes | None, header
 async def send_event(declared: Declarations, event: Event) -> None:
     """Send a row of the outbox, and return when it is stored. Its key and value get their schema ids now.
 
-    Raises LookupError if this process does not declare its topic or schema.
+    The row has all that a record needs, so this process need not declare its topic. Raises LookupError if it needs a
+    declaration that it lacks: to create the topic, to register a schema, or for a job with options.
     """
     details = json.loads(event.details)
     topic = declared.topics.get(event.topic)
+    schemas = () if topic is None else topic.schemas
     schema_sources = details.get("schemas", {})
-    # The row may have been encoded with a schema for its key or value that this process does not declare.
-    if topic is None or schema_sources.keys() - {schema.part for schema in topic.schemas}:
-        raise LookupError(f"The process that sends does not declare {event.topic}, or its schema. Fix: import it there")
+    if schema_sources.keys() - {schema.part for schema in schemas}:
+        raise LookupError(f"{NOT_DECLARED} the schema of {event.topic}. Fix: import it there")
+    # The producer would create a missing topic with the defaults, and not as the process that has added the row wants.
+    if topic is None and await declared.sender.engine.topics.find(event.topic) is None:
+        raise LookupError(f"{NOT_DECLARED} {event.topic}, which does not exist. Fix: import it there")
     headers = [(name, None if value is None else value.encode("latin-1")) for name, value in details["headers"]]
     parts = {part: bytes(data) for part, data in (("key", event.key), ("value", event.value)) if data is not None}
-    for schema in topic.schemas:
+    for schema in schemas:
         if schema.part in parts and schema.part in schema_sources:
             id_prefix = await schema.load_id_prefix(schema_sources[schema.part], REGISTRY_S)
             parts[schema.part] = id_prefix + parts[schema.part]
     key = parts.get("key")
     value = parts.get("value")
     job = details.get("job")
-    if job is None:
-        await declared.sender.store(event.topic, value, key, headers)
-    else:
+    if job is not None and job["queue"] in declared.queues:
         await _send_job(declared, event, job, key=key, value=value, headers=headers)
+    elif job is not None and (job["due_ms"] or job["unique"] or job["keep_ms"]):
+        raise LookupError(f"{NOT_DECLARED} the queue {job['queue']}. Fix: import it there")
+    else:
+        await declared.sender.store(event.topic, value, key, headers)
 
 
 async def _send_job(

@@ -10,9 +10,11 @@ from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.jobs.function import FunctionSender
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.outbox.database import AsyncTransaction, Database
+from redbroker.app.outbox.default_poll import DEFAULT_POLL
 from redbroker.app.outbox.events import Event, make_job_event, make_record_event
 from redbroker.app.outbox.relay import OutboxUsage, Relay
 from redbroker.app.outbox.unsent_jobs import UnsentJobs
+from redbroker.app.outbox.wakeups import WAKE_RELAY, can_notify
 from redbroker.base.durations import Duration, to_ms
 from redbroker.settings.config import SettingsError
 
@@ -46,7 +48,7 @@ class Outbox:
         acks = declared.config.acks
         if acks in (0, 1):
             raise SettingsError(f"With acks={acks}, the outbox would delete events that can be lost. Fix: remove acks.")
-        poll_ms = to_ms("poll", poll, min_ms=1)
+        poll_ms = None if poll is DEFAULT_POLL else to_ms("poll", poll, min_ms=1)
         lock_ms = to_ms("lock", lock, min_ms=1_000)
         self._declared = declared
         self._database = Database(database)
@@ -99,7 +101,8 @@ class Outbox:
             )
         event = make_job_event(to, *args, **kwargs) if isinstance(to, Queue) else make_record_event(to, *args, **kwargs)
         self._usage.has_added = True
-        return self._database.run_in_transaction(db, lambda _: event.event_id, INSERT, *event)
+        insert = f"{INSERT} {WAKE_RELAY}" if can_notify(self._database) else INSERT
+        return self._database.run_in_transaction(db, lambda _: event.event_id, insert, *event)
 
     def _add_task(self, db: Any, task: DjangoTask, args: Any, kwargs: Any) -> str:
         """Store a task of `django.tasks` as its backend encodes it, and return the id of its `TaskResult`."""

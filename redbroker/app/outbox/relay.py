@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.app.calls.runner import Runner
 from redbroker.app.outbox.backlog import Backlog, count_backlog
 from redbroker.app.outbox.database import Database, Statements, describe_error
+from redbroker.app.outbox.default_poll import POLL_MS
 from redbroker.app.outbox.dispatcher import Dispatcher
 from redbroker.app.outbox.lock import RelayLock
 from redbroker.app.outbox.reader import DUE, RowReader, read_rows
@@ -35,7 +36,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-POLL_MS = 20
 ROUND_S = 0.1
 """How long the relay waits for the keys of one read. Slower ones continue while it reads for the others."""
 LOOK_S = 1.0
@@ -170,7 +170,8 @@ class Relay(Runner):
         self._reader.expect_rows()
         if self._backlog.waiting and self._may_sleep:
             self._wakeups.wake()
-        return max(LOOK_S, self._backlog.waiting / COUNTED_PER_S)
+        interval_s = LOOK_S if self._may_send else 2 * LOOK_S  # on standby, it tries the lock more often
+        return max(interval_s, self._backlog.waiting / COUNTED_PER_S)
 
     async def _send_until_stopped(self) -> None:
         """Send rows until the app stops. Then wait for the sends that have begun, and delete their rows."""

@@ -1,14 +1,17 @@
 """Keys do not wait for each other, keep their order, and use limited memory."""
 
 import asyncio
+import functools
 import random
 from collections import defaultdict
 
 import pytest
 import sqlalchemy as sa
 
+from redbroker.app.hosting import stalls
 from redbroker.app.outbox import backlog, dispatcher, lock, reader, relay
 from redbroker.app.outbox.events import Event
+from redbroker.base.progress import DueStep
 from tests.support.apps import host_of
 from tests.support.outbox_service import column
 from tests.support.relays import RelayWatch, Service
@@ -59,6 +62,25 @@ async def test_sends_that_hang_delay_no_other_topic_and_fill_no_memory(
         await until(lambda: len(watch.stored) > len(audits))
     assert group_by_key(watch.stored[1:]) == group_by_key(audits)
     assert not column(engine, "SELECT id FROM redbroker_outbox")
+
+
+@pytest.mark.parametrize("driver", ["pysqlite"])
+async def test_health_names_a_topic_that_cannot_be_written(
+    valkey: Server, engine: sa.Engine, watch: RelayWatch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stalls, "OBSERVE_S", 0.02)
+    monkeypatch.setattr(dispatcher, "DueStep", functools.partial(DueStep, limit_s=0.1))
+    service = Service(valkey.url, engine)
+    is_writable = hold_back(watch, "audit")
+    service.commit(engine, "ann:1", topic="audit")
+    service.commit(engine, "ann:2")
+    async with service.app:
+        await until(lambda: [(stall["step"], stall["partition"]) for stall in service["stalls"]] == [("send", "audit")])
+        health = service.app.health()
+        assert health["healthy"]
+        assert not health["progressing"]
+        is_writable.set()
+        await until(lambda: not service["stalls"])
 
 
 async def test_a_stop_deletes_the_stored_rows_although_a_send_hangs(

@@ -213,4 +213,4 @@ def test_rejected_rows_are_not_compared_with_each_other(engine: sa.Engine) -> No
 async def test_the_probe_has_the_backlog_without_the_text_of_an_error(valkey: Server, engine: sa.Engine) -> None:
     async with Shop(valkey.url, engine).app as app:
         _, body, _ = await Routes(host_of(app), Watch(host_of(app))).respond("/healthz")
-    assert json.loads(body)["outbox"].keys() == {"state", "sent", "waiting", "failed", "oldest_s"}
+    assert json.loads(body)["outbox"].keys() == {"state", "sent", "waiting", "failed", "oldest_s", "stalls"}

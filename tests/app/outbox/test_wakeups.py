@@ -1,0 +1,195 @@
+"""An idle relay sleeps where PostgreSQL can wake it, and polls where it cannot."""
+
+import asyncio
+import logging
+from collections.abc import Iterator
+from typing import Any
+
+import psycopg
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from redbroker.app.outbox import outbox, reader, relay, wakeups
+from redbroker.app.outbox.listener import LibpqListener
+from tests.support.apps import host_of
+from tests.support.outbox_service import METADATA, column
+from tests.support.postgres import Postgres
+from tests.support.relays import RelayWatch, Service
+from tests.support.servers import Server
+from tests.support.tools import need
+from tests.support.waiting import until
+
+IN_THIS_DATABASE = "database = (SELECT oid FROM pg_database WHERE datname = current_database())"
+SLEEPERS = f"SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND {IN_THIS_DATABASE}"
+
+
+@pytest.fixture
+def watch(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> RelayWatch:
+    caplog.set_level(logging.INFO, "redbroker.app.outbox.relay")
+    monkeypatch.setattr(wakeups, "AWAKE_S", 0.03)
+    monkeypatch.setattr(wakeups, "RECONNECT_S", 0.03)
+    return RelayWatch(monkeypatch)
+
+
+@pytest.fixture
+def only_notifications(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing else wakes the relay."""
+    monkeypatch.setattr(relay, "LOOK_S", 3_600)
+    monkeypatch.setattr(wakeups, "SLEEP_S_MAX", 3_600)
+    monkeypatch.setattr(wakeups, "ARRIVAL_S", 3_600)
+
+
+@pytest.fixture
+def spy(engine: sa.Engine) -> Iterator[psycopg.Connection[Any]]:
+    """A connection that receives what `add` notifies."""
+    [table_id] = column(engine, "SELECT 'redbroker_outbox'::regclass::oid")
+    address = engine.url.set(drivername="postgresql").render_as_string()
+    with psycopg.connect(address, autocommit=True) as connection:
+        connection.execute(f"LISTEN redbroker_outbox_{table_id}")
+        yield connection
+
+
+def count_notifications(spy: psycopg.Connection[Any]) -> int:
+    spy.execute("SELECT 1")
+    return len(list(spy.notifies(timeout=0)))
+
+
+def is_asleep(service: Service) -> bool:
+    [runner] = host_of(service.app).instance.runners
+    return runner._wakeups._is_asleep
+
+
+async def wait_for_polls(watch: RelayWatch) -> None:
+    watch.statements.clear()
+    await until(lambda: watch.statements.count(reader.NEW) >= 10)
+
+
+@pytest.mark.usefixtures("only_notifications")
+@pytest.mark.parametrize("way", ["psycopg", "psycopg2", "async psycopg", "async asyncpg"])
+async def test_a_commit_wakes_the_relay_also_after_its_connection_was_lost(
+    valkey: Server, engine: sa.Engine, watch: RelayWatch, way: str
+) -> None:
+    url = engine.url.set(drivername=f"postgresql+{way.split()[-1]}")
+    relay_engine: Any = create_async_engine(url) if way.startswith("async ") else sa.create_engine(url)
+    service = Service(valkey.url, relay_engine)
+    writer = Service(valkey.url, engine)
+    async with service.app:
+        await until(lambda: is_asleep(service))
+        writer.commit(engine, "ann:1")
+        await until(lambda: watch.stored == ["ann:1"] and is_asleep(service))
+        [first_pid] = column(engine, SLEEPERS)
+        column(engine, f"SELECT pg_terminate_backend({first_pid})")
+        await until(lambda: column(engine, SLEEPERS) not in ([], [first_pid]) and is_asleep(service))
+        writer.commit(engine, "ann:2")
+        await until(lambda: watch.stored == ["ann:1", "ann:2"] and is_asleep(service))
+    await until(lambda: not column(engine, SLEEPERS))
+    if way.startswith("async "):
+        await relay_engine.dispose()
+    else:
+        relay_engine.dispose()
+
+
+async def test_all_steps_of_an_idle_relay_make_at_most_two_statements_a_second(
+    valkey: Server, engine: sa.Engine, watch: RelayWatch
+) -> None:
+    service = Service(valkey.url, engine)
+    now_s = asyncio.get_running_loop().time
+    async with service.app:
+        await until(lambda: is_asleep(service))
+        watch.statements.clear()
+        began_s = now_s()
+        await asyncio.sleep(4)
+        assert len(watch.statements) <= 2 * (now_s() - began_s)
+
+
+@pytest.mark.usefixtures("only_notifications")
+async def test_add_notifies_only_a_relay_that_sleeps_and_keeps_any_other_awake(
+    valkey: Server, engine: sa.Engine, watch: RelayWatch, spy: psycopg.Connection[Any]
+) -> None:
+    service = Service(valkey.url, engine)
+    with engine.connect() as slow:
+        service.add(slow, "ann:1")
+        async with service.app:
+            await until(lambda: count_notifications(spy) == 1)  # the relay's test
+            await wait_for_polls(watch)
+            slow.commit()
+            await until(lambda: watch.stored == ["ann:1"] and is_asleep(service))
+            assert count_notifications(spy) == 0
+            service.commit(engine, "ann:2")
+            await until(lambda: count_notifications(spy) == 1)
+
+
+async def test_after_a_row_without_a_notification_the_relay_polls(
+    valkey: Server,
+    engine: sa.Engine,
+    watch: RelayWatch,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr(relay, "LOOK_S", 0.05)
+    service = Service(valkey.url, engine)
+    async with service.app:
+        await until(lambda: is_asleep(service))
+        monkeypatch.setattr(wakeups, "ARRIVAL_S", 0.05)
+        monkeypatch.setattr(outbox, "WAKE_RELAY", "")  # as 0.8.0 adds
+        service.commit(engine, "ann:1")
+        await until(lambda: watch.stored == ["ann:1"] and "without a notification" in caplog.text)
+        await wait_for_polls(watch)
+        assert not column(engine, SLEEPERS)
+
+
+async def test_the_relay_polls_if_its_test_notification_does_not_arrive(
+    valkey: Server,
+    engine: sa.Engine,
+    watch: RelayWatch,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr(wakeups, "ARRIVAL_S", 0.05)
+    monkeypatch.setattr(LibpqListener, "listen", lambda *_: asyncio.sleep(0))
+    async with Service(valkey.url, engine).app:
+        await until(lambda: "has not arrived" in caplog.text)
+        await wait_for_polls(watch)
+
+
+@pytest.mark.usefixtures("only_notifications")
+@pytest.mark.parametrize("driver", ["psycopg2"])
+async def test_the_relay_polls_through_pgbouncer(
+    valkey: Server, postgres: Postgres, engine: sa.Engine, watch: RelayWatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    with postgres.pgbouncer(need("pgbouncer", "/usr/sbin/pgbouncer")) as port:
+        pooled = sa.create_engine(engine.url.set(port=port))
+        service = Service(valkey.url, pooled)
+        async with service.app:
+            await until(lambda: "pooler" in caplog.text)
+            service.commit(pooled, "ann:1")
+            await until(lambda: watch.stored == ["ann:1"])
+        pooled.dispose()
+
+
+async def test_an_explicit_poll_keeps_the_relay_awake(
+    valkey: Server, engine: sa.Engine, watch: RelayWatch, spy: psycopg.Connection[Any]
+) -> None:
+    async with Service(valkey.url, engine, poll="20ms").app:
+        await wait_for_polls(watch)
+        await wait_for_polls(watch)
+        assert count_notifications(spy) == 0
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("postgres")
+async def test_a_transaction_with_an_event_can_be_prepared(
+    valkey: Server, watch: RelayWatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    with Postgres("-F", "-c", "max_prepared_transactions=2") as server:
+        engine = sa.create_engine(server.new_database())
+        METADATA.create_all(engine)
+        service = Service(valkey.url, engine)
+        async with service.app:
+            await until(lambda: "max_prepared_transactions" in caplog.text)
+            with engine.connect() as db, db.begin_twophase() as transaction:
+                service.add(db, "ann:1")
+                transaction.prepare()
+            await until(lambda: watch.stored == ["ann:1"])
+        engine.dispose()
