@@ -50,7 +50,7 @@ INTERNAL = {
     "JobFunction": "__init__ queue signature",
     "KeyContext": "__init__ is_by_clock timer",
     "Operation": "arguments code keep named place",
-    "Outbox": "__init__",
+    "Outbox": "__init__ unsent_jobs",
     "Producer": "async_class cancels_calls config sessions",
     "Queue": "app begin create keep_schedules options result_type schedules sender workers",
     "SentJob": "__init__",

@@ -219,6 +219,8 @@ class SentJob(Generic[R]):
             return self, job
         first = SentJob[R](job.first_id, self._sender, self._queue)
         first_job = await first._load()
+        if first_job is None or first_job.state.queue != job.state.queue:  # a unique key belongs to one queue
+            return first, None
         self._function = first._function  # for the type of the result
         return first, first_job
 

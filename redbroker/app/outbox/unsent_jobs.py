@@ -9,6 +9,7 @@ other job, and the process that gets the job does not run it.
 
 from __future__ import annotations
 
+import copy
 import json
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -47,6 +48,7 @@ class UnsentJobs:
         self._database = database
         self._usage = usage
         self._sql: Statements | None = None
+        self._own_engine: Any = None
 
     def get_job(self, job_id: str) -> SentJob[Any]:
         """Return the result of `app.job(id)`."""
@@ -55,18 +57,21 @@ class UnsentJobs:
     def start(self) -> None:
         """Forget the connection of an earlier run of the app. After a fork, it belongs to the parent."""
         self._sql = None
+        self._own_engine = None
 
     async def close(self) -> None:
         """Close the connection, if there is one."""
         if self._sql is not None:
             await self._sql.close()
+        if self._own_engine is not None:
+            await self._own_engine.dispose()
 
     async def find(self, job_id: str) -> Rows:
         """Return the committed row of a job, or no row. Raises a retriable KafkaError if the table cannot be read."""
         if self._is_under_test and not self._usage.has_added:  # the test may have no database
             return []
         if self._sql is None:
-            self._sql = Statements(self._database)
+            self._sql = self._create_statements()
         token = TEST_THREAD.set(None)  # the thread of a test may be the one that waits for this call
         try:
             async with timeout(FIND_S):
@@ -89,6 +94,22 @@ class UnsentJobs:
         with import_module("django.db.transaction").atomic(using=alias):
             rows: Rows = self._database.run_in_transaction(connection, list, FIND, job_id)
         return rows
+
+    def _create_statements(self) -> Statements:
+        """Return the object that runs the searches. In the sending thread, an async engine gets another pool.
+
+        The connections of an async engine work only in the event loop that has opened them.
+        """
+        engine = getattr(self._database.source, "sync_engine", None)
+        if engine is None or not self._sender.calls.is_in_sending_thread:
+            return Statements(self._database)
+        engine_with_new_pool = import_module("sqlalchemy").Engine(
+            engine.pool.recreate(), engine.dialect, engine.url, execution_options=engine.get_execution_options()
+        )
+        self._own_engine = import_module("sqlalchemy.ext.asyncio").AsyncEngine(engine_with_new_pool)
+        database = copy.copy(self._database)
+        database.source = self._own_engine
+        return Statements(database)
 
     @property
     def _is_under_test(self) -> bool:

@@ -152,6 +152,11 @@ class AppLoop:
         self._start_failure_count = 0
         self._start_error: BaseException | None = None
 
+    @property
+    def is_in_sending_thread(self) -> bool:
+        """Whether a blocking call has started the app, in an event loop that the program itself does not use."""
+        return self._claimed_by == "thread"
+
     def after_fork(self) -> None:
         """Reset the state in a child process after a fork: the app of the parent does not run there."""
         if self._claimed_by or self._opening:

@@ -8,14 +8,17 @@ from typing import Any
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from redbroker import JobError, KafkaError, RedBroker
 from redbroker.app.jobs import sent_job
+from redbroker.app.jobs.duplicates import encode_duplicate
+from redbroker.app.jobs.stores import get_queue_store
 from redbroker.app.outbox.unsent_jobs import UnsentJobs
 from redbroker.jobs.redis_store import RedisStore
 from tests.support.outbox_service import METADATA, column
 from tests.support.repetitions import in_long
-from tests.support.servers import Server
+from tests.support.servers import Server, wait_until
 
 
 class Shop:
@@ -240,5 +243,35 @@ async def test_a_process_that_only_sends_finds_jobs_before_any_relay_runs(engine
         assert await web.load_state(duplicate_id) == "waiting"
         async with service.app:
             assert await result == 4
+            await asyncio.to_thread(wait_until, lambda: not column(engine, "SELECT id FROM redbroker_outbox"))
         assert await web.load_state(duplicate_id) == "delayed"
-    assert (service.ran, column(engine, "SELECT id FROM redbroker_outbox")) == ([4], [])
+    assert service.ran == [4]
+
+
+async def test_a_result_cannot_lead_to_a_job_of_another_queue(engine: sa.Engine) -> None:
+    shop = Shop(engine)
+    shop.app.queue("other")
+    job_id = "0" * 16
+    async with shop.app.test():
+        sent = await shop.echo.options(delay="1m").send(1)
+        await get_queue_store(shop.app._sender, "other").end(job_id, "other", 60_000, encode_duplicate(sent.id))
+        assert not await shop.app.job(job_id).cancel()
+        assert (await shop.load_state(job_id), await shop.load_state(sent.id)) == (None, "delayed")
+
+
+@pytest.mark.parametrize("driver", ["asyncpg"])
+async def test_a_blocking_call_leaves_the_connections_of_an_async_engine_usable(
+    url: sa.URL, engine: sa.Engine, valkey: Server
+) -> None:
+    async_engine = create_async_engine(url)
+    app = RedBroker(valkey.url)
+    work = app.queue("work")
+    outbox = app.outbox(async_engine)
+    for _ in range(2):
+        async with async_engine.begin() as db:
+            job_id = await outbox.add(db, work, b"", result=True)
+        status = await asyncio.to_thread(app.job(job_id).blocking.status)  # the app starts in another event loop
+        assert status is not None and status.state == "waiting"
+    async with app.sending():  # this stops it there
+        assert await app.job(job_id).cancel()
+    await async_engine.dispose()
