@@ -20,6 +20,7 @@ from redbroker.base.progress import DueStep
 
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
+    from redbroker.app.outbox.ownership import Ownership
 
 RETRY_MS = 5_000
 HELD_ROWS_MAX = 10 * ROWS_MAX
@@ -51,10 +52,16 @@ class Dispatcher:
     """Sends rows while `may_send` returns true. `on_key_done` is called when a key has no more rows to send."""
 
     def __init__(
-        self, declared: Declarations, sql: Statements, may_send: Callable[[], bool], on_key_done: Callable[[], None]
+        self,
+        declared: Declarations,
+        sql: Statements,
+        ownership: Ownership,
+        may_send: Callable[[], bool],
+        on_key_done: Callable[[], None],
     ) -> None:
         self._declared = declared
         self._sql = sql
+        self._ownership = ownership
         self._may_send = may_send
         self._on_key_done = on_key_done
         self._busy_keys: dict[int, BusyKey] = {}  # by their hash, in the order of their start
@@ -164,6 +171,7 @@ class Dispatcher:
         """Send the rows of a key, up to the first that fails."""
         try:
             while key.rows and self._may_send():
+                await self._ownership.check_event(key.rows[0].event)
                 await send_event(self._declared, key.rows[0].event)
                 self._stored_rows.append(key.rows.popleft())
                 self.sent_count += 1

@@ -9,9 +9,12 @@ import time
 from typing import TYPE_CHECKING
 
 from redbroker.app.outbox.database import CLOSE_S, Statements
+from redbroker.app.outbox.ownership import Ownership, load_cluster
+from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 
 if TYPE_CHECKING:
+    from redbroker.app.outbox.clusters import Cluster
     from redbroker.app.sending.sender import Sender
 
 ATTEMPT_S = 1.0
@@ -29,6 +32,7 @@ class RelayLock:
         self._sender = sender
         self._sql = sql
         self._lock_ms = lock_ms
+        self.ownership = Ownership(sender, sql)
         self._owner = secrets.token_hex(8)
         self._held_until_s = -math.inf
 
@@ -40,25 +44,36 @@ class RelayLock:
     async def take(self) -> float:
         """Take or renew the lock. Return the seconds until the next attempt.
 
-        If this process cannot reach Redis, it does neither, so that a process that can send gets the lock.
+        If this process cannot reach Redis, it does neither, so that a process that can send gets the lock. If the table
+        belongs to another cluster, it releases the lock.
         """
         began_s = time.monotonic()
         lock_s = self._lock_ms / 1000
-        is_reachable = False
-        with contextlib.suppress(TimeoutError):
-            async with timeout(lock_s / 2):
-                is_reachable = await self._sender.engine.is_reachable()
-        if is_reachable:
-            is_ours = await self._sql.run(LOCK, self._owner, self._lock_ms)
-            self._held_until_s = began_s + lock_s if is_ours else -math.inf
-        if is_reachable and self.is_held:
-            return lock_s / 5
-        return min(ATTEMPT_S, lock_s / 5)
+        attempt_s = min(ATTEMPT_S, lock_s / 5)
+        cluster = await self._reach_cluster(timeout_s=lock_s / 2)
+        if cluster is None:
+            return attempt_s
+        if not await self.ownership.check_table(cluster, self._owner):
+            await self.release()
+            return attempt_s
+        is_ours = await self._sql.run(LOCK, self._owner, self._lock_ms)
+        self._held_until_s = began_s + lock_s if is_ours else -math.inf
+        return lock_s / 5 if self.is_held else attempt_s
 
     async def release(self) -> None:
         """Release the lock, if this relay has it. Errors are ignored, because the lock expires anyway."""
         if self._held_until_s == -math.inf:
             return
+        self._held_until_s = -math.inf
         with contextlib.suppress(Exception):
             async with timeout(CLOSE_S):
                 await self._sql.run(UNLOCK, self._owner)
+
+    async def _reach_cluster(self, timeout_s: float) -> Cluster | None:
+        """Return the cluster of this process, or None if it cannot be reached now."""
+        engine = self._sender.engine
+        with contextlib.suppress(TimeoutError, KafkaError):
+            async with timeout(timeout_s):
+                if await engine.is_reachable():
+                    return await load_cluster(engine)
+        return None

@@ -12,7 +12,9 @@ from redbroker.app.jobs.queue import Queue
 from redbroker.app.outbox.database import AsyncTransaction, Database
 from redbroker.app.outbox.default_poll import DEFAULT_POLL
 from redbroker.app.outbox.events import Event, make_job_event, make_record_event
+from redbroker.app.outbox.ownership import mark_origin
 from redbroker.app.outbox.relay import OutboxUsage, Relay
+from redbroker.app.outbox.relay_watch import RelayWatch
 from redbroker.app.outbox.unsent_jobs import UnsentJobs
 from redbroker.app.outbox.wakeups import WAKE_RELAY, can_notify
 from redbroker.base.durations import Duration, to_ms
@@ -53,6 +55,7 @@ class Outbox:
         self._declared = declared
         self._database = Database(database)
         self._usage = OutboxUsage()
+        self._relay_watch = RelayWatch(self._database)
         declared.relay = lambda: Relay(declared, self._database, poll_ms, lock_ms, self._usage)
         declared.unsent_jobs = UnsentJobs(declared.sender, self._database, self._usage)
 
@@ -100,9 +103,20 @@ class Outbox:
                 "The second argument is no topic, queue or job function of this app. Fix: outbox.add(db, topic, …)."
             )
         event = make_job_event(to, *args, **kwargs) if isinstance(to, Queue) else make_record_event(to, *args, **kwargs)
+        return self._store(db, event)
+
+    def _store(self, db: Any, event: Event) -> Any:
+        """Insert the row of an event in the transaction `db`. Return its id, or a coroutine if `db` is async."""
+
+        def check_relay(_: object) -> str:
+            if not self._usage.has_relay:  # the relay of this process reports its own problems
+                self._relay_watch.check(db)
+            return event.event_id
+
         self._usage.has_added = True
+        row = mark_origin(event, self._declared.sender.app.connection.settings)
         insert = f"{INSERT} {WAKE_RELAY}" if can_notify(self._database) else INSERT
-        return self._database.run_in_transaction(db, lambda _: event.event_id, insert, *event)
+        return self._database.run_in_transaction(db, check_relay, insert, *row)
 
     def _add_task(self, db: Any, task: DjangoTask, args: Any, kwargs: Any) -> str:
         """Store a task of `django.tasks` as its backend encodes it, and return the id of its `TaskResult`."""

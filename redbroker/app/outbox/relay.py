@@ -2,6 +2,7 @@
 
 This file runs its steps. Their rules are in these files:
 
+ownership.py   whether the table belongs to the relay's cluster
 lock.py        which of the relays sends
 reader.py      which rows are next
 dispatcher.py  the order of each key, and the limits of memory
@@ -48,11 +49,12 @@ COUNTED_PER_S = 50_000
 
 
 class OutboxUsage:
-    """Whether something was added to the outbox since its last relay has stopped.
+    """Whether this process has a relay, and whether something was added since its last relay has stopped.
 
-    In `app.test()`, the relay reads the table only then, because other tests may have no database.
+    In `app.test()`, the relay reads the table only after that, because other tests may have no database.
     """
 
+    has_relay = False
     has_added = False
 
 
@@ -73,6 +75,7 @@ class Relay(Runner):
         self._declared = declared
         self._sql = Statements(database)
         self._usage = usage
+        usage.has_relay = True
         self._poll_s = (poll_ms or POLL_MS) / 1000
         self._may_sleep = poll_ms is None
         self._lock = RelayLock(declared.sender, self._sql, lock_ms)
@@ -82,7 +85,9 @@ class Relay(Runner):
         self._problems: dict[object, str] = {}  # the last error of each step that is failing, by its method
         self._reader = RowReader(self._sql)
         self._wakeups = Wakeups(database, self._sql, lambda: self._may_send)
-        self._dispatcher = Dispatcher(declared, self._sql, lambda: self._may_send, self._wakeups.wake)
+        self._dispatcher = Dispatcher(
+            declared, self._sql, self._lock.ownership, may_send=lambda: self._may_send, on_key_done=self._wakeups.wake
+        )
         self._backlog = Backlog()
         self._sent_before_count = 0  # when the backlog was counted
         self._steps = TaskSet()
@@ -97,6 +102,9 @@ class Relay(Runner):
         """Return the state of the relay, and the backlog as it was last counted: `app.health()["outbox"]`."""
         state = "sending" if self._may_send else "standby"
         health = {"state": state, "sent": self._dispatcher.sent_count, **self._backlog._asdict()}
+        if self._lock.ownership.refusal is not None:
+            health["state"] = "refused"
+            health["error"] = self._lock.ownership.refusal
         if self._problems:
             health["state"] = "unreachable"
             health["error"] = min(self._problems.values())
@@ -140,6 +148,7 @@ class Relay(Runner):
         await self._steps.wait(DRAIN_S)
         await self._supervisor.stop()
         await self._dispatcher.cancel()
+        self._usage.has_relay = False
         self._usage.has_added = False
         await self._lock.release()
         await self._sql.close()

@@ -1,0 +1,74 @@
+"""`add` warns of a table that no relay serves."""
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+from redbroker import RedBroker
+from redbroker.app.outbox.relay_watch import NO_RELAY
+from tests.support.outbox_service import column
+from tests.support.servers import Server
+from tests.support.waiting import until
+
+
+def add_in_new_app(engine: sa.Engine, count: int = 1) -> None:
+    app = RedBroker()
+    outbox = app.outbox(engine)
+    orders = app.topic("orders")
+    with engine.begin() as db:
+        for _ in range(count):
+            outbox.add(db, orders, b"")
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
+async def test_it_warns_unless_a_relay_was_alive_lately(
+    valkey: Server, engine: sa.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    service = RedBroker(valkey.url)
+    service.outbox(engine)
+    async with service:
+        await until(lambda: service.health()["outbox"]["state"] == "sending")
+    add_in_new_app(engine)
+    assert NO_RELAY not in caplog.messages
+    column(engine, "UPDATE redbroker_relay SET until_ms = until_ms - 61000 RETURNING id")
+    add_in_new_app(engine)
+    assert NO_RELAY in caplog.messages
+
+
+def test_only_the_first_event_asks_the_database(engine: sa.Engine, caplog: pytest.LogCaptureFixture) -> None:
+    statements = []
+    sa.event.listen(engine, "before_cursor_execute", lambda *call: statements.append(call[2].split()[0]))
+    add_in_new_app(engine, count=3)
+    assert statements == ["INSERT", "SAVEPOINT", "SELECT", "RELEASE", "INSERT", "INSERT"]
+    assert caplog.messages.count(NO_RELAY) == 1
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "aiosqlite"])
+async def test_an_async_transaction_warns_and_can_roll_back(
+    url: sa.URL, engine: sa.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    async_engine = create_async_engine(url, poolclass=sa.NullPool)
+    app = RedBroker()
+    async with AsyncSession(async_engine) as db:
+        await app.outbox(async_engine).add(db, app.topic("orders"), b"")
+        await db.rollback()
+    assert NO_RELAY in caplog.messages
+    assert column(engine, "SELECT id FROM redbroker_outbox") == []
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
+def test_an_event_is_stored_if_the_relays_table_cannot_be_read(engine: sa.Engine) -> None:
+    with engine.begin() as db:
+        db.exec_driver_sql("DROP TABLE redbroker_relay")
+    add_in_new_app(engine)
+    assert column(engine, "SELECT id FROM redbroker_outbox") == [1]
+
+
+async def test_a_process_with_a_relay_does_not_warn(engine: sa.Engine, caplog: pytest.LogCaptureFixture) -> None:
+    app = RedBroker()
+    outbox = app.outbox(engine)
+    orders = app.topic("orders")
+    async with app.test():
+        with engine.begin() as db:
+            outbox.add(db, orders, b"")
+    assert NO_RELAY not in caplog.messages
