@@ -7,6 +7,7 @@ from asyncio import CancelledError
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.app.values.missing_tags import add_tag_check
 from redbroker.app.values.own_serializers import build_user_serdes
 from redbroker.base.errors import ErrorCode
 from redbroker.client.errors import ProducerRecord, SerializationError
@@ -47,7 +48,7 @@ def build_serdes(topic: str, part: str, data_type: Any, encoding: Encoding) -> S
         return Serdes(*build_user_serdes(part, data_type, serializer, deserializer))
     if schema is None:
         serde = make_serializer(data_type)
-        return Serdes(serde, serde)
+        return Serdes(add_tag_check(serde, data_type) if part == "value" else serde, serde)
     from redbroker.app.values.topic_schema import TopicSchema
 
     topic_schema = TopicSchema(topic, part, data_type, schema)

@@ -20,7 +20,7 @@ from redbroker.app.values.json_schemas import json_schema_of
 from redbroker.app.values.value_types import class_of, format_type, members_of
 from redbroker.base.types import format_record_position
 from redbroker.client.errors import DeserializationError
-from redbroker.client.serializers import JSON, describe_error
+from redbroker.client.serializers import JSON, describe_error, make_serializer
 from redbroker.client.types import ConsumerRecord
 from redbroker.schemas.named import TAGS
 from redbroker.wire.schema_ids import prepend_header_id
@@ -48,6 +48,8 @@ class EventTypes:
         self._has_deserializer = has_deserializer
         self._classes = {member: class_of(member) or object for member in self.members}
         self._tag_keys: tuple[str, ...] = ()  # the names that the field with the tag can have in JSON
+        # The other fields of a single class whose `Literal` may be no tag, such as a currency.
+        self._doubtful_fields: set[str] | None = None
         # The key is the name of a member, or its tag.
         self._members_by_name: dict[Any, Any] = {format_type(member): member for member in self.members}
         if has_deserializer:
@@ -56,7 +58,10 @@ class EventTypes:
                     f"{format_type(value_type)} is no union of classes. Fix: declare one, as value=Paid | Refunded."
                 )
         elif schema is None or schema.definition._format == "JSON":
-            self._tag_keys, self._members_by_name = _find_tag_field(self.members)
+            self._tag_keys, self._members_by_name = find_tag_field(self.members)
+            if len(self.members) == 1 and set(self._tag_keys).isdisjoint(TAGS):
+                self._doubtful_fields = list_field_names(self.members[0]).difference(self._tag_keys)
+                self._decode_json = make_serializer(self.members[0]).decode
         else:
             self._check_names(schema.definition._list_type_names())
 
@@ -76,11 +81,14 @@ class EventTypes:
                     " type of event, with the name that it has there."
                 )
 
-    def read(self, record: ConsumerRecord) -> tuple[Any, ConsumerRecord]:
+    def read(self, record: ConsumerRecord, *, keeps_undecodable: bool = False) -> tuple[Any, ConsumerRecord]:
         """Return the member of the union that a record is, and the decoded record.
 
         If the record names a type that is no member, return that name as a string, and the record undecoded. Raises
         `DeserializationError` if it names no type, or does not fit the one that it names.
+
+        `keeps_undecodable`: such records become dead letters. Then a record that may be a member with a wrong value is
+        not skipped as one of another type.
         """
         if self._has_deserializer or record.value is None:
             decoded = self._decode(record)
@@ -93,6 +101,12 @@ class EventTypes:
             raise _undecodable_error(record, describe_error(error)) from error
         member = self._members_by_name.get(name)
         if member is None:
+            if keeps_undecodable and self._differs_only_in_tag(record):
+                problem = (
+                    f"{self._tag_keys[0]}: {name!r} does not fit {format_type(self.members[0])}. If that is another"
+                    " type of event, add a class for it to the topic"
+                )
+                raise _undecodable_error(record, problem)
             return str(name), record
         try:
             decoded = self._decode(record)
@@ -106,15 +120,35 @@ class EventTypes:
             raise _undecodable_error(record, problem)
         return member, decoded
 
+    def _differs_only_in_tag(self, record: ConsumerRecord) -> bool:
+        """Return whether a record has the fields of a single class, whose `Literal` may be no tag, and no others."""
+        if self._doubtful_fields is None:
+            return False
+        fields = JSON.decode(self._read_content(record))
+        other_names = fields.keys() - self._tag_keys
+        if not other_names <= self._doubtful_fields:
+            return False
+        [tag] = self._members_by_name
+        corrected = {name: tag if name in self._tag_keys else value for name, value in fields.items()}
+        try:
+            self._decode_json(JSON.encode(corrected))
+        except ValueError:
+            return False
+        return True
+
+    def _read_content(self, record: ConsumerRecord) -> Any:
+        """Return the JSON of a record's value, or the name of its Avro or Protobuf record."""
+        if self._schema is None:
+            return record.value
+        data = prepend_header_id(record.value, record.headers, "value") or b""
+        return self._schema.peek(data)
+
     def _read_type_name(self, record: ConsumerRecord) -> Any:
         """Return what names the type of a record: the tag in its JSON, or the name of its Avro or Protobuf record.
 
         The tag is the value of a field such as `type`. Raises ValueError if the JSON has no valid one.
         """
-        content = record.value
-        if self._schema is not None:
-            data = prepend_header_id(content, record.headers, "value") or b""
-            content = self._schema.peek(data)  # JSON, or the name of the record
+        content = self._read_content(record)
         if not self._tag_keys:
             return content
         fields = JSON.decode(content)
@@ -136,7 +170,7 @@ class FieldKeys(NamedTuple):
     written_alias: str
 
 
-def _find_tag_field(members: list[Any]) -> tuple[FieldKeys, dict[Any, Any]]:
+def find_tag_field(members: list[Any]) -> tuple[FieldKeys, dict[Any, Any]]:
     """Return the `Literal` field whose value, the tag, shows which member a record is, and the member for each tag.
 
     Among several such fields, `type` is preferred, then the other usual names. Raises TypeError unless one is left.
@@ -165,6 +199,14 @@ def _find_tag_field(members: list[Any]) -> tuple[FieldKeys, dict[Any, Any]]:
             f' as in `type: Literal["{name}"] = "{name}"`.'
         )
     return best[0], candidates[best[0]]
+
+
+def list_field_names(member: Any) -> set[str]:
+    """Return the names and aliases under which a class reads its fields from JSON."""
+    names: set[str] = set()
+    for by_alias in (True, False):
+        names.update(json_schema_of(member, "validation", by_alias).get("properties", {}))
+    return names
 
 
 def _find_literal_fields(member: Any) -> dict[FieldKeys, list[Any]]:

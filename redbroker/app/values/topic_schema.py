@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any
 
 from redbroker.app.sending.handler_call import CURRENT_CALL
+from redbroker.app.values.missing_tags import build_tag_check
 from redbroker.app.values.plain_values import converter_for
 from redbroker.app.values.schema_conversions import build_conversions
 from redbroker.app.values.schema_waits import waiting_for_registry
@@ -79,6 +80,7 @@ class TopicSchema:
         self._to_type = conversions.to_type
         self._uses_names = conversions.uses_names
         self.state_serde = conversions.state_serde
+        self._tag_check = build_tag_check(data_type) if part == "value" and schema._format == "JSON" else None
         self._problems: dict[object, str] = {}  # the last error of each request that is being retried
         self.serde = SchemaSerde(self._encode, self._decode)
         self.serde.schema = self
@@ -306,7 +308,10 @@ class TopicSchema:
             return None
         if self._readers is None:
             raise ValueError("its schema is not loaded. Fix: start the app, and await topic.load_schemas(records)")
-        return self._readers.read(data)
+        value = self._readers.read(data)
+        if self._tag_check is not None:
+            self._tag_check.check(lambda: self.peek(data))
+        return value
 
 
 def _ignore_exception(task: asyncio.Task[None]) -> None:
