@@ -294,24 +294,29 @@ class RedBroker(StreamSources, EarlierAttributes):
         """
         from redbroker.app.outbox.outbox import Outbox
 
-        return Outbox(self._declared, database, poll, lock)
+        outbox = Outbox(self._declared, database, poll, lock)
+        self._declared.outbox = outbox
+        return outbox
 
-    def inbox(self, database: Any, *, keep: Duration = "14d") -> Inbox:
+    def inbox(self, database: Any, *, keep: Duration = "14d", replay: str | None = None) -> Inbox:
         """Declare an inbox, with which handlers recognise an event or job that is delivered again.
 
         inbox = app.inbox(engine)
-        if inbox.is_new(session, ctx):  # in a handler, within a transaction
-            session.add(invoice)
+
+        @orders.subscribe(group="billing", inbox=inbox)
+        def bill(order: Order, ctx: Context) -> None:
+            ctx.db.add(Invoice(order.id))
 
         database  an engine of SQLAlchemy, synchronous or async, or the alias of a Django database, such as "default"
         keep      how long the inbox remembers an event
+        replay    a name, such as "tax-fix". Events that were not handled under this name are new once more
 
         Raises RuntimeError if the app is running, and TypeError or ValueError for an unsupported `database`. See
         docs/guides/outbox.md.
         """
         from redbroker.app.outbox.inbox import Inbox
 
-        return Inbox(self._declared, database, keep)
+        return Inbox(self._declared, database, keep, replay)
 
     def around_job(self, hook: H) -> H:
         """Register a generator with one `yield` that runs around each attempt at a job, within its `timeout_s`.

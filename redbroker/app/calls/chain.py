@@ -39,6 +39,7 @@ class Counts:
     dead: int = 0
     skipped: int = 0
     unhandled: int = 0
+    inbox_skipped: int = 0
     interrupted: int = 0
 
 
@@ -120,6 +121,7 @@ class Chain:
             hooks=self._hooks,
             threads=None if in_child else self.threads,
             in_child=in_child,
+            counts=self.counts,
         )
 
     def note_failure(self, record: ConsumerRecord, error: Exception) -> None:

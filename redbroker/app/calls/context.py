@@ -49,7 +49,7 @@ class SendingContext:
         JSON. If the process dies before the handler returns, the next attempt sends the record again.
 
         With `exactly_once`, the record is stored later, together with the offset of the handled one, or not at all. The
-        returned offset is -1.
+        returned offset is -1. With `inbox`, the same holds for the handler's database transaction.
 
         In a thread pool of your own, submit `contextvars.copy_context().run` with the function. A `Producer` of your
         own is not part of the transaction. A task that continues after the handler cannot send in it. Jobs with
@@ -87,7 +87,7 @@ class Context(SendingContext):
     A test that calls a handler itself can create a context without `app`: then only `send` is called.
     """
 
-    __slots__ = ("_stored", "_topic", "attempt", "origin", "record")
+    __slots__ = ("_db", "_stored", "_topic", "attempt", "origin", "record")
 
     def __init__(
         self,
@@ -103,6 +103,17 @@ class Context(SendingContext):
         self.attempt = origin.attempts + 1
         self._stored = record  # for the inbox: the record as bytes
         self._topic = origin.topic  # for the inbox: the subscription's topic
+        self._db: Any = None
+
+    @property
+    def db(self) -> Any:
+        """The database transaction of a handler with `inbox=`: a `Session`, an `AsyncSession`, or Django's connection.
+
+        It commits when the handler returns, and rolls back if it raises. Raises RuntimeError in other handlers.
+        """
+        if self._db is None:
+            raise RuntimeError("No transaction is open. Fix: add inbox= to subscribe, and use ctx.db in the handler.")
+        return self._db
 
     @property
     def key(self) -> Any:

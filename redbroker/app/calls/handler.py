@@ -26,7 +26,7 @@ from redbroker.app.calls.context import Context
 from redbroker.app.calls.django_connections import call_with_connections, close_broken_connections, uses_django
 from redbroker.app.calls.hooks import Hook, enter_hooks, enter_sync_hooks
 from redbroker.app.calls.threads import Threads
-from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
+from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall, InboxCounts
 from redbroker.base.background import get_running_loop_or_none
 from redbroker.base.callables import (
     check_callable,
@@ -82,6 +82,7 @@ class Handler:
     hooks          run around each call, and get the context
     threads        for a synchronous function. Several handlers can share them
     in_child       if given, calls run in a child process instead
+    counts         where an inbox counts what it skips during a call
     """
 
     def __init__(
@@ -96,6 +97,7 @@ class Handler:
         hooks: Sequence[Hook] = (),
         threads: Threads | None = None,
         in_child: InChild | None = None,
+        counts: InboxCounts | None = None,
     ) -> None:
         self.name = getattr(function, "__qualname__", type(function).__qualname__)
         if not callable(function):
@@ -127,6 +129,7 @@ class Handler:
         self._is_bare = not (timeout_s or self._loop_hooks)  # a bare call needs no context managers
         self._threads = threads or Threads()
         self._in_child = in_child
+        self._counts = counts
 
     def can_stop(self, task: asyncio.Task[Any]) -> bool:
         """Return whether cancelling `task` would stop the call of the function that it runs now.
@@ -145,7 +148,7 @@ class Handler:
         """
         task = asyncio.current_task()
         assert task is not None
-        call = HandlerCall(results)
+        call = HandlerCall(results, self._counts)
         token = CURRENT_CALL.set(call)
         try:
             if self._is_bare:  # a shortcut: there is no time limit, and no hook runs in the event loop

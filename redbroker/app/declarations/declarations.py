@@ -42,6 +42,7 @@ class Declarations:
         self.queues: dict[str, Queue[Any]] = {}
         self.relay: Callable[[], Runner] | None = None  # creates the relay; None if the app has no outbox
         self.unsent_jobs: JobFinder | None = None  # None if the app has no outbox
+        self.outbox: Any = None  # the `Outbox`, if the app has one
         self.inbox_cleaners: list[Callable[[], Coroutine[Any, Any, None]]] = []  # each deletes one inbox's old rows
         self.hooks = Hooks()
         self.topology = Topology(types=Types(cached_serializer))

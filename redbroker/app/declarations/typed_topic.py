@@ -10,6 +10,7 @@ from typing_extensions import TypeVar
 
 from redbroker.app.declarations.result_keys import describe_key_mismatch
 from redbroker.app.handlers.event_group import EventGroup
+from redbroker.app.handlers.handler_inbox import HandlerInbox
 from redbroker.app.handlers.subscription import CommonOptions, SubscribeOptions, Subscription, Undecodable
 from redbroker.app.retries import NEVER, Retry
 from redbroker.app.sending.blocking_sends import BlockingTopic
@@ -257,9 +258,12 @@ class TypedTopic(Generic[K, V]):
             raise TypeError("A batch has events of all types. Fix: use subscribe(group=…, batch=…).")
         subscribe: Callable[[Any], Any] = self.subscribe(group=name, to=to, **options)
 
-        def before_handler(group: EventGroup) -> None:
+        def before_handler(group: EventGroup, function: Callable[..., Any]) -> None:
             """Subscribe when the first handler is added. A member without handlers would commit events unhandled."""
             self._owner.check_not_running("a handler", "subscribe")
+            inbox = options.get("inbox")
+            if inbox is not None:
+                inbox._wrap_handler(function, None)  # raises if the function does not fit its database
             if not group._handlers:
                 subscribe(group)
 
@@ -313,6 +317,7 @@ class TypedTopic(Generic[K, V]):
         drain_s: Duration = DRAIN_S,
         stuck_after_s: Duration = 300.0,
         exactly_once: bool = False,
+        inbox: HandlerInbox | None = None,
         batch: int | None = None,
         batch_wait: Duration | None = None,
         **settings: Unpack[SubscriptionSettings],
@@ -343,6 +348,9 @@ class TypedTopic(Generic[K, V]):
                          with the offset of the record. So each record has its results once, whatever fails. What else
                          the handler does, such as a request to another service, may happen more than once.
                          `ctx.send` returns the offset -1
+        inbox            from `app.inbox(…)`. Each call is one transaction of its database, which is `ctx.db`. An event
+                         that the group has handled before is skipped. All that the handler returns and sends goes into
+                         the outbox in that transaction. See docs/guides/outbox.md
         batch            call the handler with a list of up to so many values of one partition, and a `BatchContext`.
                          `concurrency` and `timeout_s` then apply to calls. For `to`, it returns one result per value
         batch_wait       how long a record waits for a full batch, as "1s". Default: not at all
@@ -380,7 +388,12 @@ class TypedTopic(Generic[K, V]):
             drain_s=drain_s,
             stuck_after_s=stuck_after_s,
             exactly_once=exactly_once,
+            inbox=inbox,
         )
+        if inbox is not None:
+            if not isinstance(inbox, HandlerInbox):
+                raise TypeError(f"inbox = {inbox!r} is wrong: it is what app.inbox(…) returns.")
+            inbox._check_subscription(self.app, options["to"])
 
         def register(handler: H) -> H:
             subscription = Subscription(

@@ -24,7 +24,7 @@ class EventGroup:
     Events of a type without a handler are counted as `unhandled`, and committed. See docs/guides/events.md.
     """
 
-    def __init__(self, types: EventTypes, before_handler: Callable[[EventGroup], None]) -> None:
+    def __init__(self, types: EventTypes, before_handler: Callable[[EventGroup, Callable[..., Any]], None]) -> None:
         self._types = types
         self._before_handler = before_handler
         self._handlers: dict[Any, Callable[..., Any]] = {}
@@ -61,7 +61,7 @@ class EventGroup:
                 raise TypeError(
                     f"{handler.name} takes {format_type(handler.value_type)}. Fix: annotate it with {name}."
                 )
-            self._before_handler(self)
+            self._before_handler(self, function)
             self._handlers[member] = function
             return function
 

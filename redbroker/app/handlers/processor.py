@@ -12,6 +12,7 @@ With `keep_order`, there is no retry topic: `process` raises `RetryLater`, and t
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -21,6 +22,7 @@ from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.log_fields import LogFields, describe_record
 from redbroker.app.handlers.commits import SubscriptionCommits
 from redbroker.app.handlers.event_group import EventGroup
+from redbroker.app.handlers.handler_inbox import SKIPPED
 from redbroker.app.handlers.key_guard import KeyGuard
 from redbroker.app.handlers.ordered_executor import RetryLater
 from redbroker.app.handlers.result_sender import PendingResult, ResultSender
@@ -76,8 +78,7 @@ class RecordProcessor:
         self._buffer = buffer
         self._counts = chain.counts
         self._handlers = {
-            event_type: chain.create_handler(function, subscription.timeout_s, subscription.context_class)
-            for event_type, function in subscription.functions.items()
+            event_type: self._create_handler(function) for event_type, function in subscription.functions.items()
         }
         self._handler = next(iter(self._handlers.values()))  # for `check_threads`, any will do: they share one pool
         self._logged_types: set[str] = set()
@@ -116,6 +117,14 @@ class RecordProcessor:
 
     # --- inside --------------------------------------------------------------------------------------------------
 
+    def _create_handler(self, function: Callable[..., Any]) -> Handler:
+        """Return the `Handler` for a function. With an inbox, it sends the function's result itself."""
+        subscription = self._subscription
+        inbox = subscription.options["inbox"]
+        if inbox is not None:
+            function = inbox._wrap_handler(function, subscription.options["to"])
+        return self._chain.create_handler(function, subscription.timeout_s, subscription.context_class)
+
     async def _deliver_counted(self, record: ConsumerRecord, span: Any) -> None:
         """Count this delivery in a commit, and deliver the record. After `delivery_limit`, make it a dead letter."""
         partition = TopicPartition(record.topic, record.partition)
@@ -147,6 +156,9 @@ class RecordProcessor:
         pending_result = None
         try:
             result = await handler.run(decoded.value, context, results)
+            if result is SKIPPED:
+                self._counts.skipped += 1
+                return
             if result_topic is not None and result is not None:
                 partition = TopicPartition(record.topic, record.partition)
                 if results is None and not self._commits.counts_delivery(partition, record.offset):
@@ -322,7 +334,8 @@ def _decode_with_type(subscription: Subscription, record: ConsumerRecord) -> tup
     """
     try:
         if isinstance(subscription.handler, EventGroup):
-            return subscription.handler._types.read(record)
+            keeps_undecodable = subscription.undecodable_policy == "dead-letter"
+            return subscription.handler._types.read(record, keeps_undecodable=keeps_undecodable)
         return Any, subscription.topic.decode(record)
     except (Exception, KeyboardInterrupt):  # only keeps these out of the next clause
         raise

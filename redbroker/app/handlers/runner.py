@@ -238,6 +238,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             "dead": counts.dead,
             "skipped": counts.skipped + sum(self.consumer.skipped().values()),
             "unhandled": counts.unhandled,
+            "inbox_skipped": counts.inbox_skipped,
         }
 
     def list_due_steps(self) -> list[DueStep]:

@@ -11,6 +11,7 @@ from redbroker.app.calls.handler import Handler, is_context_annotation
 from redbroker.app.config import SubscriptionConfig
 from redbroker.app.handlers.batch_context import BatchContext
 from redbroker.app.handlers.event_group import EventGroup
+from redbroker.app.handlers.handler_inbox import HandlerInbox
 from redbroker.app.retries import Retry
 from redbroker.app.topics.declared import DeclaredTopic
 from redbroker.app.values.value_types import check_value_type
@@ -45,6 +46,7 @@ class CommonOptions(TypedDict, total=False):
     drain_s: Duration
     stuck_after_s: Duration
     exactly_once: bool
+    inbox: HandlerInbox | None
 
 
 class SubscribeOptions(CommonOptions, total=False):
@@ -86,6 +88,7 @@ class Subscription:
         self.batch = self._check_batch(batch)
         self.check_handler()
         self._check_retry_and_dlq()
+        self._check_inbox()
         self._check_settings()
 
     def _check_undecodable(self) -> None:
@@ -147,6 +150,24 @@ class Subscription:
             raise ValueError(
                 f"dlq = {self.dlq!r} is wrong: it is the topic itself, so dead letters would be handled in a loop."
             )
+
+    def _check_inbox(self) -> None:
+        """Raise if `inbox` does not fit the handler or the other options."""
+        inbox = self.options["inbox"]
+        if inbox is None:
+            return
+        if self.batch is not None:
+            raise ValueError(
+                "batch and inbox cannot be combined: the records of a batch fail one by one, but it would have one"
+                " transaction. Fix: replace batch with parallel_by_key, or call inbox.is_new and outbox.add yourself."
+            )
+        if self.options["exactly_once"]:
+            raise ValueError(
+                "exactly_once and inbox cannot be combined: what the handler sends is part of the database's"
+                " transaction. Fix: remove exactly_once, and give the readers of its results an inbox, too."
+            )
+        if not isinstance(self.handler, EventGroup):  # it checks each of its handlers
+            inbox._wrap_handler(self.handler, self.options["to"])
 
     def _check_settings(self) -> None:
         """Raise SettingsError for a wrong setting of the consumer. For a misspelt name, it suggests arguments, too."""

@@ -46,8 +46,9 @@ COUNTERS = {
     "handled": "Records whose handler returned.",
     "retried": "Failed attempts at records after which a retry follows.",
     "dead": "Records sent to the dead-letter topic.",
-    "skipped": "Records skipped because they could not be decoded.",
+    "skipped": "Records skipped because they could not be decoded, or by the option inbox of their handler.",
     "unhandled": "Records of a type for which the group has no handler.",
+    "inbox_skipped": "Records and jobs that an inbox has recognised as handled before.",
 }
 GAUGES = {
     "lag_records": ("lag_records", "Records after the last one that this member has polled, up to the high watermark."),

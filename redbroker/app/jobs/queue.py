@@ -284,7 +284,7 @@ class Queue(Generic[V]):
         Raises `DeliveryError` if the job cannot be stored, and ValueError if an option is wrong or the brokers do not
         support it.
 
-        In a handler with `exactly_once`, the job is stored with the results of the handler, or not at all. Then
+        In a handler with `exactly_once` or `inbox`, the job is stored with the handler's results, or not at all. Then
         `is_new` is always true.
 
         A running job still has its `unique` key, so it cannot send its successor with the same one: add a number, or
@@ -299,6 +299,22 @@ class Queue(Generic[V]):
         needs_redbroker = delay is not None or at or unique or result
         if needs_redbroker and self._waiting_jobs.store.has_only_kafka_apis:
             raise build_unsupported_error(self.name, "delay=, at=, every=, unique= or result=")
+        outbox_sends = self.sender.outbox_sends
+        if outbox_sends is not None:
+            if every is not None:
+                raise TypeError("With inbox=, a job goes through the outbox, which has no every=. Fix: use delay=.")
+            job: SentJob = outbox_sends.add_job(
+                self,
+                value,
+                key=key,
+                headers=headers,
+                delay=delay,
+                at=at,
+                unique=unique,
+                priority=priority,
+                result=result,
+            )
+            return job
         if every is not None:
             if unique is None or delay is not None or at is not None or result:
                 raise ValueError("every= needs unique=, the name of the schedule, and no delay, at or result.")

@@ -166,6 +166,7 @@ class QueueRunner(Runner):
             "oldest_running_s": round(self._executor.longest_running_s, 3),
             "handled": counts.handled,
             "retried": counts.retried,
+            "inbox_skipped": counts.inbox_skipped,
             "dead": counts.dead,
             "functions": self.reporter.describe_functions(),
         }

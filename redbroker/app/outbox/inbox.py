@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import hashlib
 import logging
 import secrets
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any, overload
 
 from redbroker.app.calls.context import Context
@@ -14,7 +15,9 @@ from redbroker.app.handlers.batch_context import BatchRecord
 from redbroker.app.jobs.job import Job
 from redbroker.app.outbox.database import AsyncTransaction, Database, Statements, describe_error
 from redbroker.app.outbox.events import HEADER
+from redbroker.app.outbox.handler_transaction import TransactionalHandler, check_outbox
 from redbroker.app.retries import parse_origin
+from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
 from redbroker.base.durations import TIMEDELTA_MS_MAX, Duration, to_ms
 from redbroker.wire.schema_ids import read_id_prefix
 
@@ -26,6 +29,8 @@ log = logging.getLogger(__name__)
 ROWS_MAX = 5_000
 EXPIRE_S = 60.0
 INSERT = "INSERT INTO redbroker_inbox (id, expires_ms) VALUES (?, NOW_MS + ?) ON CONFLICT DO NOTHING RETURNING id"
+INSERT_FOR_REPLAY = """INSERT INTO redbroker_inbox (id, expires_ms) VALUES (?, NOW_MS + ?), (?, NOW_MS + ?)
+    ON CONFLICT DO NOTHING RETURNING id"""
 EXPIRE = f"""DELETE FROM redbroker_inbox WHERE expires_ms < NOW_MS AND id IN (
     SELECT id FROM redbroker_inbox WHERE expires_ms < NOW_MS ORDER BY expires_ms LIMIT {ROWS_MAX}
 ) RETURNING 1"""
@@ -37,8 +42,12 @@ class Inbox:
     `app.inbox(…)` returns it. See docs/guides/outbox.md.
     """
 
-    def __init__(self, declared: Declarations, database: Any, keep: Duration) -> None:
+    def __init__(self, declared: Declarations, database: Any, keep: Duration, replay: str | None = None) -> None:
         declared.check_not_running("an inbox", "declare it")
+        if replay is not None and not (isinstance(replay, str) and replay):
+            raise ValueError(f'replay = {replay!r} is wrong: it is a name, as in replay="tax-fix".')
+        self._replay = replay
+        self._logged_messages: set[str] = set()
         self._database = Database(database)
         self._keep_ms = to_ms("keep", keep, min_ms=1_000, max_ms=TIMEDELTA_MS_MAX)
         self._declared = declared
@@ -59,13 +68,86 @@ class Inbox:
 
         If another open transaction has recorded the same event, the call waits for its end.
 
+        Send with `outbox.add` in the same transaction. Other sends and results for `to` can be lost, because a repeated
+        event does not make them again: a warning is logged. The option `inbox` of `subscribe` has no such risk.
+
         Raises TypeError if an argument has the wrong type, ValueError if `db` belongs to another database, and
         RuntimeError if it is not in a transaction.
         """
-        row_id = hashlib.blake2b(_identify(of, self._declared), digest_size=16).hexdigest()
-        # `INSERT` returns a row only if it has inserted one, so `bool(rows)` says whether the event is new.
-        result = self._database.run_in_transaction(db, bool, INSERT, row_id, self._keep_ms)
+        if isinstance(of, Context) and of._db is not None:
+            raise RuntimeError("The option inbox= has recorded this event already. Fix: remove the call of is_new.")
+        result = self._record_event(db, of)
+        self._warn_of_lost_sends(of)
         return result if isinstance(result, bool) else PendingResult(result)
+
+    def _check_subscription(self, app: Any, to: str | None) -> None:
+        """Raise ValueError if this inbox belongs to another app, or if there is no outbox for the results for `to`."""
+        if app is not self._declared.sender.app:
+            raise ValueError("The inbox belongs to another app. Fix: declare one with this app's inbox(…).")
+        if to is not None:
+            check_outbox(self._declared, self._database)
+
+    def _wrap_handler(self, function: Callable[..., Any], to: str | None) -> Callable[..., Any]:
+        """Return a handler that calls `function` in a transaction. Raises TypeError if it does not fit the database."""
+        handler = TransactionalHandler(function, self._declared, self._database, self._record_event, to)
+        return handler.build_function()
+
+    def _record_event(self, db: Any, event: Context | BatchRecord | Job) -> Any:
+        """Insert the row of an event. Return whether it is new, or a coroutine with that if `db` is async."""
+        identity = _identify(event, self._declared)
+        row_id = _hash(identity)
+        sql = INSERT
+        arguments = [row_id, self._keep_ms]
+        if self._replay is not None:
+            # The usual row is stored as well, so that the event stays known when `replay` is removed.
+            row_id = _hash(identity + self._replay.encode())
+            sql = INSERT_FOR_REPLAY
+            arguments += [row_id, self._keep_ms]
+        call = CURRENT_CALL.get()
+
+        def is_inserted(rows: list[Any]) -> bool:
+            is_new = any(inserted_id == row_id for (inserted_id,) in rows)
+            if not is_new:
+                self._count_skip(event, call)
+            return is_new
+
+        return self._database.run_in_transaction(db, is_inserted, sql, *arguments)
+
+    def _count_skip(self, event: Context | BatchRecord | Job, call: HandlerCall | None) -> None:
+        """Count a repeated event for the subscription or queue that runs, and log the first one."""
+        if call is not None and call.counts is not None:
+            call.counts.inbox_skipped += 1
+        self._log_once(
+            logging.INFO,
+            f"{_describe_reader(event)} has got an event again, and its inbox skips it. Such events are counted as"
+            ' inbox_skipped. To handle them again on purpose, use app.inbox(…, replay="a name").',
+        )
+
+    def _warn_of_lost_sends(self, event: Context | BatchRecord | Job) -> None:
+        """Warn if the handler that calls `is_new` has `to` or `exactly_once`. Otherwise warn when it sends."""
+        message = (
+            f"{_describe_reader(event)} uses inbox.is_new, and sends outside of that transaction. If it stops or fails"
+            " after the commit, the inbox skips the repeated event, and what it sends or returns is lost. Fix: send"
+            " with outbox.add in the transaction"
+        )
+        message += "." if isinstance(event, Job | BatchRecord) else ", or replace is_new with subscribe(inbox=inbox)."
+        warn = functools.partial(self._log_once, logging.WARNING, message)
+        call = CURRENT_CALL.get()
+        if call is not None:
+            call.on_send = warn
+        if isinstance(event, Job):
+            return
+        topic_and_group = (event._topic, _get_group(event))
+        for subscription in self._declared.subscriptions:
+            options = subscription.options
+            sends_after_commit = options["to"] is not None or options["exactly_once"]
+            if sends_after_commit and (subscription.topic.name, subscription.group) == topic_and_group:
+                warn()
+
+    def _log_once(self, level: int, message: str) -> None:
+        if message not in self._logged_messages:
+            self._logged_messages.add(message)
+            log.log(level, "%s", message)
 
     async def _delete_expired_rows(self) -> None:
         """Delete the rows that are older than `keep` regularly, until cancelled. Errors are only logged."""
@@ -99,6 +181,21 @@ class PendingResult:
         raise TypeError("The transaction is async. Fix: `if await inbox.is_new(…)`.")
 
 
+def _hash(identity: bytes) -> str:
+    return hashlib.blake2b(identity, digest_size=16).hexdigest()
+
+
+def _get_group(event: Context | BatchRecord) -> str:
+    return event.group if isinstance(event, Context) else event._group
+
+
+def _describe_reader(event: Context | BatchRecord | Job) -> str:
+    """Return the start of a log line about the handler or worker that has got an event."""
+    if isinstance(event, Job):
+        return f"The worker of {event.record.topic}"
+    return f"Group {_get_group(event)!r} of {event._topic}"
+
+
 def _identify(event: Context | BatchRecord | Job, declared: Declarations) -> bytes:
     """Return the bytes that identify an event for one group. Stored rows depend on their form, so it must not change.
 
@@ -112,7 +209,7 @@ def _identify(event: Context | BatchRecord | Job, declared: Declarations) -> byt
         topic = event.record.topic
         record = event.record
     elif isinstance(event, Context | BatchRecord):
-        group = event.group if isinstance(event, Context) else event._group
+        group = _get_group(event)
         origin = event.origin
         topic = event._topic
         record = event._stored

@@ -23,6 +23,7 @@ from redbroker.base.python_internals import mark_as_async
 if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
     from redbroker.app.sending.result_buffer import Results
+    from redbroker.client.types import Sent
 
 
 P = ParamSpec("P")
@@ -32,9 +33,27 @@ T = TypeVar("T")
 STEPS_TO_BEGIN = 3
 """Iterations of the event loop until a task that the handler has started, also by `wait_for`, begins to send."""
 SENT_BY_CHILD = (
-    "A child process cannot send in the transaction of its parent's handler (exactly_once=True). Fix: return the result"
-    " to the handler, and send it there."
+    "A child process cannot send in the transaction of its parent's handler (exactly_once=True or inbox=). Fix: return"
+    " the result to the handler, and send it there."
 )
+
+
+class OutboxSends(Protocol):
+    """Collects what a handler with `inbox=` sends through `sender`, until its database transaction stores that."""
+
+    @property
+    def sender(self) -> object: ...
+    async def add_record(
+        self, topic: str, value: bytes | None, key: bytes | None, headers: Any, **unsupported: int | None
+    ) -> Sent: ...
+    def add_job(self, queue: Any, value: Any, **options: Any) -> Any: ...
+    def close(self, reason: str) -> None: ...
+
+
+class InboxCounts(Protocol):
+    """The part of a subscription's or queue's `Counts` that the inbox changes."""
+
+    inbox_skipped: int
 
 
 class HandlerCall:
@@ -43,18 +62,43 @@ class HandlerCall:
     With `exactly_once`, `results` collects the sent records until the handler's transaction stores them.
     """
 
-    __slots__ = ("_all_sends_ended", "_has_returned", "_running_count", "_unawaited_sends", "limit", "results")
+    __slots__ = (
+        "_all_sends_ended",
+        "_has_returned",
+        "_running_count",
+        "_unawaited_sends",
+        "counts",
+        "limit",
+        "on_send",
+        "outbox_sends",
+        "results",
+    )
 
-    def __init__(self, results: Results | None = None) -> None:
+    def __init__(self, results: Results | None = None, counts: InboxCounts | None = None) -> None:
         self.results = results
+        self.counts = counts
+        self.outbox_sends: OutboxSends | None = None  # with `inbox=`
+        self.on_send: Callable[[], None] | None = None  # after `Inbox.is_new`, it warns
         self.limit: asyncio.Timeout | None = None  # enforces the handler's `timeout_s`
         self._unawaited_sends: dict[object, Coroutine[Any, Any, Any]] = {}  # sends that are not awaited yet
         self._running_count = 0  # sends that have begun and not ended
         self._has_returned = False  # later sends belong to tasks that the handler has started, and may never end
         self._all_sends_ended: asyncio.Future[None] | None = None  # for `finish`: no send runs any more
 
+    @property
+    def has_returned(self) -> bool:
+        """Whether the handler has returned, has failed or was cancelled."""
+        return self._has_returned
+
+    @property
+    def has_open_sends(self) -> bool:
+        """Whether `finish` has a send to run, or to wait for."""
+        return bool(self._unawaited_sends or self._running_count)
+
     def add(self, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
         """Return a coroutine that sends. If the handler does not await it, `finish` does."""
+        if self.on_send is not None:
+            self.on_send()
         if self._has_returned:
             return calls.run_async(send)
         key = object()
@@ -146,11 +190,13 @@ def runs_in_app_loop(
 def _after_fork() -> None:
     """Detach a child process from the handler's call that it has inherited, because that call ends in the parent.
 
-    With `exactly_once`, sends of the child raise. Otherwise they no longer belong to a handler.
+    With `exactly_once` or `inbox=`, sends of the child raise. Otherwise they no longer belong to a handler.
     """
     call = CURRENT_CALL.get()
     if call is not None and call.results is not None:
         call.results.close(SENT_BY_CHILD)
+    elif call is not None and call.outbox_sends is not None:
+        call.outbox_sends.close(SENT_BY_CHILD)
     else:
         CURRENT_CALL.set(None)
 

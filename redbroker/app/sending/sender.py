@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.app.sending.app_loop import NOT_RUNNING, AppLoop
-from redbroker.app.sending.handler_call import CURRENT_CALL
+from redbroker.app.sending.handler_call import CURRENT_CALL, OutboxSends
 from redbroker.app.topics.app_schemas import AppSchemas
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.clock import Clock
@@ -103,6 +103,14 @@ class Sender:
             return call.results
         return None
 
+    @property
+    def outbox_sends(self) -> OutboxSends | None:
+        """The collector for the sends of this app's handler with `inbox=` that is running, if there is one."""
+        call = CURRENT_CALL.get()
+        if call is None or call.outbox_sends is None or call.outbox_sends.sender is not self:
+            return None
+        return call.outbox_sends
+
     async def send(
         self,
         topic: str,
@@ -140,6 +148,11 @@ class Sender:
         If a topic of the app was deleted, it is created again. Raises `DeliveryError` if the record cannot be stored,
         and RuntimeError if the app does not run.
         """
+        outbox_sends = self.outbox_sends
+        if outbox_sends is not None:
+            return await outbox_sends.add_record(
+                topic, value, key, headers, partition=partition, timestamp_ms=timestamp_ms
+            )
         results = self.results
         if results is not None:
             record = await self.encode_bytes(topic, value, key, headers, partition=partition, timestamp_ms=timestamp_ms)

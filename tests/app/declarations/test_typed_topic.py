@@ -34,6 +34,7 @@ def test_the_docstring_has_a_row_for_each_option() -> None:
 
 
 def test_each_option_reaches_the_subscription() -> None:
+    app = RedBroker()
     options: dict[str, Any] = {
         "parallel_by_key": 2,
         "concurrency": 3,
@@ -47,14 +48,16 @@ def test_each_option_reaches_the_subscription() -> None:
         "stuck_after_s": 8,
         "exactly_once": True,
     }
-    assert options.keys() == SubscribeOptions.__annotations__.keys(), "add a value for the new option"
+    inbox = app.inbox("default")
+    assert {*options, "inbox"} == SubscribeOptions.__annotations__.keys(), "add a value for the new option"
     assert not [name for name, value in options.items() if value == KEYWORDS[name].default]
-    app = RedBroker()
     orders = app.topic("orders")
+    orders.subscribe(group="inbox", inbox=inbox)(lambda order: None)
     orders.subscribe(group="single", **options)(lambda order: None)
     orders.subscribe(group="batches", batch=9, batch_wait="2s")(lambda orders: None)
-    single, batches = host_of(app).declared.subscriptions
-    assert dict(single.options) == options
+    with_inbox, single, batches = host_of(app).declared.subscriptions
+    assert dict(single.options) == {**options, "inbox": None}
+    assert with_inbox.options["inbox"] is inbox  # it excludes `exactly_once`
     assert (batches.group, batches.batch, batches.batch_wait_ms) == ("batches", 9, 2_000)
 
 

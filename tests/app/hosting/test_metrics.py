@@ -66,6 +66,7 @@ async def test_records_are_counted_by_result() -> None:
             "records_retried_total": 1,
             "records_dead_total": 1,
             "records_unhandled_total": 0,
+            "records_inbox_skipped_total": 0,
             "records_skipped_total": 1,
             "lag_records": 0,
             "lag_seconds": 0,

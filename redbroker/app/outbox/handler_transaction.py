@@ -1,0 +1,206 @@
+"""Runs a handler with `inbox=`: its event, its changes and all that it sends are one transaction of the database.
+
+    begin ─► record the event in the inbox ─► the function ─► add its sends to the outbox ─► commit
+                └─► it is recorded already: skip
+
+Sends wait in memory until the function has returned. They run in the app's event loop, and several can run at once,
+but a connection belongs to one thread and runs one statement at a time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import secrets
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any
+
+from redbroker.app.calls.handler import Handler, is_unstarted_work
+from redbroker.app.handlers.handler_inbox import SKIPPED
+from redbroker.app.jobs.sent_job import SentJob
+from redbroker.app.outbox.events import Event, _make_event, make_job_event
+from redbroker.app.outbox.open_transaction import open_async_transaction, open_transaction
+from redbroker.app.outbox.savepoints import IsKept, Savepoints
+from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
+from redbroker.base.callables import unwrap_layers
+from redbroker.client.types import Sent
+
+if TYPE_CHECKING:
+    from redbroker.app.calls.context import Context
+    from redbroker.app.declarations.declarations import Declarations
+    from redbroker.app.jobs.queue import Queue
+    from redbroker.app.outbox.database import Database
+
+UNKNOWN = -1
+HAS_ENDED = "The handler's transaction has ended, so nothing can be sent in it. Fix: send before it returns."
+
+
+def check_outbox(declared: Declarations, database: Database) -> None:
+    """Raise ValueError unless the app has an outbox in this database."""
+    if declared.outbox is None or declared.outbox._database.source != database.source:
+        raise ValueError(
+            "A handler with inbox= sends through the outbox, and the app has none in the inbox's database. Fix: declare"
+            " app.outbox(…) before the handler, with the same argument as app.inbox(…)."
+        )
+
+
+class PendingEvents:
+    """What one call of a handler has sent, as rows for the outbox."""
+
+    def __init__(self, declared: Declarations, database: Database, db: Any) -> None:
+        self.sender = declared.sender
+        self._events: list[tuple[Event, IsKept]] = []
+        self._savepoints = Savepoints(db)
+        self._declared = declared
+        self._database = database
+        self._closed_because: str | None = None
+
+    async def add_record(
+        self, topic: str, value: bytes | None, key: bytes | None, headers: Any, **unsupported: int | None
+    ) -> Sent:
+        """Add an encoded record. Raises `DeliveryError` if its topic would reject it. Its position is unknown: -1."""
+        for name, argument in unsupported.items():
+            if argument is not None:
+                raise TypeError(f"With inbox=, a record goes through the outbox, which has no {name}=. Fix: remove it.")
+        event = _make_event(secrets.token_hex(16), topic, key, value, headers)
+        await self.sender.encode_bytes(topic, value, key, headers)
+        self._add(event)
+        return Sent(topic, UNKNOWN, UNKNOWN, UNKNOWN)
+
+    def add_job(self, queue: Queue[Any], value: Any, **options: Any) -> SentJob:
+        """Add a job. `options` are those of `Queue.send`."""
+        event = make_job_event(queue, value, **options)
+        self._add(event)
+        if not options["result"]:
+            return SentJob(event.event_id)
+        job: SentJob = self.sender.app.job(event.event_id)  # it also finds the row
+        return job
+
+    def close(self, reason: str = HAS_ENDED) -> None:
+        """Make later sends raise RuntimeError with this reason."""
+        self._closed_because = reason
+
+    def store(self, db: Any) -> None:
+        """Add the events to the outbox, in the synchronous transaction `db`. Raises if that transaction has failed."""
+        events = [event for event, is_kept in self._events if is_kept()]
+        if not events:
+            # After an error that the handler has caught, PostgreSQL takes a commit for a rollback, and reports nothing.
+            self._database.run_in_transaction(db, bool, "SELECT 1")
+        for event in events:
+            self._declared.outbox._store(db, event)
+
+    def _add(self, event: Event) -> None:
+        if self._closed_because is not None:
+            raise RuntimeError(self._closed_because)
+        check_outbox(self._declared, self._database)
+        self._events.append((event, self._savepoints.mark()))
+
+
+class TransactionalHandler:
+    """Calls a function in a transaction. Raises TypeError if only one of the function and the database is async.
+
+    record_event   records an event in the inbox, in a synchronous transaction, and returns whether it is new
+    to             the topic for the function's results
+    """
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        declared: Declarations,
+        database: Database,
+        record_event: Callable[[Any, Context], bool],
+        to: str | None,
+    ) -> None:
+        self._function = function
+        self._handler = Handler(function)
+        self._declared = declared
+        self._database = database
+        self._record_event = record_event
+        self._to = to
+        self._is_async = hasattr(database.source, "sync_engine")
+        name = self._handler.name
+        if self._is_async and not any(map(inspect.iscoroutinefunction, unwrap_layers(function))):
+            raise TypeError(f"The engine of the inbox is async, and {name} is not. Fix: write `async def`.")
+        if self._handler.is_async and not self._is_async:
+            raise TypeError(
+                f"{name} is async, and the database of the inbox is not. Fix: write `def`, and send with `.blocking`."
+                " With SQLAlchemy, you can also use an async engine."
+            )
+
+    def build_function(self) -> Callable[..., Any]:
+        """Return what the subscription calls in place of the user's function. It returns None or `SKIPPED`."""
+        function: Any = functools.partial(self._run_async if self._is_async else self._run_sync)
+        function.__qualname__ = self._handler.name
+        return function
+
+    def _run_sync(self, value: Any, context: Any) -> object:
+        with open_transaction(self._database) as db:
+            if not self._record_event(db, context):
+                return SKIPPED
+            with self._collect_sends(context, db) as (call, pending):
+                args, kwargs = self._handler._bind(value, context)
+                result = self._function(*args, **kwargs)
+                if is_unstarted_work(result):
+                    raise TypeError(
+                        f"{self._handler.name} returned a {type(result).__name__}, which cannot run in a synchronous"
+                        " transaction. Fix: do the work in the function."
+                    )
+                if call.has_open_sends or self._has_result(result):
+                    self._declared.sender.calls.run(lambda: self._finish_sends(call, context, result))
+            pending.store(db)
+            _check_not_abandoned()
+        return None
+
+    async def _run_async(self, value: Any, context: Any) -> object:
+        async with open_async_transaction(self._database) as db:
+            if not await db.run_sync(self._record_event, context):
+                return SKIPPED
+            with self._collect_sends(context, db) as (call, pending):
+                args, kwargs = self._handler._bind(value, context)
+                result = self._function(*args, **kwargs)
+                if is_unstarted_work(result):
+                    result = await self._handler._await_result(result)
+                await self._finish_sends(call, context, result)
+            await db.run_sync(pending.store)
+        return None
+
+    @contextlib.contextmanager
+    def _collect_sends(self, context: Context, db: Any) -> Iterator[tuple[HandlerCall, PendingEvents]]:
+        """Within the block, give `db` to the context, and collect all sends.
+
+        They have a call of their own, because hooks run outside of the transaction, and so send directly.
+        """
+        outer_call = CURRENT_CALL.get()
+        assert outer_call is not None
+        pending = PendingEvents(self._declared, self._database, db)
+        call = HandlerCall()
+        call.limit = outer_call.limit
+        call.outbox_sends = pending
+        token = CURRENT_CALL.set(call)
+        context._db = db
+        try:
+            yield call, pending
+        finally:
+            context._db = None
+            pending.close()
+            call.discard()
+            with contextlib.suppress(ValueError):  # Python may garbage collect a coroutine in another context
+                CURRENT_CALL.reset(token)
+
+    def _has_result(self, result: Any) -> bool:
+        return self._to is not None and result is not None
+
+    async def _finish_sends(self, call: HandlerCall, context: Context, result: Any) -> None:
+        """Run the sends that the function has not awaited, and then send its result to the topic `to`."""
+        await call.finish()
+        if self._has_result(result):
+            assert self._to is not None
+            await context.send(self._to, result, key=context.key)
+
+
+def _check_not_abandoned() -> None:
+    """Raise if the subscription no longer waits for this thread: the record may be a dead letter by now."""
+    call = CURRENT_CALL.get()
+    if call is not None and call.has_returned:
+        raise RuntimeError("The handler was cancelled, so its transaction is rolled back.")

@@ -1,0 +1,303 @@
+"""A handler with `inbox=`: its changes and its sends happen together, and once."""
+
+import asyncio
+import contextlib
+import json
+import random
+import subprocess
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from redbroker import Context, RedBroker, Retry
+from tests.support.outbox_service import column, django_database
+from tests.support.servers import Server
+from tests.support.waiting import until
+
+BILL = sa.text("INSERT INTO invoices (number) VALUES (:number)")
+INVOICES = "SELECT number FROM invoices ORDER BY id"
+DRIVERS = ["psycopg", "asyncpg", "pysqlite", "aiosqlite"]
+sqlite = pytest.mark.parametrize("driver", ["pysqlite"])
+
+
+@pytest.fixture
+async def database(url: sa.URL, engine: sa.Engine, driver: str) -> AsyncIterator[Any]:
+    """An engine with the driver, which may be async."""
+    if driver not in ("asyncpg", "aiosqlite"):
+        yield engine
+        return
+    async_engine = create_async_engine(url)
+    yield async_engine
+    await async_engine.dispose()
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
+@pytest.mark.parametrize("keep_order", [False, True])
+async def test_each_event_has_all_its_effects_once_or_none(database: Any, engine: sa.Engine, keep_order: bool) -> None:
+    draw = random.Random(keep_order)
+    failures = {number: draw.choice([0, 0, 1, 2, 3]) for number in range(12)}
+    app = RedBroker()
+    app.outbox(database)
+    orders = app.topic("orders", key=str, value=int, partitions=1)
+    sent = app.topic("sent", key=str, value=str, partitions=1)
+    mails = app.queue("mails", value=int)
+    mailed: list[int] = []
+    mails.worker(lambda number: mailed.append(number))
+
+    def finish(number: int, ctx: Context) -> str:
+        _ = sent.send(f"unawaited {number}", key=ctx.key)
+        if ctx.attempt <= failures[number]:
+            raise ValueError
+        return f"result {number}"
+
+    def bill(number: int, ctx: Context) -> str:
+        ctx.db.execute(BILL, {"number": number})
+        ctx.db.commit()
+        ctx.blocking.send(sent, f"context {number}", key=ctx.key)
+        sent.blocking.send(f"topic {number}", key=ctx.key)
+        mails.blocking.send(number)
+        return finish(number, ctx)
+
+    async def bill_async(number: int, ctx: Context) -> str:
+        await ctx.db.execute(BILL, {"number": number})
+        await ctx.db.commit()
+        await ctx.send(sent, f"context {number}", key=ctx.key)
+        await asyncio.gather(sent.send(f"topic {number}", key=ctx.key), mails.send(number))
+        return finish(number, ctx)
+
+    retry = Retry(attempts=3, backoff_s=1, keep_order=keep_order)
+    subscribe = orders.subscribe(group="billing", inbox=app.inbox(database), to=sent, retry=retry, dlq="dead")
+    subscribe(bill if database is engine else bill_async)
+    succeeding = [number for number in failures if failures[number] < 3]
+    async with app.test() as t:
+        for number in [*failures, *succeeding]:
+            await t.send(orders, number, key=str(number), headers={"outbox-id": f"orders/{number}"})
+            await t.advance(10)
+        ways = ("context", "topic", "unawaited", "result")
+        records = await t.records(sent)
+        for number in failures:
+            values = [record.value for record in records if record.key == str(number)]
+            assert values == [f"{way} {number}" for way in ways if number in succeeding]
+        assert len(await t.records("dead")) == len(failures) - len(succeeding) > 0
+        [health] = app.health()["subscriptions"]
+    assert column(engine, INVOICES) == mailed == succeeding
+    assert health["handled"] == health["skipped"] == health["inbox_skipped"] == len(succeeding)
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
+async def test_a_savepoint_takes_back_what_was_sent_in_it(database: Any, engine: sa.Engine) -> None:
+    app = RedBroker()
+    app.outbox(database)
+    sent = app.topic("sent", key=str, value=int, partitions=1)
+
+    def bill(order: bytes, ctx: Context) -> None:
+        for number in range(4):
+            with contextlib.suppress(ValueError), ctx.db.begin_nested():
+                with ctx.db.begin_nested():
+                    ctx.db.execute(BILL, {"number": number})
+                    sent.blocking.send(number, key="ann")
+                if number % 2:
+                    raise ValueError
+
+    async def bill_async(order: bytes, ctx: Context) -> None:
+        for number in range(4):
+            with contextlib.suppress(ValueError):
+                async with ctx.db.begin_nested():
+                    async with ctx.db.begin_nested():
+                        await sent.send(number, key="ann")
+                        await ctx.db.execute(BILL, {"number": number})
+                    if number % 2:
+                        raise ValueError
+
+    app.topic("orders").subscribe(group="g", inbox=app.inbox(database))(bill if database is engine else bill_async)
+    async with app.test() as t:
+        await t.send("orders", b"")
+        assert await t.sent(sent) == column(engine, INVOICES) == [0, 2]
+
+
+DJANGO_SERVICE = """
+import contextlib, json, sys
+import django
+from django.conf import settings
+from django.db import transaction
+from redbroker import Context, RedBroker, Retry
+
+settings.configure(DATABASES={"default": json.loads(sys.argv[1])})
+django.setup()
+app = RedBroker()
+app.outbox("default")
+orders = app.topic("orders", key=str, value=int, partitions=1)
+sent = app.topic("sent", key=str, value=int, partitions=1)
+
+@orders.subscribe(group="billing", inbox=app.inbox("default"), to=sent, retry=Retry(attempts=2))
+def bill(number: int, ctx: Context) -> int:
+    ctx.db.cursor().execute("INSERT INTO invoices (number) VALUES (%s)", [number])
+    with transaction.atomic():
+        sent.blocking.send(2, key=ctx.key)
+    with contextlib.suppress(ValueError), transaction.atomic():
+        sent.blocking.send(3, key=ctx.key)
+        raise ValueError
+    if ctx.attempt == 1:
+        transaction.set_rollback(True)
+    return 4
+
+with app.test() as t:
+    for _ in range(2):
+        t.send(orders, 1, key="ann", headers={"outbox-id": "orders/1"})
+        t.advance(10)
+    [health] = app.health()["subscriptions"]
+    print(t.sent(sent), health["retried"], health["handled"], health["skipped"])
+"""
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
+def test_with_django(url: sa.URL, engine: sa.Engine) -> None:
+    command = [sys.executable, "-c", DJANGO_SERVICE, json.dumps(django_database(url))]
+    process = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert process.stdout == "[2, 4] 1 1 1\n", process.stderr
+    assert column(engine, INVOICES) == [1]
+
+
+@dataclass
+class Paid:
+    number: int
+    type: Literal["paid"] = "paid"
+
+
+@sqlite
+async def test_a_group_switches_from_is_new_and_replays_on_purpose(engine: sa.Engine) -> None:
+    async def deliver(numbers: list[int], *, with_option: bool, replay: str | None = None) -> tuple[int, int, int]:
+        app = RedBroker()
+        inbox = app.inbox(engine, replay=replay)
+        orders = app.topic("orders", value=Paid, partitions=1)
+
+        @orders.group("billing", inbox=inbox if with_option else None).on(Paid)
+        def bill(event: Paid, ctx: Context) -> None:
+            with contextlib.nullcontext(ctx.db) if with_option else engine.begin() as db:
+                if with_option or inbox.is_new(db, ctx):
+                    db.execute(BILL, {"number": event.number})
+
+        async with app.test() as t:
+            for number in numbers:
+                await t.send(orders, Paid(number), headers={"outbox-id": f"orders/{number}"})
+            [health] = app.health()["subscriptions"]
+        return health["handled"], health["skipped"], health["inbox_skipped"]
+
+    assert await deliver([1, 1], with_option=False) == (2, 0, 1)
+    assert await deliver([1, 2], with_option=True) == (1, 1, 1)
+    assert await deliver([1, 1, 3], with_option=True, replay="tax") == (2, 1, 1)
+    assert await deliver([1, 2], with_option=False, replay="tax") == (2, 0, 1)
+    assert await deliver([1, 2, 3], with_option=True) == (0, 3, 3)
+    assert column(engine, INVOICES) == [1, 2, 1, 3, 2]
+
+
+def catch_error(ctx: Context, inbox: Any) -> None:
+    with contextlib.suppress(sa.exc.DBAPIError):
+        ctx.db.execute(sa.text("SELECT 1 / 0"))
+
+
+@pytest.mark.parametrize(
+    ("mistake", "message"),
+    [
+        (catch_error, "transaction is aborted"),
+        (lambda ctx, inbox: ctx.db.rollback(), "closed transaction"),
+        (lambda ctx, inbox: inbox.is_new(ctx.db, ctx), "remove the call of is_new"),
+        (lambda ctx, inbox: ctx.blocking.send("other", b""), "app.outbox"),
+        (lambda ctx, inbox: ctx.app.topics["orders"].blocking.send(b"", partition=0), "no partition="),
+        (lambda ctx, inbox: ctx.blocking.send("orders", bytes(20_000_000)), "DeliveryError"),
+    ],
+)
+async def test_a_mistake_fails_the_record(engine: sa.Engine, mistake: Callable[..., Any], message: str) -> None:
+    app = RedBroker()
+    inbox = app.inbox(engine)
+
+    @app.topic("orders").subscribe(group="billing", inbox=inbox, dlq="dead")
+    def bill(order: bytes, ctx: Context) -> None:
+        ctx.db.execute(BILL, {"number": 1})
+        mistake(ctx, inbox)
+
+    async with app.test() as t:
+        await t.send("orders", b"")
+        [letter] = await t.records("dead")
+    assert message in str(letter.headers)
+    assert column(engine, INVOICES) == column(engine, "SELECT id FROM redbroker_inbox") == []
+
+
+@sqlite
+async def test_a_thread_that_has_timed_out_does_not_commit(valkey: Server, engine: sa.Engine) -> None:
+    app = RedBroker(valkey.url)
+    may_return = threading.Event()
+    ends: list[str] = []
+    orders = app.topic("orders")
+
+    @orders.subscribe(group="billing", inbox=app.inbox(engine), dlq="dead", timeout_s=0.05)
+    def bill(order: bytes, ctx: Context) -> None:
+        ctx.db.execute(BILL, {"number": 1})
+        may_return.wait(60)
+
+    sa.event.listen(engine, "commit", lambda _: ends.append("commit"))
+    sa.event.listen(engine, "rollback", lambda _: ends.append("rollback"))
+    async with app:
+        await orders.send(b"")
+        await until(lambda: app.health()["subscriptions"][0]["dead"])
+        may_return.set()
+        await until(lambda: ends)
+    assert ends == ["rollback"]
+
+
+@sqlite
+def test_what_cannot_work_is_refused_at_the_declaration(engine: sa.Engine) -> None:
+    app = RedBroker()
+    inbox = app.inbox(engine)
+    async_inbox = app.inbox(create_async_engine("sqlite+aiosqlite:///unused.db"))
+    orders = app.topic("orders", value=Paid)
+
+    async def bill_async(event: Any) -> None: ...
+
+    refused: list[tuple[dict[str, Any], Any, str]] = [
+        ({"inbox": inbox, "batch": 5}, print, "batch and inbox"),
+        ({"inbox": inbox, "exactly_once": True}, print, "remove exactly_once"),
+        ({"inbox": inbox, "to": "invoices"}, print, "declare app.outbox"),
+        ({"inbox": inbox}, bill_async, "write `def`"),
+        ({"inbox": async_inbox}, print, "write `async def`"),
+        ({"inbox": RedBroker().inbox(engine)}, print, "another app"),
+        ({"inbox": engine}, print, "what app.inbox"),
+    ]
+    for options, function, message in refused:
+        with pytest.raises((TypeError, ValueError), match=message):
+            orders.subscribe(group="billing", **options)(function)
+    with pytest.raises(TypeError, match="write `def`"):
+        orders.group("billing", inbox=inbox).on(Paid)(bill_async)
+
+
+@sqlite
+@pytest.mark.parametrize("way", ["to", "exactly_once", "send", "job", "outbox"])
+async def test_is_new_warns_once_of_sends_that_can_be_lost(
+    engine: sa.Engine, way: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = RedBroker()
+    outbox = app.outbox(engine)
+    inbox = app.inbox(engine)
+    invoices = app.topic("invoices")
+    mails = app.queue("mails")
+    to = invoices if way == "to" else None
+
+    @app.topic("orders").subscribe(group="billing", to=to, exactly_once=way == "exactly_once")
+    async def bill(order: bytes, ctx: Context) -> bytes:
+        with engine.begin() as db:
+            inbox.is_new(db, ctx)
+            outbox.add(db, invoices, order)
+        if way in ("send", "job"):
+            await (invoices if way == "send" else mails).send(order)
+        return order
+
+    async with app.test() as t:
+        await t.send("orders", b"1")
+        await t.send("orders", b"2")
+    assert caplog.text.count("subscribe(inbox=inbox)") == (way != "outbox")
