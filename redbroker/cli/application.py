@@ -11,7 +11,7 @@ from typer.main import get_command
 
 from redbroker.app.commands import NAMES
 from redbroker.cli import login
-from redbroker.cli.service_commands import build_typer_command
+from redbroker.cli.service_commands import add_service_command
 
 COMMANDS = {
     "dev": "Run a broker with embedded storage: no Redis is needed. A second one on the same folder joins the first.",
@@ -20,6 +20,7 @@ COMMANDS = {
     "cluster": "Set the rules of the cluster. Create and change a cluster with voters.",
     "run": "Run the handlers, jobs and streams of your app until SIGTERM or Ctrl-C.",
     "asyncapi": "Print the AsyncAPI 3 document of your app as JSON. It needs no connection.",
+    "outbox": "Show, retry and discard the events in the outbox of your app, or move it to another cluster.",
     "topic": "Create, show, change and delete topics.",
     "produce": "Send each line of standard input, or of a file, as a record.",
     "consume": "Print the records of a topic: the values, also keys and headers, or one JSON object per line.",
@@ -107,7 +108,7 @@ def build_application(words: list[str]) -> typer.Typer:
     names = [words[0]] if begins_with_command else list(COMMANDS)
     for name in names:
         if name in NAMES:  # a command of `redbroker.app.commands`
-            app.command(name)(build_typer_command(name))
+            add_service_command(app, name)
             continue
         module = import_module(f"redbroker.cli.{name}")
         if hasattr(module, "app"):  # it has subcommands

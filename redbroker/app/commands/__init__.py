@@ -4,6 +4,8 @@ Each has a module here, with its name in `NAMES` and in `redbroker.cli.applicati
 
     ARGUMENTS   an `Argument` for each parameter of `command`
     command     the function. Its docstring is the help
+
+A command with subcommands is a package with such a module for each, and their names in `SUBCOMMANDS`.
 """
 
 from __future__ import annotations
@@ -12,11 +14,14 @@ import gc
 import signal
 import sys
 from importlib import import_module
-from typing import Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from redbroker.base.errors import UsageError
 
-NAMES = ("run", "asyncapi")
+if TYPE_CHECKING:
+    from argparse import ArgumentParser
+
+NAMES = ("run", "asyncapi", "outbox")
 
 
 class Argument(NamedTuple):
@@ -26,6 +31,12 @@ class Argument(NamedTuple):
     metavar: str | None
     help: str
     kind: type = str
+    short: str | None = None
+
+    @property
+    def names(self) -> list[str]:
+        """The name, and the short form of an option if it has one."""
+        return [self.name, self.short] if self.short else [self.name]
 
 
 TARGET = Argument("target", "MODULE:APP", "The app: shop.main:app is `app` in shop/main.py.")
@@ -35,18 +46,35 @@ def main(name: str, command_line: list[str]) -> NoReturn:
     """Parse the words after the name of a command, run that command, and exit."""
     import argparse
 
+    parser = argparse.ArgumentParser(f"redbroker {name}", allow_abbrev=False)
+    _describe_command(parser, name)
+    values = vars(parser.parse_args(command_line))
+    subcommand = values.pop("subcommand", None)
+    call(f"{name}.{subcommand}" if subcommand else name, values)
+
+
+def _describe_command(parser: ArgumentParser, name: str) -> None:
+    """Give the parser the help and the arguments of a command, or its subcommands."""
     module = import_module(f"{__name__}.{name}")
-    parser = argparse.ArgumentParser(f"redbroker {name}", description=module.command.__doc__, allow_abbrev=False)
+    if hasattr(module, "SUBCOMMANDS"):
+        parser.description = module.__doc__
+        subparsers = parser.add_subparsers(dest="subcommand", required=True)
+        for subcommand in module.SUBCOMMANDS:
+            _describe_command(subparsers.add_parser(subcommand, allow_abbrev=False), f"{name}.{subcommand}")
+        return
+    parser.description = module.command.__doc__
     for argument in module.ARGUMENTS:
         if argument.kind is bool:
-            parser.add_argument(argument.name, help=argument.help, action="store_true")
+            parser.add_argument(*argument.names, help=argument.help, action="store_true")
         else:
-            parser.add_argument(argument.name, help=argument.help, metavar=argument.metavar, type=argument.kind)
-    call(name, vars(parser.parse_args(command_line)))
+            parser.add_argument(*argument.names, help=argument.help, metavar=argument.metavar, type=argument.kind)
 
 
 def call(name: str, values: dict[str, Any]) -> NoReturn:
-    """Run a command with these parsed arguments, and exit. Exceptions of the service's code keep their traceback."""
+    """Run a command with these parsed arguments, and exit. Exceptions of the service's code keep their traceback.
+
+    The `name` of a subcommand is that of its module, such as `outbox.list`.
+    """
     from redbroker.base.logs import report_error
     from redbroker.settings.config import SettingsError
 

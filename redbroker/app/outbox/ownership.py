@@ -51,7 +51,7 @@ MOVE_FIX = (
 
 
 class Owner(NamedTuple):
-    """The cluster of a table. `is_provisional`: it has replaced another one, and nobody has confirmed that."""
+    """The cluster of a table. `is_provisional`: it has replaced another one without the command `move`."""
 
     cluster: Cluster
     is_provisional: bool = False

@@ -81,10 +81,10 @@ def second_redis() -> Iterator[Server]:
 async def test_no_other_process_takes_an_event_of_the_service(
     valkey: Server, second_redis: Server, engine: sa.Engine, seed: int
 ) -> None:
-    """Strangers run while the service is stopped. Whatever they do, each of its events arrives in its own cluster."""
+    """Scripts with other storages run while the service is stopped. Its events still arrive in its own cluster."""
     draw = random.Random(seed)
     service = Process(engine, valkey.url)
-    strangers = [
+    scripts = [
         Process(engine, f"redis://{valkey.address}/1"),
         Process(engine, valkey.url, key_prefix="other"),
         Process(engine, second_redis.url),
@@ -92,20 +92,20 @@ async def test_no_other_process_takes_an_event_of_the_service(
     ]
     await service.serve("first")
     committed = {"first"}
-    for number, stranger in enumerate(draw.sample(strangers * 2, k=5)):
+    for number, script in enumerate(draw.sample(scripts * 2, k=5)):
         adds_before_start = draw.random() < 0.5
         if adds_before_start:
             service.add(f"before {number}")
             committed.add(f"before {number}")
-        async with stranger.app:
-            await until(lambda s=stranger: s["state"] != "standby")
+        async with script.app:
+            await until(lambda s=script: s["state"] != "standby")
             service.add(f"during {number}")
             committed.add(f"during {number}")
-            await until(lambda s=stranger: s["state"] == "refused" or not count_rows(engine, "error IS NULL"))
-            assert stranger["sent"] == 0
+            await until(lambda s=script: s["state"] == "refused" or not count_rows(engine, "error IS NULL"))
+            assert script["sent"] == 0
         async with service.app:
             await until(lambda: service["state"] != "standby")
-            if service["state"] == "refused":  # the stranger has found the table empty; do what the error says
+            if service["state"] == "refused":  # the script has found the table empty; do what the error says
                 assert not adds_before_start and "redbroker outbox move" in service["error"]
                 await move_table(service)
             await until(lambda: service.arrived == committed and not count_rows(engine))
