@@ -135,6 +135,7 @@ class TransactionalHandler:
         return function
 
     def _run_sync(self, value: Any, context: Any) -> object:
+        outer_call = CURRENT_CALL.get()
         with open_transaction(self._database) as db:
             if not self._record_event(db, context):
                 return SKIPPED
@@ -146,10 +147,11 @@ class TransactionalHandler:
                         f"{self._handler.name} returned a {type(result).__name__}, which cannot run in a synchronous"
                         " transaction. Fix: do the work in the function."
                     )
+                _check_not_abandoned(outer_call)  # after a stop, the next line would start the app again
                 if call.has_open_sends or self._has_result(result):
                     self._declared.sender.calls.run(lambda: self._finish_sends(call, context, result))
             pending.store(db)
-            _check_not_abandoned()
+            _check_not_abandoned(outer_call)
         return None
 
     async def _run_async(self, value: Any, context: Any) -> object:
@@ -199,8 +201,7 @@ class TransactionalHandler:
             await context.send(self._to, result, key=context.key)
 
 
-def _check_not_abandoned() -> None:
+def _check_not_abandoned(call: HandlerCall | None) -> None:
     """Raise if the subscription no longer waits for this thread: the record may be a dead letter by now."""
-    call = CURRENT_CALL.get()
     if call is not None and call.has_returned:
         raise RuntimeError("The handler was cancelled, so its transaction is rolled back.")
