@@ -35,6 +35,8 @@ class RelayLock:
         self.ownership = Ownership(sender, sql)
         self._owner = secrets.token_hex(8)
         self._held_until_s = -math.inf
+        self.is_held_by_other = False
+        """Whether the last attempt has failed only because another relay holds the lock."""
 
     @property
     def is_held(self) -> bool:
@@ -52,11 +54,14 @@ class RelayLock:
         attempt_s = min(ATTEMPT_S, lock_s / 5)
         cluster = await self._reach_cluster(timeout_s=lock_s / 2)
         if cluster is None:
+            self.is_held_by_other = False
             return attempt_s
         if not await self.ownership.check_table(cluster, self._owner):
+            self.is_held_by_other = False
             await self.release()
             return attempt_s
         is_ours = await self._sql.run(LOCK, self._owner, self._lock_ms)
+        self.is_held_by_other = not is_ours
         self._held_until_s = began_s + lock_s if is_ours else -math.inf
         return lock_s / 5 if self.is_held else attempt_s
 

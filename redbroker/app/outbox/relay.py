@@ -7,6 +7,7 @@ lock.py        which of the relays sends
 reader.py      which rows are next
 dispatcher.py  the order of each key, and the limits of memory
 wakeups.py     when an idle relay reads again
+handover.py    rows that only another process can send
 backlog.py     what waits in the table
 """
 
@@ -25,6 +26,7 @@ from redbroker.app.outbox.backlog import Backlog, count_backlog
 from redbroker.app.outbox.database import Database, Statements, describe_error
 from redbroker.app.outbox.default_poll import POLL_MS
 from redbroker.app.outbox.dispatcher import Dispatcher
+from redbroker.app.outbox.handover import send_undeclared_rows
 from redbroker.app.outbox.lock import RelayLock
 from redbroker.app.outbox.reader import DUE, RowReader, read_rows
 from redbroker.app.outbox.wakeups import Wakeups
@@ -88,6 +90,9 @@ class Relay(Runner):
         self._dispatcher = Dispatcher(
             declared, self._sql, self._lock.ownership, may_send=lambda: self._may_send, on_key_done=self._wakeups.wake
         )
+        self._standby_dispatcher = Dispatcher(
+            declared, self._sql, self._lock.ownership, may_send=lambda: self._is_on_standby, on_key_done=lambda: None
+        )
         self._backlog = Backlog()
         self._sent_before_count = 0  # when the backlog was counted
         self._steps = TaskSet()
@@ -101,7 +106,8 @@ class Relay(Runner):
     def health(self) -> dict[str, Any]:
         """Return the state of the relay, and the backlog as it was last counted: `app.health()["outbox"]`."""
         state = "sending" if self._may_send else "standby"
-        health = {"state": state, "sent": self._dispatcher.sent_count, **self._backlog._asdict()}
+        sent_count = self._dispatcher.sent_count + self._standby_dispatcher.sent_count
+        health = {"state": state, "sent": sent_count, **self._backlog._asdict()}
         if self._lock.ownership.refusal is not None:
             health["state"] = "refused"
             health["error"] = self._lock.ownership.refusal
@@ -111,7 +117,7 @@ class Relay(Runner):
         return health
 
     def list_due_steps(self) -> list[DueStep]:
-        return self._dispatcher.list_due_steps()
+        return self._dispatcher.list_due_steps() or self._standby_dispatcher.list_due_steps()
 
     async def is_settled(self) -> bool:
         """Send the new rows for `app.test()`, and return whether there were none. Raises if one is rejected."""
@@ -132,11 +138,21 @@ class Relay(Runner):
         """Whether this process holds the lock, and is not stopping."""
         return (self._under_test or self._lock.is_held) and not self.is_stopping
 
+    @property
+    def _is_on_standby(self) -> bool:
+        """Whether this process could send, but another one holds the lock."""
+        return self._lock.is_held_by_other and not self.is_stopping
+
     def _start_tasks(self) -> list[asyncio.Task[None]]:
         """Start the tasks that hold the lock, send rows, and count the backlog. `app.test()` needs none."""
         if self._under_test:
             return []
-        loops = [self._repeat(self._lock.take), self._send_until_stopped(), self._repeat(self._count_backlog)]
+        loops = [
+            self._repeat(self._lock.take),
+            self._send_until_stopped(),
+            self._repeat(self._count_backlog),
+            self._repeat(self._send_undeclared_rows),
+        ]
         if self._may_sleep:
             loops.append(self._repeat(self._wakeups.listen))
         return [self._steps.keep(self._supervisor.start(loop)) for loop in loops]
@@ -148,6 +164,7 @@ class Relay(Runner):
         await self._steps.wait(DRAIN_S)
         await self._supervisor.stop()
         await self._dispatcher.cancel()
+        await self._standby_dispatcher.cancel()
         self._usage.has_relay = False
         self._usage.has_added = False
         await self._lock.release()
@@ -197,10 +214,12 @@ class Relay(Runner):
         await self._release_done_keys()
         await self._retry_due_rows()
         has_sent = await self._send_new_rows()
+        poll_s = self._poll_s
         if self._dispatcher.is_busy:
             self._wakeups.stay_awake()
+            poll_s = max(poll_s, ROUND_S)  # more polls would slow the busy keys down
         if not has_sent:
-            await self._wakeups.wait(self._poll_s, sleep_s=LOOK_S if self._backlog.failed else None)
+            await self._wakeups.wait(poll_s, sleep_s=LOOK_S if self._backlog.failed else None)
         return 0
 
     async def _retry_due_rows(self) -> None:
@@ -231,6 +250,13 @@ class Relay(Runner):
             self._wakeups.stay_awake(has_new_rows=True)
             await self._dispatcher.send(rows, ROUND_S)
         return bool(rows)
+
+    async def _send_undeclared_rows(self) -> float:
+        """On standby, send the rows for which the sending relay lacks a declaration. Return the seconds to wait."""
+        if not (self._backlog.failed and self._is_on_standby):
+            return LOOK_S
+        has_sent = await send_undeclared_rows(self._declared, self._sql, self._standby_dispatcher)
+        return 0 if has_sent else LOOK_S
 
     async def _release_done_keys(self) -> None:
         """Write the outcomes of the sends to the table, and log a failure."""

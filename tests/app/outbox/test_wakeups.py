@@ -2,6 +2,8 @@
 
 import asyncio
 import logging
+import subprocess
+import sys
 from collections.abc import Iterator
 from typing import Any
 
@@ -16,7 +18,7 @@ from tests.support.apps import host_of
 from tests.support.outbox_service import METADATA, column
 from tests.support.postgres import Postgres
 from tests.support.relays import RelayWatch, Service
-from tests.support.servers import Server
+from tests.support.servers import Server, wait_until
 from tests.support.tools import need
 from tests.support.waiting import until
 
@@ -88,6 +90,15 @@ async def test_a_commit_wakes_the_relay_also_after_its_connection_was_lost(
         await relay_engine.dispose()
     else:
         relay_engine.dispose()
+
+
+def test_a_relay_with_django_sleeps(valkey: Server, url: sa.URL, engine: sa.Engine) -> None:
+    arguments = [valkey.url, str(url), "django", "none", "none", "0", "1"]
+    with subprocess.Popen([sys.executable, "-m", "tests.support.outbox_service", *arguments]) as process:
+        try:
+            wait_until(lambda: column(engine, "SELECT number FROM invoices") and column(engine, SLEEPERS))
+        finally:
+            process.kill()
 
 
 async def test_all_steps_of_an_idle_relay_make_at_most_two_statements_a_second(
