@@ -92,6 +92,7 @@ def test_only_one_package_imports_redis_libraries(path: Path) -> None:
 INTERNALS = {
     "redbroker/app/calls/django_connections.py": "django",
     "redbroker/app/calls/log_fields.py": "logging",
+    "redbroker/app/outbox/sqlalchemy_internals.py": "sqlalchemy, aiosqlite",
     "redbroker/base/python_internals.py": "asyncio, atexit, concurrent.futures",
     "redbroker/broker/http/server.py": "uvicorn",
     "redbroker/engine/memory/server.py": "fakeredis",

@@ -95,7 +95,8 @@ def test_the_changes_of_a_session_are_written_before_the_event(engine: sa.Engine
     with Session(engine) as db, db.begin():
         db.add(Order(number=1))
         app.outbox(engine).add(db, app.topic("orders"), b"")
-    assert [words[2] for words in statements if words[0] == "INSERT"] == ["orders", "redbroker_outbox"]
+    tables = [words[2] for words in statements if words[0] == "INSERT"]
+    assert tables == ["orders", '"public".redbroker_outbox']
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])

@@ -1,6 +1,7 @@
 """A table belongs to one cluster: which processes send its rows, and where these arrive."""
 
 import random
+import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -169,7 +170,11 @@ async def test_a_process_without_an_address_never_claims_a_table(valkey: Server,
 async def test_a_table_is_not_claimed_while_an_earlier_version_serves_it(valkey: Server, engine: sa.Engine) -> None:
     column(engine, "INSERT INTO redbroker_relay VALUES ('relay', 'earlier', 9e15) RETURNING id")
     states_read = []
-    sa.event.listen(engine, "before_cursor_execute", lambda *call: states_read.append("NOT LIKE" in call[2]))
+
+    @sa.event.listens_for(engine, "checkout")
+    def trace_statements(connection: sqlite3.Connection, *_: object) -> None:
+        connection.set_trace_callback(lambda sql: states_read.append("NOT LIKE" in sql))
+
     service = Process(engine, valkey.url)
     async with service.app:
         await until(lambda: sum(states_read) >= 2)

@@ -1,0 +1,84 @@
+"""Runs one statement on a synchronous connection of Django or SQLAlchemy, in the SQL of its database and driver.
+
+Statements have `?` for an argument, `IN ?` for a list, and `NOW_MS` for the time of the database.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import json
+import re
+from collections.abc import Sequence
+from typing import Any
+
+Rows = list[Any]
+DIALECTS = {  # the SQL for `NOW_MS`, and for `IN ?`
+    "postgresql": ("CAST(EXTRACT(EPOCH FROM statement_timestamp()) * 1000 AS BIGINT)", "= ANY(?)"),
+    "sqlite": ("CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)", "IN (SELECT value FROM json_each(?))"),
+}
+
+
+def check_dialect(dialect: str) -> None:
+    """Raise ValueError unless the database with this name is supported."""
+    if dialect not in DIALECTS:
+        raise ValueError(f"The outbox and the inbox do not support {dialect}. Fix: use PostgreSQL or SQLite.")
+
+
+def is_of_django(db: Any) -> bool:
+    """Return whether a connection is one of Django, and not of SQLAlchemy."""
+    return hasattr(db, "vendor")
+
+
+def get_dialect(db: Any) -> str:
+    """Return the name of a connection's kind of database, as in `DIALECTS`."""
+    dialect: str = db.vendor if is_of_django(db) else db.dialect.name
+    return dialect
+
+
+def execute(db: Any, sql: str, arguments: Sequence[Any] = ()) -> Rows:
+    """Run a statement through Django or SQLAlchemy, and return its rows."""
+    sql, arguments = _translate_for(db, sql, arguments)
+    if is_of_django(db):
+        with db.cursor() as cursor:
+            cursor.execute(sql, arguments)
+            return _fetch_rows(cursor)
+    result = db.exec_driver_sql(sql, [arguments])
+    return list(result.all()) if result.returns_rows else []
+
+
+def execute_in_driver(db: Any, sql: str, arguments: Sequence[Any] = ()) -> Rows:
+    """Run a statement on a cursor of the driver, and return its rows. Raises the errors of the driver.
+
+    Django and SQLAlchemy do not see the statement: they do not count it, and call no hooks of the application.
+    """
+    sql, arguments = _translate_for(db, sql, arguments)
+    driver_cursor = db.cursor().cursor if is_of_django(db) else db.connection.cursor()
+    with contextlib.closing(driver_cursor) as cursor:
+        cursor.execute(sql, arguments)
+        return _fetch_rows(cursor)
+
+
+def _fetch_rows(cursor: Any) -> Rows:
+    return list(cursor.fetchall()) if cursor.description else []
+
+
+def _translate_for(db: Any, sql: str, arguments: Sequence[Any]) -> tuple[str, Sequence[Any]]:
+    """Return a statement and its arguments as the driver of this connection takes them."""
+    dialect = get_dialect(db)
+    parameter_style = "format" if is_of_django(db) else db.dialect.paramstyle
+    if dialect == "sqlite":  # it has no arrays
+        arguments = tuple(json.dumps(argument) if isinstance(argument, list) else argument for argument in arguments)
+    return _translate(sql, dialect, parameter_style), arguments
+
+
+@functools.cache
+def _translate(sql: str, dialect: str, parameter_style: str) -> str:
+    """Replace `NOW_MS`, `IN ?` and `?` by what this database and driver use. Raises ValueError for other databases."""
+    check_dialect(dialect)
+    now_sql, in_list_sql = DIALECTS[dialect]
+    sql = sql.replace("NOW_MS", now_sql).replace("IN ?", in_list_sql)
+    placeholder = {"qmark": "?", "numeric_dollar": "${}"}.get(parameter_style, "%s")
+    positions = itertools.count(1)
+    return re.sub(r"\?", lambda _: placeholder.format(next(positions)), sql)

@@ -1,0 +1,132 @@
+"""Finds the schema of PostgreSQL that has the tables, and names it in the statements.
+
+With a schema for each tenant, `search_path` changes from one transaction to the next, and each schema can have the
+tables. The relay reads only one outbox, so all events must go there: to the one that a new connection finds.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import functools
+import re
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
+from typing import Any
+
+from redbroker.app.outbox.dialects import Rows, execute, execute_in_driver, get_dialect, is_of_django
+
+LIST_SCHEMAS = """SELECT nspname, pg_table_is_visible(pg_class.oid) FROM pg_class
+    JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE relname = 'redbroker_outbox'"""
+"""Returns each schema that has an outbox, and whether it is the one that `search_path` finds."""
+NO_SCHEMA = ""
+"""Stands for a schema if other schemas have the tables, but a new connection finds none."""
+
+
+class TableSchema:
+    """Runs statements on the tables of one engine, or of one database of Django, whatever `search_path` they meet.
+
+    The first statement looks for the schema, and so does the next one after an error.
+    """
+
+    def __init__(self, source: Any) -> None:
+        self._source = source
+        options = {} if isinstance(source, str) else source.get_execution_options()
+        self._translated_schema: str | None = (options.get("schema_translate_map") or {}).get(None)
+        # A tenant's inbox needs no relay, and has the rows of what was handled. So `search_path` may choose it.
+        self._tables = "outbox|relay|inbox" if self._translated_schema else "outbox|relay"
+        self._schema: str | None = None
+
+    def execute(self, db: Any, sql: str, arguments: Sequence[Any]) -> Rows:
+        """Run a statement in the open transaction of a connection, and return its rows.
+
+        Raises RuntimeError if the transaction finds an outbox that no relay reads.
+        """
+        if get_dialect(db) != "postgresql" or not _names_table(sql, self._tables):
+            return execute(db, sql, arguments)
+        schema = self._schema
+        if schema is None:
+            schema = self._find_schema(db)
+            self._schema = schema
+        try:
+            if schema:
+                sql = _add_schema(sql, self._tables, schema)
+            elif schema == NO_SCHEMA:
+                _check_own_relay(db)
+            return execute(db, sql, arguments)
+        except Exception:
+            self._schema = None  # a migration may have created or moved the tables
+            raise
+
+    def _find_schema(self, db: Any) -> str | None:
+        """Return the schema whose outbox a new connection finds, or else the engine's translated one, or `NO_SCHEMA`.
+
+        Return None if the database has no outbox. If `db` finds the only one, no new connection is needed.
+        """
+        is_visible_by_schema: dict[str, bool] = {}
+        with contextlib.suppress(Exception):  # then the caller's statement fails too, with the library's exception
+            is_visible_by_schema = dict(execute_in_driver(db, LIST_SCHEMAS))
+        if not is_visible_by_schema:
+            return None
+        if list(is_visible_by_schema.values()) != [True]:
+            is_visible_by_schema = self._list_schemas_without_tenant(db)
+        for schema, is_visible in is_visible_by_schema.items():
+            if is_visible:
+                return schema
+        return self._translated_schema if self._translated_schema in is_visible_by_schema else NO_SCHEMA
+
+    def _list_schemas_without_tenant(self, db: Any) -> dict[str, bool]:
+        """Run `LIST_SCHEMAS` on a new connection, without the caller's context variables and thread-local variables.
+
+        The application's events may read the current tenant from them.
+        """
+        context = contextvars.Context()
+        if not is_of_django(db) and db.dialect.is_async:  # it needs the event loop of this thread
+            return context.run(self._list_schemas, db)
+        with ThreadPoolExecutor(max_workers=1) as thread:
+            return thread.submit(context.run, self._list_schemas, db).result()
+
+    def _list_schemas(self, db: Any) -> dict[str, bool]:
+        with self._open_connection(db) as new_connection:
+            return dict(execute(new_connection, LIST_SCHEMAS))
+
+    @contextlib.contextmanager
+    def _open_connection(self, db: Any) -> Iterator[Any]:
+        """Open a new connection. The engine's pool may have none free, or one with the `search_path` of a tenant."""
+        if is_of_django(db):
+            with contextlib.closing(import_module("django.db").connections.create_connection(self._source)) as new:
+                yield new
+            return
+        engine = getattr(self._source, "sync_engine", self._source)
+        if engine.dialect.is_async and not db.dialect.is_async:  # synchronous code cannot use it
+            engine = db.engine
+        pool = engine.pool.recreate()
+        try:
+            with import_module("sqlalchemy").Connection(engine, pool.connect()) as new:
+                yield new
+        finally:
+            pool.dispose()
+
+
+def _check_own_relay(db: Any) -> None:
+    """Raise RuntimeError unless another process runs a relay for the outbox that this transaction finds."""
+    if not execute(db, "SELECT 1 FROM redbroker_relay LIMIT 1"):
+        raise RuntimeError(
+            "No relay reads the outbox in the schema of this transaction, and a new connection finds no outbox."
+            " Fix: create the tables of outbox_tables(…) in the shared schema, usually public."
+        )
+
+
+@functools.cache
+def _names_table(sql: str, tables: str) -> bool:
+    return _add_schema(sql, tables, schema="any") != sql
+
+
+@functools.lru_cache(maxsize=1_000)
+def _add_schema(sql: str, tables: str, schema: str) -> str:
+    """Return a statement with the schema before each table that it reads, writes or casts. `tables` is a pattern."""
+    prefix = '"' + schema.replace('"', '""') + '".'
+    table = rf"redbroker_(?:{tables})\b"
+    sql = re.sub(rf"\b(?:FROM|INTO|JOIN|UPDATE)\s+(?={table})", lambda keyword: keyword[0] + prefix, sql)
+    return re.sub(rf"'(?={table}' AS regclass)", lambda quote: quote[0] + prefix.replace("'", "''"), sql)

@@ -1,0 +1,142 @@
+"""Finds the connection of a transaction that the user's code has passed, and checks that a rollback undoes our rows."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import weakref
+from importlib import import_module
+from typing import Any
+
+from redbroker.app.outbox.sqlalchemy_internals import (
+    get_sqlite3_connection,
+    is_flushing,
+    is_in_outermost_savepoint,
+    list_binds,
+)
+
+_held_transactions = weakref.WeakSet[Any]()
+"""The transactions on SQLite that a savepoint of `_hold_transaction_open` keeps open."""
+
+
+def check_django_transaction(db: Any, alias: str) -> Any:
+    """Return `db`. Raises unless it is Django's connection to this database, within a transaction."""
+    if getattr(db, "alias", None) != alias:
+        raise TypeError(f"The first argument is wrong. Fix: pass django.db.connections[{alias!r}].")
+    if db.get_autocommit():
+        raise RuntimeError("No transaction is open. Fix: call this within `with transaction.atomic():`.")
+    return db
+
+
+def check_sqlalchemy_transaction(db: Any, engine: Any) -> Any:
+    """Return the connection of a session or connection, in a transaction. Flush a session; begin one if needed.
+
+    Raises if it does not belong to the database of `engine`, or commits each statement by itself.
+    """
+    expected = _describe_database(engine.url)
+    if hasattr(db, "get_bind"):  # a session
+        # The flush locks the changed rows before the event gets its id. So if two transactions change the same row,
+        # the ids of their events are in the order of their commits.
+        if not is_flushing(db):
+            db.flush()
+        db = _choose_connection(db, expected)
+    if not hasattr(db, "exec_driver_sql"):
+        raise TypeError("The first argument is wrong. Fix: pass your session or connection of SQLAlchemy.")
+    actual = _describe_database(db.engine.url)
+    if actual != expected:
+        raise ValueError(f"The transaction is in the database {actual}, not in {expected}. Fix: use the same engine.")
+    if not db.in_transaction():
+        db.begin()
+    if db.dialect.name == "sqlite":
+        driver = db.connection.driver_connection
+        commits_itself = driver.isolation_level is None and not driver.in_transaction
+        _guard_sqlite_savepoint(db)
+    else:
+        commits_itself = db.connection.dbapi_connection.autocommit
+    if commits_itself:
+        raise RuntimeError("No transaction is open. Fix: use a connection without AUTOCOMMIT.")
+    return db
+
+
+def unwrap_session(db: Any) -> Any:
+    """Return the current session of a scoped one, and the synchronous side of an async one during its flush.
+
+    The events of a flush are synchronous functions, which cannot await. Anything else is returned as it is.
+    """
+    if hasattr(db, "session_factory"):
+        db = db()
+    if hasattr(db, "sync_session") and is_flushing(db.sync_session):
+        return db.sync_session
+    return db
+
+
+def require_await_before_commit(db: Any, *function_and_arguments: Any) -> Any:
+    """Return a coroutine that calls a synchronous function through `db.run_sync`.
+
+    If the user forgets to await the coroutine, the commit of `db` raises RuntimeError. Otherwise that commit would
+    store the user's rows without their events. A listener for the commit checks this, until the coroutine begins.
+    """
+    events = import_module("sqlalchemy.event")
+    is_session = hasattr(db, "sync_session")
+    commit_event = (db.sync_session, "before_commit") if is_session else (db.sync_connection, "commit")
+
+    def refuse_commit(sync_db: Any) -> None:
+        if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+            coroutine.close()
+            if not is_session:
+                sync_db.invalidate()  # SQLAlchemy sends no rollback after a failed commit
+            raise RuntimeError("A call of outbox.add or inbox.is_new has not run before the commit. Fix: await it.")
+
+    async def run() -> Any:
+        events.remove(*commit_event, refuse_commit)
+        return await db.run_sync(*function_and_arguments)
+
+    events.listen(*commit_event, refuse_commit)
+    coroutine = run()
+    return coroutine
+
+
+def _choose_connection(session: Any, database: str) -> Any:
+    """Return the session's connection to this database. If it has none, return one to another database.
+
+    Only the session's own binds count. Any other engine would commit the event apart from all of the user's rows.
+    """
+    binds = list_binds(session)
+    with contextlib.suppress(Exception):  # without a default, the `get_bind` of a subclass can raise anything
+        binds.insert(0, session.get_bind())
+    if not binds:
+        return session.connection()
+    matching_binds = (bind for bind in binds if _describe_database(bind.engine.url) == database)
+    return session.connection(bind_arguments={"bind": next(matching_binds, binds[0])})
+
+
+def _describe_database(url: Any) -> str:
+    """Return `host:port/database` for a URL of SQLAlchemy, or the file of SQLite. It has no user and no password."""
+    return f"{url.host}:{url.port or 5432}/{url.database}" if url.host else str(url.database)
+
+
+def _guard_sqlite_savepoint(connection: Any) -> None:
+    """Make sure that the end of the open savepoint, if there is one, does not commit the transaction.
+
+    By default, sqlite3 sends BEGIN only before the first change. If a SAVEPOINT comes earlier, SQLite takes it for the
+    transaction, and its RELEASE commits. The listener is on this `Connection` alone, and does not return to the pool.
+    """
+    if not connection.in_nested_transaction():
+        return
+    driver = get_sqlite3_connection(connection)
+    if driver.isolation_level is None or getattr(driver, "autocommit", None) is True:
+        return  # the application sends BEGIN and COMMIT itself, if it wants them
+    events = import_module("sqlalchemy.event")
+    if not events.contains(connection, "release_savepoint", _hold_transaction_open):
+        events.listen(connection, "release_savepoint", _hold_transaction_open)
+
+
+def _hold_transaction_open(connection: Any, name: str, _context: None) -> None:
+    """Before the outermost savepoint is released, set a second one with its name, once in each transaction.
+
+    RELEASE then ends only the second one. The first stays until the transaction commits or is rolled back.
+    """
+    transaction = connection.get_transaction()
+    if is_in_outermost_savepoint(connection) and transaction not in _held_transactions:
+        connection.dialect.do_savepoint(connection, name)
+        _held_transactions.add(transaction)

@@ -1,0 +1,130 @@
+"""With a schema for each tenant, `add` and the relay use the same table."""
+
+import contextvars
+import threading
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from redbroker import Context, RedBroker
+from redbroker.app.outbox.database import Database, Statements
+from tests.support.outbox_engines import POSTGRES_DRIVERS, AnyEngine, run_django
+from tests.support.outbox_service import METADATA, column
+
+TENANT = contextvars.ContextVar("tenant", default="Shared")
+
+
+def create_tables(engine: sa.Engine, *schemas: str) -> None:
+    """Leave the tables in exactly these schemas."""
+    METADATA.drop_all(engine)
+    for schema in schemas:
+        with engine.execution_options(schema_translate_map={None: schema}).begin() as db:
+            db.exec_driver_sql(f'CREATE SCHEMA IF NOT EXISTS "{schema}"')
+            METADATA.create_all(db)
+
+
+@pytest.mark.parametrize("driver", POSTGRES_DRIVERS)
+@pytest.mark.parametrize("chosen_by", ["SET LOCAL", "SET", "an event"])
+async def test_the_events_of_all_tenants_go_to_the_table_of_the_relay(
+    url: sa.URL, engine: sa.Engine, chosen_by: str
+) -> None:
+    """The pool has one connection, so a `search_path` that stays on it also meets the relay."""
+    create_tables(engine, "public", "Shared", "acme", "zenith")
+    async with AnyEngine(url, pool_size=1, max_overflow=0) as service:
+        app = RedBroker()
+        orders = app.topic("orders", value=str)
+        outbox = app.outbox(service.engine)
+
+        def set_default(connection: Any, _: Any) -> None:
+            connection.cursor().execute('SET search_path = "Shared"')
+            connection.commit()
+
+        def add(db: sa.Connection) -> None:
+            if chosen_by != "an event":
+                db.exec_driver_sql(f"{chosen_by} search_path = {TENANT.get()}")
+            outbox.add(db, orders, TENANT.get(), key=b"same")
+
+        service.listen("connect", set_default)
+        if chosen_by == "an event":
+            service.listen("begin", lambda db: db.exec_driver_sql(f'SET LOCAL search_path = "{TENANT.get()}"'))
+        for tenant in ("acme", "zenith"):
+            token = TENANT.set(tenant)
+            await service.in_transaction(add)
+            TENANT.reset(token)
+        statements = Statements(Database(service.engine))  # as in another process
+        assert await statements.run("SELECT count(*) FROM redbroker_outbox") == [(2,)]
+        await statements.close()
+        assert len(column(engine, 'SELECT id FROM "Shared".redbroker_outbox')) == 2
+        async with app.test() as t:
+            assert await t.sent("orders") == ["acme", "zenith"]
+
+
+def test_the_tenant_of_the_thread_does_not_choose_the_table(engine: sa.Engine) -> None:
+    create_tables(engine, "public", "acme")
+    request = threading.local()
+    request.tenant = "acme"
+
+    @sa.event.listens_for(engine, "begin")
+    def choose_tenant(db: sa.Connection) -> None:
+        db.exec_driver_sql(f"SET LOCAL search_path = {getattr(request, 'tenant', 'public')}")
+
+    app = RedBroker()
+    with engine.begin() as db:
+        event_id = app.outbox(engine).add(db, app.topic("orders"), b"")
+    assert column(engine, "SELECT event_id FROM public.redbroker_outbox") == [event_id]
+
+
+def test_the_events_of_a_tenant_of_django_go_to_the_shared_table(url: sa.URL, engine: sa.Engine) -> None:
+    create_tables(engine, "public", "acme")
+    program = """
+        app = RedBroker()
+        with transaction.atomic():
+            connection.cursor().execute("SET search_path = acme, public")
+            print(app.outbox("default").add(connection, app.topic("orders"), b""))
+    """
+    *_, event_id = run_django(url, program).split()
+    assert [event_id] == column(engine, "SELECT event_id FROM public.redbroker_outbox")
+
+
+def test_without_a_shared_table_a_tenant_needs_a_relay_of_its_own(engine: sa.Engine) -> None:
+    create_tables(engine, "acme", "zenith")
+    column(engine, "INSERT INTO zenith.redbroker_relay VALUES ('relay', 'other', 0) RETURNING id")
+    app = RedBroker()
+    orders = app.topic("orders")
+    outbox = app.outbox(engine)
+
+    def add(tenant: str) -> str:
+        with engine.begin() as db:
+            db.exec_driver_sql(f"SET LOCAL search_path = {tenant}")
+            return outbox.add(db, orders, b"")
+
+    assert [add("zenith")] == column(engine, "SELECT event_id FROM zenith.redbroker_outbox")
+    with pytest.raises(RuntimeError, match="shared schema"):
+        add("acme")
+    METADATA.create_all(engine)
+    assert [add("acme")] == column(engine, "SELECT event_id FROM public.redbroker_outbox")
+
+
+@pytest.mark.parametrize(("schemas", "used"), [(("shop", "acme"), "shop"), (("public", "shop", "acme"), "public")])
+async def test_the_translated_schema_of_the_engine_counts_if_search_path_finds_no_table(
+    engine: sa.Engine, schemas: tuple[str, ...], used: str
+) -> None:
+    create_tables(engine, *schemas)
+    shop_engine = engine.execution_options(schema_translate_map={None: "shop"})
+    tenant_engine = engine.execution_options(schema_translate_map={None: "acme"})
+    app = RedBroker()
+    orders = app.topic("orders")
+    outbox = app.outbox(shop_engine)
+    inbox = app.inbox(shop_engine)
+
+    @orders.subscribe(group="billing")
+    async def bill(_: bytes, ctx: Context) -> None:
+        with tenant_engine.begin() as db:
+            inbox.is_new(db, ctx)
+
+    async with app.test() as t:
+        with tenant_engine.begin() as db:
+            outbox.add(db, orders, b"")
+        await t.settle()
+    assert len(column(engine, f"SELECT id FROM {used}.redbroker_inbox")) == 1
