@@ -63,7 +63,7 @@ class RelayLock:
         is_ours = await self._sql.run(LOCK, self._owner, self._lock_ms)
         self.is_held_by_other = not is_ours
         self._held_until_s = began_s + lock_s if is_ours else -math.inf
-        return lock_s / 5 if self.is_held else attempt_s
+        return lock_s / 4 if self.is_held else attempt_s
 
     async def release(self) -> None:
         """Release the lock, if this relay has it. Errors are ignored, because the lock expires anyway."""

@@ -27,7 +27,7 @@ AWAKE_S = 0.2
 """How long the relay polls after its last work."""
 ARRIVAL_S = 2.0
 """A notification that takes longer counts as lost."""
-SLEEP_S_MAX = 30.0
+SLEEP_S_MAX = 60.0
 """The relay uses its connection this often. After three times as long, PostgreSQL ends that of a frozen relay."""
 RECONNECT_S = 5.0
 DISTRUST_S = 300.0
