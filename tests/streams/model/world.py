@@ -268,7 +268,7 @@ class World(logging.Handler):
             paused.is_paused = True
         elif what == "is down":
             network.redis.is_down = True
-            network.reset()
+            network.reset(network.redis)
         else:
             network.troubles[NAME] = Trouble(loses_replies=True)
         await asyncio.gather(self._send(events), asyncio.sleep(OUTAGE_S))
@@ -276,7 +276,7 @@ class World(logging.Handler):
         running.process.is_paused = False
         network.redis.is_down = False
         if network.troubles.pop(NAME, Trouble()).loses_replies:
-            network.reset()
+            network.reset(network.redis)
         await self.write([])
 
     async def hours_pass(self) -> None:
