@@ -143,7 +143,10 @@ async def _check_cluster(engine: Engine, settings: Settings) -> list[Finding]:
 
 async def _check_losses(facts: StorageFacts, engine: Engine) -> list[Finding]:
     """Add the known losses of records to the facts. Return one finding for all of them, if there are any."""
-    losses = await find_losses(engine)
+    try:
+        losses = await find_losses(engine)
+    except KafkaError:  # Redis fails, or lacks a command. The findings of the other checks say that
+        return []
     facts["losses"] = [loss._asdict() for loss in losses]
     if not losses:
         return []
