@@ -66,8 +66,8 @@ class FunctionDeclaration:
     - A parameter whose type is imported only under `TYPE_CHECKING` counts as not annotated, except `Job`.
     - Nothing is injected. A default such as `Depends(…)` logs a warning, unless the function has a decorator, which
       must then pass the value.
-    - With `supplied`, the decorator must use `functools.wraps`, and accept `**kwargs`: it gets the arguments after a
-      supplied one by name. Only positional-only ones, and those of a function with `*args`, come by position.
+    - With `supplied`, the decorator must use `functools.wraps`, and accept `**kwargs`: arguments may come by name.
+      So the decorator passes its own by name, or by position before all others.
     - A generator is rejected; behind a decorator, each call that returns one fails.
     - A call of a class only creates an object. A class without a constructor is rejected, and one with `__call__` or
       without parameters logs a warning: pass an object.
