@@ -48,7 +48,7 @@ def describe_key_mismatch(source: KeyedTopic, target: KeyedTopic) -> str | None:
     target_family = _find_family(target_type)
     if source_family is None or target_family is None:
         return None
-    if issubclass(source_type, target_family) or issubclass(target_type, source_family):
+    if issubclass(source_type, target_family):
         return None
     return (
         f"to={target.name!r} cannot store the result of any record with a key: a result has the key of its record, but"

@@ -73,6 +73,7 @@ def test_only_types_of_which_no_key_fits_are_reported() -> None:
             assert list_fitting_keys(source, target) == [], (source.types, target.types)
             reported.add((source.types[0], target.types[0]))
     assert {(str, bytes), (bytes, str), (str, int), (UUID, str), (Account, Customer), (int, Account)} <= reported
+    assert (Account, Savings) in reported
 
 
 def test_a_typed_topic_that_the_declared_key_cannot_fit_is_refused() -> None:
