@@ -278,7 +278,9 @@ class RedBroker(StreamSources, EarlierAttributes):
             return self._declared.unsent_jobs.get_job(str(id))
         return SentJob(str(id), self._sender)
 
-    def outbox(self, database: Any, *, poll: Duration = DEFAULT_POLL, lock: Duration = "10s") -> Outbox:
+    def outbox(
+        self, database: Any, *, poll: Duration = DEFAULT_POLL, lock: Duration = "10s", strict: bool = False
+    ) -> Outbox:
         """Declare the outbox, which sends events and jobs only if a transaction of your database commits.
 
         outbox = app.outbox(engine)
@@ -288,13 +290,14 @@ class RedBroker(StreamSources, EarlierAttributes):
         poll      how long the relay, which sends the stored rows, waits while the table is empty. If you omit it, an
                   idle relay on PostgreSQL waits for a notification instead
         lock      if the process that sends dies or hangs, another one continues after this time
+        strict    `add` raises for an event that `send` would reject, for example as too large. By default it only warns
 
         Raises RuntimeError if the app is running, ValueError if it has an outbox already, and `SettingsError` with
         `acks=0` or `acks=1`. Raises TypeError or ValueError for an unsupported `database`. See docs/guides/outbox.md.
         """
         from redbroker.app.outbox.outbox import Outbox
 
-        outbox = Outbox(self._declared, database, poll, lock)
+        outbox = Outbox(self._declared, database, poll, lock, strict=strict)
         self._declared.outbox = outbox
         return outbox
 

@@ -11,6 +11,7 @@ from redbroker.app.jobs.function import FunctionSender
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.outbox.database import AsyncTransaction, Database
 from redbroker.app.outbox.default_poll import DEFAULT_POLL
+from redbroker.app.outbox.event_checks import EventChecks
 from redbroker.app.outbox.events import Event, make_job_event, make_record_event
 from redbroker.app.outbox.ownership import mark_origin
 from redbroker.app.outbox.relay import OutboxUsage, Relay
@@ -43,7 +44,7 @@ class Outbox:
     `app.outbox(…)` returns it. A relay in the running app sends the stored rows. See docs/guides/outbox.md.
     """
 
-    def __init__(self, declared: Declarations, database: Any, poll: Duration, lock: Duration) -> None:
+    def __init__(self, declared: Declarations, database: Any, poll: Duration, lock: Duration, *, strict: bool) -> None:
         declared.check_not_running("an outbox", "declare it")
         if declared.relay is not None:
             raise ValueError("The app has an outbox already. Fix: declare it once, and import it.")
@@ -54,6 +55,7 @@ class Outbox:
         lock_ms = to_ms("lock", lock, min_ms=1_000)
         self._declared = declared
         self._database = Database(database)
+        self._checks = EventChecks(declared.sender, strict=strict)
         self._usage = OutboxUsage()
         self._relay_watch = RelayWatch(self._database)
         declared.relay = lambda: Relay(declared, self._database, poll_ms, lock_ms, self._usage)
@@ -89,7 +91,8 @@ class Outbox:
              arguments of its `enqueue`
 
         Raises `SerializationError` if a value cannot be encoded. Raises TypeError if `db` or `to` is wrong, ValueError
-        if `db` belongs to another database, and RuntimeError if it is not in a transaction.
+        if `db` belongs to another database, and RuntimeError if it is not in a transaction. If `send` would reject the
+        event, an outbox with `strict=True` raises the same error, and any other one logs a warning.
         """
         if hasattr(to, "get_backend"):
             return self._add_task(db, to, args, kwargs)
@@ -103,6 +106,7 @@ class Outbox:
                 "The second argument is no topic, queue or job function of this app. Fix: outbox.add(db, topic, …)."
             )
         event = make_job_event(to, *args, **kwargs) if isinstance(to, Queue) else make_record_event(to, *args, **kwargs)
+        self._checks.check(event)
         return self._store(db, event)
 
     def _store(self, db: Any, event: Event) -> Any:

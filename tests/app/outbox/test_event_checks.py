@@ -1,0 +1,76 @@
+"""`add` finds the events that `send` rejects. `send` is the referee."""
+
+import json
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from redbroker import Avro, DeliveryError, RedBroker
+from tests.support.outbox_service import column
+
+LIMIT_BYTES = 400
+CONFIGS = {"max.message.bytes": LIMIT_BYTES, "cleanup.policy": "compact"}
+
+
+@pytest.fixture
+def driver() -> str:
+    return "pysqlite"
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize("has_schema", [False, True])
+async def test_a_strict_add_rejects_what_send_rejects(engine: sa.Engine, is_running: bool, has_schema: bool) -> None:
+    app = RedBroker()
+    options: dict[str, Any] = {"value_schema": Avro(json.dumps("string"))} if has_schema else {}
+    users = app.topic("users", key=str, value=str, configs=CONFIGS, **options)
+    outbox = app.outbox(engine, strict=True)
+    records = [("", None), *(("x" * length, "ann") for length in range(LIMIT_BYTES - 140, LIMIT_BYTES - 110))]
+
+    def add(db: sa.Connection, value: str, key: str | None) -> object:
+        try:
+            outbox.add(db, users, value, key=key)
+        except DeliveryError as error:
+            return error.code
+        return None
+
+    def add_all() -> list[object]:
+        with engine.begin() as db:
+            return [add(db, *record) for record in records]
+
+    async def send(value: str, key: str | None) -> object:
+        try:
+            await users.send(value, key=key, headers={"outbox-id": "users/" + 32 * "0"})
+        except DeliveryError as error:
+            return error.code
+        return None
+
+    add_errors = [] if is_running else add_all()
+    async with app.test() as t:
+        add_errors = add_errors or add_all()
+        send_errors = [await send(*record) for record in records]
+        assert add_errors == send_errors
+        assert len(set(send_errors)) == 3
+        await t.settle()
+        assert len(await t.sent("users")) == 2 * send_errors.count(None)
+
+
+async def test_a_running_app_knows_the_limit_that_is_not_declared(engine: sa.Engine) -> None:
+    app = RedBroker()
+    mails = app.queue("mails", priorities=True)
+    outbox = app.outbox(engine, strict=True)
+    with engine.connect() as db:
+        outbox.add(db, mails, bytes(20 << 20), priority="high")  # the cluster may allow it
+    async with app.test():
+        with engine.connect() as db, pytest.raises(DeliveryError, match=r"max\.message\.bytes"):
+            outbox.add(db, mails, bytes(20 << 20), priority="high")
+
+
+def test_by_default_the_event_is_stored_with_one_warning(engine: sa.Engine, caplog: pytest.LogCaptureFixture) -> None:
+    app = RedBroker()
+    users = app.topic("users", configs=CONFIGS)
+    outbox = app.outbox(engine)
+    with engine.begin() as db:
+        event_ids = [outbox.add(db, users, b"") for _ in range(2)]
+    assert caplog.text.count("need a key") == 1
+    assert column(engine, "SELECT event_id FROM redbroker_outbox ORDER BY id") == event_ids
