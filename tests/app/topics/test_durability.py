@@ -58,8 +58,9 @@ async def test_on_apache_kafka_they_get_the_replicas_of_their_source(tmp_path, c
         for creation in admin.create_topics(existing, request_timeout=60).values():
             creation.result()
         app = RedBroker(f"kafka://{brokers[0].address}")
-        app.topic("orders").subscribe(group="billing", retry=Retry(attempts=2), dlq="orders.dlq")(print)
-        app.topic("orders").subscribe(group="stock", dlq="earlier.dlq")(print)
+        orders = app.topic("orders")
+        orders.subscribe(group="billing", retry=Retry(attempts=2), dlq="orders.dlq")(print)
+        orders.subscribe(group="stock", dlq="earlier.dlq")(print)
         app.topic("clicks").subscribe(group="counts", dlq="clicks.dlq")(print)
         async with app:
             assert app.connection.engine.topics.get("orders.dlq").min_insync_replicas == 2
