@@ -39,9 +39,9 @@ READ_STATE = f"""SELECT ({READ_OWNER}),
     EXISTS (SELECT 1 FROM redbroker_outbox),
     EXISTS (SELECT 1 FROM redbroker_outbox WHERE details NOT LIKE ?)"""
 IS_SERVED = "SELECT id FROM redbroker_relay WHERE id IN ('relay', 'cluster')"
-INSERT_OWNER = "INSERT INTO redbroker_relay (id, owner, until_ms) VALUES ('cluster', ?, NOW_MS) ON CONFLICT (id)"
-CLAIM = f"{INSERT_OWNER} DO NOTHING RETURNING id"
-MOVE = f"{INSERT_OWNER} DO UPDATE SET owner = excluded.owner"
+INSERT_OWNER = "INSERT INTO redbroker_relay (id, owner, until_ms)"
+CLAIM = f"{INSERT_OWNER} VALUES ('cluster', ?, NOW_MS) ON CONFLICT (id) DO NOTHING RETURNING id"
+MOVE = f"{INSERT_OWNER} VALUES ('cluster', ?, 0) ON CONFLICT (id) DO UPDATE SET owner = excluded.owner"
 REPLACE = "UPDATE redbroker_relay SET owner = ?, until_ms = NOW_MS WHERE id = 'cluster' AND owner = ? RETURNING id"
 
 MOVE_FIX = (

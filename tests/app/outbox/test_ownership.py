@@ -143,6 +143,19 @@ async def test_a_redis_that_has_lost_its_data_is_another_cluster(valkey: Server,
     assert count_rows(engine) == 1
 
 
+async def test_running_relays_follow_a_move(valkey: Server, engine: sa.Engine) -> None:
+    old = Process(engine, valkey.url)
+    new = Process(engine, valkey.url, key_prefix="next")
+    async with old.app:
+        await until(lambda: old["state"] == "sending")
+        async with new.app:
+            await until(lambda: new["state"] == "refused")
+            await move_table(new)
+            await until(lambda: (old["state"], new["state"]) == ("refused", "sending"))
+            old.add("a")
+            await until(lambda: new.arrived == {"a"})
+
+
 async def test_redis_and_the_kafka_port_are_one_cluster(valkey: Server, engine: sa.Engine) -> None:
     direct = Process(engine, valkey.url)
     await direct.serve("a")

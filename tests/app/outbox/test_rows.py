@@ -113,6 +113,14 @@ def test_move_gives_the_table_to_the_cluster_of_the_app(install: Install, valkey
     asyncio.run(reach_state(install(valkey.url), "refused"))
 
 
+@pytest.mark.parametrize("driver", ["psycopg"])
+def test_a_move_is_no_sign_of_a_relay(install: Install, valkey: Server) -> None:
+    install(valkey.url)
+    cluster_id = as_json("outbox", "move", APP, "--yes")["cluster_id"]
+    report = as_json("outbox", "list", APP)
+    assert (report["cluster_id"], report["has_relay"]) == (cluster_id, False)
+
+
 def test_mistakes_name_their_fix(install: Install, engine: sa.Engine) -> None:
     install()
     assert "text or json" in failure(2, "outbox", "list", APP, "--format", "xml")

@@ -7,7 +7,7 @@ import contextlib
 import json
 import sys
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from redbroker.app.commands import Argument
 from redbroker.base.errors import UsageError
@@ -16,7 +16,7 @@ from redbroker.base.logs import escape_controls, report_error
 if TYPE_CHECKING:
     from redbroker.app.app import RedBroker
     from redbroker.app.outbox.database import Statements
-    from redbroker.app.outbox.unsent_jobs import UnsentJobs
+    from redbroker.app.outbox.outbox import Outbox
 
 T = TypeVar("T")
 
@@ -33,12 +33,12 @@ class Table:
 
         with contextlib.redirect_stdout(sys.stderr):  # the module may print
             self.app: RedBroker = load_app(target)
-        unsent_jobs = cast("UnsentJobs | None", self.app._declared.unsent_jobs)
-        if unsent_jobs is None:
+        outbox: Outbox | None = self.app._declared.outbox
+        if outbox is None:
             raise UsageError(
                 f"{target} has no outbox; fix: call app.outbox(…) in that module, or in one that it imports"
             )
-        self._database = unsent_jobs._database
+        self._database = outbox._database
 
     def run(self, action: Callable[[Statements], Awaitable[T]]) -> T:
         """Run statements in an event loop of their own, and close the connections. After an error, report it and exit.
