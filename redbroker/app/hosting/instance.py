@@ -189,7 +189,7 @@ class Instance:
 
     def health(self) -> dict[str, Any]:
         """Return the result of `app.health()`: whether all is well, and the state of each runner."""
-        states = {}
+        states: dict[Runner, dict[str, Any]] = {}
         for restartable in self._restartable_runners:
             runner = restartable.runner
             if isinstance(runner, Relay):  # it counts its backlog also while it is stalled, and counts no reruns

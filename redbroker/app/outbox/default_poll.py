@@ -4,7 +4,7 @@ POLL_MS = 20
 
 
 class DefaultPoll(str):
-    """Tells the default from an equal duration that a user has passed: only with the default may the relay sleep."""
+    """Differs in type from an equal duration that a user has passed: only with the default may the relay sleep."""
 
 
 DEFAULT_POLL = DefaultPoll(f"{POLL_MS}ms")

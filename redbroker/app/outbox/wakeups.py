@@ -1,11 +1,11 @@
 """Lets an idle relay sleep instead of polling, on PostgreSQL. The commit of the next `add` wakes it.
 
 NOTIFY makes the commits of a database wait for each other. So `add` notifies only while the relay sleeps, and a relay
-with work polls. An advisory lock tells which is the case: the relay holds it while it sleeps, and `add` tries to share
+with work polls. An advisory lock shows which is the case: the relay holds it while it sleeps, and `add` tries to share
 it until its commit. If `add` gets it, the relay cannot fall asleep before that commit. If not, `add` notifies.
 
 Notifications can be lost without an error: poolers drop them, and the `add` of 0.8.0 sends none. So the relay sleeps
-only after one has arrived, still counts the rows meanwhile, and polls again if it finds one that nobody has announced.
+only after one has arrived, still counts the rows meanwhile, and polls again if it finds one without a notification.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class NoNotificationsError(Exception):
 
 
 class Wakeups:
-    """Tells the relay when to read the table. It polls unless `listen` has found that it may sleep."""
+    """Decides when the relay reads the table. It polls unless `listen` has found that it may sleep."""
 
     def __init__(self, database: Database, sql: Statements, may_send: Callable[[], bool]) -> None:
         self._database = database
