@@ -111,7 +111,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
 
         def add_job(queue: Any, value: bytes, **options: Any) -> str:
             with transaction.atomic(using=alias, savepoint=False):
-                return outbox.add(db.connections[alias], queue, value, **options)
+                return str(outbox.add(db.connections[alias], queue, value, **options))
 
         return self._enqueue_with(add_job, task, args, kwargs)
 
