@@ -9,8 +9,10 @@ other job, and the process that gets the job does not run it.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import json
+from collections.abc import AsyncIterator
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -18,6 +20,7 @@ from redbroker.app.calls.threads import TEST_THREAD
 from redbroker.app.jobs.sent_job import REQUEST_TIMEOUT_S, LoadedJob, SentJob
 from redbroker.app.outbox.database import Database, Rows, Statements, describe_error
 from redbroker.app.outbox.job_rows import build_origin
+from redbroker.app.outbox.ownership import MOVE_FIX, load_cluster, load_owner
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.engine.shares.results import StoredJob
@@ -70,12 +73,32 @@ class UnsentJobs:
         """Return the committed row of a job, or no row. Raises a retriable KafkaError if the table cannot be read."""
         if self._is_under_test and not self._usage.has_added:  # the test may have no database
             return []
+        async with self._reading(job_id) as sql:
+            return await sql.run(FIND, job_id)
+
+    async def check_cluster(self, job_id: str) -> None:
+        """Raise KafkaError if the table belongs to another cluster, which would not learn of a cancellation here."""
+        if self._is_under_test:
+            return
+        async with self._reading(job_id) as sql:
+            owner = await load_owner(sql)
+        cluster = await load_cluster(self._sender.engine)
+        if owner is not None and owner.cluster.id != cluster.id:
+            raise KafkaError(
+                ErrorCode.INVALID_REQUEST,
+                f"Job {job_id} is not cancelled: it is in the outbox of {owner.cluster}, but this process uses"
+                f" {cluster}. {MOVE_FIX}",
+            )
+
+    @contextlib.asynccontextmanager
+    async def _reading(self, job_id: str) -> AsyncIterator[Statements]:
+        """Limit the time of the statements in the block, and convert their errors to a retriable KafkaError."""
         if self._sql is None:
             self._sql = self._create_statements()
         token = TEST_THREAD.set(None)  # the thread of a test may be the one that waits for this call
         try:
             async with timeout(FIND_S):
-                return await self._sql.run(FIND, job_id)
+                yield self._sql
         except Exception as error:
             message = f"Job {job_id} may be in the outbox, whose table cannot be read: {describe_error(error)}"
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, message) from error
@@ -167,6 +190,7 @@ class OutboxJob(SentJob[Any]):
     async def _cancel_loaded(self, job: LoadedJob) -> bool:
         """Cancel the job. If the relay has not stored its first state, store it here: it is what gets the mark."""
         if not job.state.sent and not job.state.attempt and job.state.value is None:
+            await self._unsent_jobs.check_cluster(self.id)
             origin = job.origin
             await self._store.register(
                 topic=None,

@@ -24,8 +24,8 @@ from tests.support.servers import Server, wait_until
 class Shop:
     """An app with one job function. In `app.test()`, its relay sends only while the test waits."""
 
-    def __init__(self, engine: sa.Engine, *storage: str) -> None:
-        self.app = RedBroker(*storage)
+    def __init__(self, engine: sa.Engine, *storage: str, **settings: Any) -> None:
+        self.app = RedBroker(*storage, **settings)
         self.engine = engine
         self.outbox = self.app.outbox(engine)
         self.ran: list[int] = []
@@ -275,3 +275,16 @@ async def test_a_blocking_call_leaves_the_connections_of_an_async_engine_usable(
     async with app.sending():  # this stops it there
         assert await app.job(job_id).cancel()
     await async_engine.dispose()
+
+
+async def test_a_process_with_another_cluster_cannot_cancel_a_row(engine: sa.Engine, valkey: Server) -> None:
+    service = Shop(engine, valkey.url)
+    async with service.app:
+        await service.app.job(service.add(1)).result(60)
+    job_id = service.add(2)
+    script = Shop(engine, valkey.url, key_prefix="other")
+    async with script.app.sending():
+        with pytest.raises(KafkaError, match=r"is not cancelled.*REDBROKER_STORAGE_URL"):
+            await script.app.job(job_id).cancel()
+    async with service.app.sending():
+        assert await service.app.job(job_id).cancel()
