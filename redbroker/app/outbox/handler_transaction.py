@@ -130,7 +130,8 @@ class TransactionalHandler:
 
     def build_function(self) -> Callable[..., Any]:
         """Return what the subscription calls in place of the user's function. It returns None or `SKIPPED`."""
-        function: Any = functools.partial(self._run_async if self._is_async else self._run_sync)
+        run: Callable[..., Any] = self._run_async if self._is_async else self._run_sync
+        function: Callable[..., Any] = functools.partial(run)  # unlike a method, it can have another name
         function.__qualname__ = self._handler.name
         return function
 

@@ -102,11 +102,11 @@ class EventTypes:
         member = self._members_by_name.get(name)
         if member is None:
             if keeps_undecodable and self._differs_only_in_tag(record):
-                problem = (
+                mismatch = (
                     f"{self._tag_keys[0]}: {name!r} does not fit {format_type(self.members[0])}. If that is another"
                     " type of event, add a class for it to the topic"
                 )
-                raise _undecodable_error(record, problem)
+                raise _undecodable_error(record, mismatch)
             return str(name), record
         try:
             decoded = self._decode(record)
