@@ -210,7 +210,19 @@ class RemoteTransactions:
             if error.code is not ErrorCode.PRODUCER_FENCED or previous is None or not self._is_private.get(name):
                 raise
         log.warning("The broker has lost the latest transactions of %r, so its producer begins again.", name)
-        # Partitions may still know `previous`, and reject lower epochs. Each request raises the epoch by only one.
+        try:
+            return await self._request_epoch_after(name, previous)
+        except KafkaError as error:
+            if error.code is not ErrorCode.PRODUCER_FENCED:
+                raise
+            message = f"The broker has lost transactions of {name!r} again, while its producer got a new epoch."
+            raise KafkaError(ErrorCode.COORDINATOR_NOT_AVAILABLE, message) from error  # so the caller retries
+
+    async def _request_epoch_after(self, name: str, previous: ProducerEpoch) -> ProducerEpoch:
+        """Take over a transactional id, and return another producer id than `previous` has, or a higher epoch.
+
+        Partitions may still know `previous`, and reject lower epochs. Each request raises the epoch by only one.
+        """
         producer = await self._send_init(name, previous=None)
         for _ in range(previous.epoch + 1):
             if producer.id != previous.id or producer.epoch > previous.epoch:

@@ -336,7 +336,7 @@ class SubscriptionCommits:
             await committer.commit(commits, timeout_ms=timeout_ms)
         except KafkaError as error:
             if error.code is ErrorCode.FENCED_MEMBER_EPOCH:  # it does not say which partition has lost a commit
-                await self._lost_commits.check(commits)
+                await self._lost_commits.check(self._consumer.assignment())
             raise
         for partition, commit in commits.items():
             self._restart_positions.setdefault(partition, commit)

@@ -578,6 +578,10 @@ class SubscriptionRunner(Runner, RebalanceListener):
         offsets = await self._stop_partitions(revoked, self.subscription.drain_s)
         try:
             await self.commits.commit(offsets, closing=revoked)
+        except KafkaError as error:
+            if error.code not in PARTITION_LOST_ERRORS:
+                raise
+            log.warning("%s: the last commit has failed, so records may be handled again: %s", self.name, error)
         finally:
             self.commits.forget(revoked)
 

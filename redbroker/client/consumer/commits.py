@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.base.background import TaskSet
@@ -91,6 +91,8 @@ class Commits:
         """
         self.lost: LostCommits | None = None
         """Notices lost commits, after `watch_for_losses`."""
+        self.check_truncation: Callable[[PartitionState], Awaitable[None]] | None = None
+        """Reports and repairs a truncation before a partition's position. It is set if `lost` is."""
 
     # --- by the caller -------------------------------------------------------------------------------------------
 
@@ -327,6 +329,11 @@ class Commits:
             has_transactions=has_transactions,
         )
         return self.lost
+
+    def list_assigned(self) -> list[PartitionState]:
+        """Return the states of the assigned partitions, with current positions, except those of deleted topics."""
+        self._buffer.sync_position()
+        return [state for state in self._partitions.values() if not self.is_deleted(state.topic)]
 
     def build_commit(self, partition: TopicPartition, offset: OffsetAndMetadata) -> Commit:
         """Return what the engine needs to commit an offset. Redis rejects it if it would hide a lost commit."""

@@ -196,7 +196,7 @@ class Fetcher:
         elif committed is not None and committed.offset >= 0:
             state.seek(committed.offset, committed.leader_epoch)
             state.confirmed_offset = committed.offset
-            await self._check_truncation(state)
+            await self.check_truncation(state)
         else:
             await self._begin_without_commit(state, is_group_new=is_group_new)
 
@@ -418,7 +418,7 @@ class Fetcher:
         self.last_error = error
         state.read_error = error
         if error.code is ErrorCode.FENCED_LEADER_EPOCH:
-            await self._check_truncation(state)
+            await self.check_truncation(state)
         elif error.code is ErrorCode.UNKNOWN_LEADER_EPOCH:
             state.leader_epoch = -1  # unknown, so the next read does not check the epoch
         elif error.code is ErrorCode.OFFSET_OUT_OF_RANGE:
@@ -458,7 +458,7 @@ class Fetcher:
             return
         self._retry_later(state)
         if state.position > bounds.high_watermark and state.record_epoch >= 0:
-            await self._check_truncation(state)
+            await self.check_truncation(state)
             return
         state.log_start_offset = bounds.log_start_offset
         if state.position < bounds.log_start_offset:
@@ -493,7 +493,7 @@ class Fetcher:
         else:
             log.warning("%s: reading continues at offset %d.", state.partition, state.position)
 
-    async def _check_truncation(self, state: PartitionState) -> None:
+    async def check_truncation(self, state: PartitionState) -> None:
         """After a failover, check whether the log was truncated before the position (KIP-320), and handle that.
 
         Records that are fetched and not polled may be truncated, too, so they are discarded and fetched again.

@@ -4,7 +4,7 @@ The member compares what the group has stored with what it has committed: regula
 it gets a partition again. Redis also rejects a commit that would hide a lost one.
 
 The results of those records may be lost, too. So the records are handled again. The exception is a member with
-transactions whose results are still there, on other servers. It would store them twice, so it only repeats the commit.
+transactions whose results are still committed, on other servers. It would store them twice, so it repeats the commit.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
+from redbroker.client.consumer.stored_results import StoredResults
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.groups.offsets import UNSTABLE, Committed
 from redbroker.engine.interface import require_redis
@@ -35,8 +36,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("redbroker.client.consumer.commits")
 
 CHECK_S = 5.0
-SAME_LOSS_S = 60.0
-"""Records and commits whose loss is found within this time count as lost together."""
 
 
 class Committer(Protocol):
@@ -81,7 +80,7 @@ class LostCommits:
         self._instance_id = instance_id
         self._has_transactions = has_transactions
         self._known: dict[TopicPartition, KnownCommit] = {}  # the last one, also of partitions that were revoked
-        self._result_ends: dict[tuple[UUID, int], int] = {}
+        self.results = StoredResults()
 
     @property
     def _always_handles_again(self) -> bool:
@@ -94,10 +93,6 @@ class LostCommits:
         """Remember a commit that the group has stored."""
         if topic := self._commits.get_topic(partition):
             self._known[partition] = KnownCommit(topic.id, position)
-
-    def note_results(self, end_offsets: Mapping[tuple[UUID, int], int]) -> None:
-        """Remember where the results of a committed transaction end, by topic id and partition."""
-        self._result_ends.update(end_offsets)
 
     async def run(self) -> None:
         """Check the commits of all assigned partitions every `CHECK_S`, until cancelled."""
@@ -118,7 +113,7 @@ class LostCommits:
         for state, confirmed_offset in confirmed_offsets.items():
             commit = stored[state.partition]
             if commit is not UNSTABLE and commit.offset < min(confirmed_offset, state.confirmed_offset):
-                await self._repair(state, confirmed_offset)
+                await self._repair(state, lost_offset=confirmed_offset, stored_offset=commit.offset)
 
     async def check_start(self, stored: Mapping[TopicPartition, Committed]) -> None:
         """Report each newly assigned partition whose stored commit is before one that this member has seen.
@@ -130,8 +125,9 @@ class LostCommits:
                 continue
             known = self._known.get(partition)
             if known is not None and await self._is_lost(partition, known, commit):
-                self._report(partition, known.position.offset, "Its records are handled again.")
+                self._report(partition, known.position.offset, self._describe_rerun())
             self._known.pop(partition, None)
+            self.results.begin(partition, commit.offset)
             if commit.offset >= 0:
                 self.note_stored(partition, OffsetAndMetadata(commit.offset, commit.metadata, commit.leader_epoch))
 
@@ -157,14 +153,15 @@ class LostCommits:
         end_offset = await self._commits.find_truncation_offset(partition, known.position.leader_epoch)
         return end_offset is None or end_offset >= known.position.offset
 
-    async def _repair(self, state: PartitionState, lost_offset: int) -> None:
+    async def _repair(self, state: PartitionState, lost_offset: int, stored_offset: int) -> None:
         """Let the partition be assigned again, so that reading starts at the stored commit. Or commit again."""
         partition = state.partition
         handles_again = self._always_handles_again
         if not handles_again:
-            if not await self._engine().lost_writes.check(self._result_ends):
+            are_committed = await self.results.check_committed(self._engine(), partition, stored_offset)
+            if are_committed is None:
                 return  # the next check decides
-            handles_again = self._has_lost_results()
+            handles_again = not are_committed
         membership = self._commits.membership
         # In a rebalance, the next owner begins at the stored commit anyway. A repetition must come before that.
         is_left_to_next_owner = state.rebalancing and handles_again
@@ -172,25 +169,22 @@ class LostCommits:
         if membership is None or not is_unchanged or self._commits.is_deleted(state.topic):
             return
         if handles_again:
-            self._report(partition, lost_offset, "Its records are handled again, because their results may be lost.")
+            self._report(partition, lost_offset, self._describe_rerun())
             self._known.pop(partition, None)
             state.rebalancing = True
             membership.reassign(partition)
             return
-        self._report(partition, lost_offset, "The results of its records are still there, so it is repeated.")
+        self._report(partition, lost_offset, "The results of its records are still committed, so it is repeated.")
         async with self._commits.lock, membership.transaction_lock:
             if known := self._known.get(partition):  # only now: a later commit may have ended during the wait
                 await self._commits.commit_with_lock_held({partition: (known.position, state)}, replaces_lost=True)
 
-    def _has_lost_results(self) -> bool:
-        """Return whether a loss that was found within `SAME_LOSS_S` has taken results of this member."""
-        lost_writes = self._engine().lost_writes
-        since_s = asyncio.get_running_loop().time() - SAME_LOSS_S
-        for (topic_id, partition), end_offset in self._result_ends.items():
-            written = lost_writes.get(topic_id, partition)
-            if written is not None and written.has_lost(end_offset, since_s):
-                return True
-        return False
+    def _describe_rerun(self) -> str:
+        """Return the part of the log line that says what it means to handle the records again."""
+        consequence = "Its records are handled again, because their results may be lost."
+        if self._has_transactions and not self._always_handles_again:
+            consequence += " Results that are left are then stored twice."
+        return consequence
 
     def _report(self, partition: TopicPartition, lost_offset: int, consequence: str) -> None:
         """Log and count a lost commit."""

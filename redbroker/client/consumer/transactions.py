@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 from uuid import uuid4
 
@@ -19,7 +20,9 @@ from redbroker.base.errors import RECORD_ERRORS, ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.commits import NO_MEMBER_EPOCH, NO_MEMBER_ID
 from redbroker.client.consumer.rejected_records import RejectedRecords
+from redbroker.client.consumer.transaction_basis import TransactionBasis
 from redbroker.client.errors import Aborted, BufferFullError
+from redbroker.client.producer.transactional_queue import NO_PRODUCER
 from redbroker.client.producer.transactions import EncodedRecord, GroupOffsets, TransactionalSession
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.transactions.members import transactional_id_of
@@ -29,8 +32,6 @@ if TYPE_CHECKING:
     from redbroker.client.consumer.config import ConsumerConfig
     from redbroker.client.producer.delivery import Delivery
     from redbroker.client.producer.producer import Producer
-    from redbroker.engine.groups.offsets import Commit
-    from redbroker.engine.interface import ClientEngine
 
 
 log = logging.getLogger(__name__)
@@ -62,8 +63,9 @@ class MemberTransactions:
         self._producer = producer
         self._random_id = str(uuid4())
         self._session: TransactionalSession | None = None
-        # A transaction may have failed because the broker has lost data. These partitions were checked since then.
-        self._checked_since_failure: set[TopicPartition] | None = None
+        # The last attempt may have failed because commits are lost. Then the next one checks those of all partitions.
+        self._has_failed = False
+        self._last_producer = NO_PRODUCER  # the producer id and epoch of the last attempt
 
     async def commit(
         self, records: Sequence[EncodedRecord], offsets: Mapping[TopicPartition, OffsetAndMetadata]
@@ -75,15 +77,25 @@ class MemberTransactions:
         """
         membership = self._consumer_commits.membership
         if membership is None:
-            await self._commit(records, offsets, NO_MEMBER_ID, NO_MEMBER_EPOCH)
+            await self._commit(records, offsets, NO_MEMBER_ID, NO_MEMBER_EPOCH, basis=None)
             return
         member_id = membership.member_id
         epoch = membership.epoch
-        async with membership.transaction_lock:
-            await self._commit(records, offsets, member_id, epoch)
-            self._consumer_commits.note_confirmed(offsets)
-            if self._consumer_commits.lost is not None and self._session is not None:
-                self._consumer_commits.lost.note_results(self._session.state.end_offsets)
+        lost_commits = self._consumer_commits.lost
+        basis = None
+        try:
+            async with membership.transaction_lock:
+                if lost_commits is not None:
+                    basis = TransactionBasis(self._group, self._consumer_commits, offsets)
+                await self._commit(records, offsets, member_id, epoch, basis)
+                self._has_failed = False
+                self._consumer_commits.note_confirmed(offsets)
+                if lost_commits is not None and self._session is not None:
+                    lost_commits.results.note(offsets, self._session.state.end_offsets, self._last_producer)
+        except KafkaError:
+            if basis is not None:
+                await basis.repair_truncations()  # without the lock, because a repair may need it
+            raise
 
     def find_delay_reason(self) -> KafkaError | str | None:
         """Return why the current transaction does not end, if that is known."""
@@ -95,6 +107,7 @@ class MemberTransactions:
         offsets: Mapping[TopicPartition, OffsetAndMetadata],
         member_id: str,
         epoch: int,
+        basis: TransactionBasis | None,
     ) -> None:
         """Repeat the transaction until it is committed, or until it fails with an error that a repetition cannot solve.
 
@@ -124,16 +137,17 @@ class MemberTransactions:
                 if undecided and await session.was_committed():
                     return
                 group_offsets = build_group_offsets()
-                if session.state.engine.is_remote:
-                    await self._check_previous_offsets(session.state.engine, group_offsets.commits)
+                if basis is not None:
+                    check = partial(basis.find_loss, session.state.engine, checks_commits=self._has_failed)
+                    group_offsets = group_offsets._replace(find_obstacle=check)
                 await self._store(session, records, group_offsets)
                 return
             except Aborted as error:
-                self._checked_since_failure = set()
+                self._has_failed = True
                 self._consumer_commits.note_failure("aborted_transaction", error)
                 log.info("Group %r: a transaction is repeated: %s", self._group, error)
             except KafkaError as error:
-                self._checked_since_failure = set()
+                self._has_failed = True
                 self._consumer_commits.note_failure("failed_commit", error)
                 undecided = session.undecided
                 if not undecided and error.code is not ErrorCode.REQUEST_TIMED_OUT:
@@ -141,32 +155,13 @@ class MemberTransactions:
                 log.warning("Group %r: a transaction is not stored yet, and is repeated: %s", self._group, error)
             await asyncio.sleep(REPEAT_S)
 
-    async def _check_previous_offsets(self, engine: ClientEngine, commits: Sequence[Commit]) -> None:
-        """Raise FENCED_MEMBER_EPOCH if a commit would hide that the one before is lost. lost_commits.py repairs that.
-
-        Redis rejects such a commit itself, but Kafka's protocol has no field for the previous offset. Each partition
-        is checked only once after a failed transaction.
-        """
-        checked = self._checked_since_failure
-        if checked is None:
-            return
-        previous_offsets = {}
-        for commit in commits:
-            partition = TopicPartition(commit.topic, commit.partition)
-            if commit.previous_offset >= 0 and partition not in checked:
-                previous_offsets[partition] = commit.previous_offset
-        if previous_offsets:
-            stored = await engine.offsets.fetch(self._group, list(previous_offsets))
-            if any(stored[partition].offset < offset for partition, offset in previous_offsets.items()):
-                raise KafkaError(ErrorCode.FENCED_MEMBER_EPOCH, "an earlier commit of the member is not stored")
-        checked.update(previous_offsets)
-
     async def _store(
         self, session: TransactionalSession, records: Sequence[EncodedRecord], offsets: GroupOffsets
     ) -> None:
         """Make one attempt: begin a transaction, send the records as space allows, and commit with the offsets."""
         deliveries = []
         await session.begin(offsets.group)
+        self._last_producer = session.state.producer
         try:
             with session.state.flushing():
                 for record in records:

@@ -62,13 +62,17 @@ Encode = Callable[..., EncodedRecord]
 
 
 class GroupOffsets(NamedTuple):
-    """Offsets that a consumer commits in a transaction, with its membership."""
+    """Offsets that a consumer commits in a transaction, with its membership.
+
+    `find_obstacle` is awaited while they are stored. If it returns an error, the transaction fails with that.
+    """
 
     group: str
     commits: Sequence[Commit]
     member_id: str = ""
     epoch: int = -1
     instance_id: str | None = None
+    find_obstacle: Callable[[], Awaitable[KafkaError | None]] | None = None
 
 
 class TransactionalSession:
@@ -293,7 +297,7 @@ class TransactionalSession:
         state = self.state
         # `join` adds the group that was passed to `begin`. It returns the storage's number for this transaction.
         transaction_number = await state.join()
-        errors = await self._writes.commit_offsets(
+        storing = self._writes.commit_offsets(
             self.name,
             state.producer,
             offsets.group,
@@ -303,7 +307,12 @@ class TransactionalSession:
             epoch=offsets.epoch,
             instance_id=offsets.instance_id,
         )
-        for error in errors:
+        obstacle = None
+        if offsets.find_obstacle is None:
+            errors = await storing
+        else:
+            errors, obstacle = await asyncio.gather(storing, offsets.find_obstacle())
+        for error in [*errors, obstacle]:
             if error is not None:
                 raise error
 

@@ -21,7 +21,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from redbroker.base.errors import KafkaError
-from redbroker.engine.log.written_partition import UNKNOWN_EPOCH, Check, ReportedLoss, WrittenPartition
+from redbroker.engine.log.written_partition import UNKNOWN_EPOCH, Check, WrittenPartition
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -242,7 +242,7 @@ class LostWrites:
     def _report(self, target: Target, offsets: range) -> None:
         """Log and count that a partition has lost these offsets."""
         self.counts[target.topic.name] += 1
-        target.written.losses.append(ReportedLoss(offsets.start, asyncio.get_running_loop().time()))
+        target.written.losses.append(offsets.start)
         target.written.lost_offsets = None
         log.error(
             "%s:%d has lost records that this process has sent, although they were acknowledged: a failover or a"

@@ -23,13 +23,6 @@ class Check(NamedTuple):
     leader: object
 
 
-class ReportedLoss(NamedTuple):
-    """The first offset of a loss, and the time of the event loop at which it was reported."""
-
-    offset: int
-    found_s: float
-
-
 class DelayedJobs(NamedTuple):
     """When the first of some delayed jobs was sent (Unix time), and when the last one is due, by the event loop."""
 
@@ -45,7 +38,7 @@ class WrittenPartition:
     def __init__(self) -> None:
         self.end_by_epoch: dict[int, int] = {}
         self.lost_offsets: range | None = None  # until they are reported
-        self.losses: deque[ReportedLoss] = deque(maxlen=LOSSES_MAX)
+        self.losses: deque[int] = deque(maxlen=LOSSES_MAX)  # the first offset of each reported loss
         self.write_count = 0
         self.last_check = Check(began_s=-math.inf, write_count=0, leader=None)
         self.leader_epoch = UNKNOWN_EPOCH  # at the last check
@@ -93,12 +86,8 @@ class WrittenPartition:
         are_jobs_due = self.delayed_jobs is not None and self.delayed_jobs.due_s < now_s
         return are_jobs_due or self.last_check.write_count != self.write_count or self.last_check.leader != leader
 
-    def has_lost(self, end_offset: int, since_s: float) -> bool:
-        """Return whether a loss that was reported after `since_s` begins before `end_offset`."""
-        return any(loss.offset < end_offset and loss.found_s > since_s for loss in self.losses)
-
     def is_affected(self, epoch: int, offset: int) -> bool:
         """Return whether the end of `epoch` at `offset` takes records of this process, or has taken them."""
         if self.lost_offsets is not None and self.lost_offsets.start == offset:
             return True
-        return self.end_by_epoch.get(epoch, 0) > offset or any(loss.offset == offset for loss in self.losses)
+        return self.end_by_epoch.get(epoch, 0) > offset or offset in self.losses

@@ -1,0 +1,111 @@
+"""Remembers where the transactions of a member have stored their results, and finds out if those are still committed.
+
+A result that is in the log need not be committed: a loss can take the marker after it, and its transaction is aborted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, NamedTuple
+
+from redbroker.base.errors import KafkaError
+from redbroker.client.consumer.aborted import hide_aborted
+from redbroker.engine.log.reading import Read, ReadResult
+from redbroker.wire.records import read_header
+
+if TYPE_CHECKING:
+    from uuid import UUID
+
+    from redbroker.base.types import TopicPartition
+    from redbroker.client.types import OffsetAndMetadata
+    from redbroker.engine.interface import ClientEngine
+    from redbroker.machines.transaction import ProducerEpoch
+
+READ_ATTEMPTS = 10
+RETRY_S = 0.2
+"""The delay before a result is read again that an open transaction hides."""
+READ_BYTES = 1
+"""A read returns its first batch even if that is larger."""
+
+
+class LastResult(NamedTuple):
+    """Where the results of a transaction end in one partition, and the offset that was committed with them.
+
+    `producer` identifies the transaction. After a loss, other records can have the offsets of its results.
+    """
+
+    end_offset: int
+    committed_offset: int
+    producer: ProducerEpoch
+
+
+class StoredResults:
+    """The last result of each partition that a member reads, in each partition that it writes.
+
+    A log loses only its end. So if the last result is committed, the earlier ones are, too.
+    """
+
+    def __init__(self) -> None:
+        self._by_source: dict[TopicPartition, dict[tuple[UUID, int], LastResult]] = {}
+        self._start_offsets: dict[TopicPartition, int] = {}
+
+    def note(
+        self,
+        offsets: Mapping[TopicPartition, OffsetAndMetadata],
+        end_offsets: Mapping[tuple[UUID, int], int],
+        producer: ProducerEpoch,
+    ) -> None:
+        """Remember a committed transaction: its offsets, and where its results end, by topic id and partition."""
+        for source, commit in offsets.items():
+            last_results = self._by_source.setdefault(source, {})
+            for target, end_offset in end_offsets.items():
+                last_results[target] = LastResult(end_offset, commit.offset, producer)
+
+    def begin(self, source: TopicPartition, start_offset: int) -> None:
+        """Note that a newly assigned partition begins at this commit. The results before it are unknown."""
+        self._by_source.pop(source, None)
+        self._start_offsets[source] = start_offset
+
+    async def check_committed(self, engine: ClientEngine, source: TopicPartition, stored_offset: int) -> bool | None:
+        """Return whether the results of all commits of `source` after `stored_offset` are committed for certain.
+
+        Return None if a server does not respond.
+        """
+        if stored_offset < self._start_offsets.get(source, -1):
+            return False
+        for (topic_id, partition), last_result in list(self._by_source.get(source, {}).items()):
+            topic = engine.topics.by_id(topic_id)  # None if it was deleted, with its results
+            if topic is None or last_result.committed_offset <= stored_offset:
+                continue
+            read = Read(topic, partition, last_result.end_offset - 1, READ_BYTES, committed=True)
+            is_committed = await _check_result(engine, read, last_result.producer)
+            if not is_committed:
+                return is_committed
+        return True
+
+
+async def _check_result(engine: ClientEngine, read: Read, producer: ProducerEpoch) -> bool | None:
+    """Return whether the record at `read.offset` is a committed one of `producer`; None after a temporary error.
+
+    The result is False if the record cannot be read, or if an open transaction still hides it after some attempts.
+    """
+    for _ in range(READ_ATTEMPTS):
+        [result] = await engine.log.read([read], max_bytes=READ_BYTES)
+        if isinstance(result, KafkaError):
+            return None if result.retriable else False
+        if result.batches:
+            return _begins_with_result(result, producer)
+        if result.high_watermark <= read.offset:
+            return False
+        await asyncio.sleep(RETRY_S)
+    return False
+
+
+def _begins_with_result(result: ReadResult, producer: ProducerEpoch) -> bool:
+    """Return whether the first batch of a read has records of `producer`, and their transaction is not aborted."""
+    stored = result.batches[0]
+    [visible] = hide_aborted([stored], result.aborted)
+    header = read_header(stored.batch)
+    is_own = (header.producer_id, header.producer_epoch) == producer
+    return is_own and not header.control and visible == stored
