@@ -9,9 +9,9 @@ import sqlalchemy as sa
 from tests.support.outbox_chain.plans import Fault, draw_faults
 from tests.support.outbox_chain.run import RUN_S_MAX, Chain
 from tests.support.outbox_chain.setup import TABLE_BY_SERVICE, Setup
-from tests.support.postgres import Postgres
+from tests.support.postgres import INITDB, Postgres
 from tests.support.servers import Server
-from tests.support.tools import need
+from tests.support.tools import missing, need
 
 pytestmark = pytest.mark.timeout(RUN_S_MAX + 60)
 
@@ -31,6 +31,14 @@ STACKS = [
 ]
 STYLES = ["is_new", "option"]
 each_stack = pytest.mark.parametrize(("server", "library", "driver"), STACKS)
+
+
+@pytest.fixture(scope="module")
+def postgres() -> Iterator[Postgres]:
+    if INITDB is None:
+        missing("postgresql")
+    with Postgres("-F") as server:
+        yield server
 
 
 @pytest.fixture
