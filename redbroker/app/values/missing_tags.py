@@ -47,7 +47,7 @@ class TagCheck:
     @functools.cached_property
     def _tag_keys(self) -> tuple[str, ...]:
         """The names that the field with the tag can have in JSON. Empty if the union has no such field."""
-        from redbroker.app.values.event_types import find_tag_field
+        from redbroker.app.values.tag_fields import find_tag_field
 
         try:
             tag_keys, _ = find_tag_field(self._members)
@@ -58,7 +58,7 @@ class TagCheck:
     @functools.cached_property
     def _readers(self) -> list[tuple[str, Callable[[bytes], Any], set[str]]]:
         """The name, the decoder and the names of the fields of each member."""
-        from redbroker.app.values.event_types import list_field_names
+        from redbroker.app.values.tag_fields import list_field_names
 
         return [
             (format_type(member), make_serializer(member).decode, list_field_names(member)) for member in self._members
