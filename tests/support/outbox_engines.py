@@ -35,6 +35,8 @@ class AnyEngine:
 
     def __init__(self, url: sa.URL, **options: Any) -> None:
         create = create_async_engine if url.get_dialect().is_async else sa.create_engine
+        # Older versions of SQLAlchemy have no pool for aiosqlite.
+        options.setdefault("poolclass", sa.AsyncAdaptedQueuePool if url.get_dialect().is_async else sa.QueuePool)
         self.engine: Any = create(url, **options)
         self.sync_engine: sa.Engine = getattr(self.engine, "sync_engine", self.engine)
 

@@ -18,9 +18,9 @@ from redbroker.app.outbox.dialects import check_dialect
 from redbroker.app.outbox.own_transactions import run_with_django, run_with_sqlalchemy
 from redbroker.app.outbox.table_schema import TableSchema
 from redbroker.app.outbox.user_transactions import (
+    call_in_async_transaction,
     check_django_transaction,
     check_sqlalchemy_transaction,
-    require_await_before_commit,
     unwrap_session,
 )
 from redbroker.base.timeouts import timeout
@@ -51,10 +51,10 @@ class Database:
         self.schema = TableSchema(source)
 
     def run_in_transaction(self, db: Any, make_result: Callable[[Rows], Any], sql: str, *arguments: Any) -> Any:
-        """Run a statement in the transaction `db`. Return `make_result(rows)`, or a coroutine if `db` is async."""
+        """Run a statement in the transaction `db`. Return `make_result(rows)`, or an awaitable if `db` is async."""
         db = unwrap_session(db)
-        if hasattr(db, "run_sync"):  # async: `run_sync` calls this method again, with the synchronous counterpart
-            return require_await_before_commit(db, self.run_in_transaction, make_result, sql, *arguments)
+        if hasattr(db, "run_sync"):  # async: this method is called again, with the synchronous counterpart
+            return call_in_async_transaction(db, self.run_in_transaction, make_result, sql, *arguments)
         check_transaction = check_django_transaction if self.is_django else check_sqlalchemy_transaction
         connection = check_transaction(db, self.source)
         rows = self.schema.execute(connection, sql, arguments)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import inspect
 import weakref
+from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
@@ -70,7 +72,20 @@ def unwrap_session(db: Any) -> Any:
     return db
 
 
-def require_await_before_commit(db: Any, *function_and_arguments: Any) -> Any:
+def call_in_async_transaction(db: Any, function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a function with the synchronous side of an async session or connection. Return an awaitable of its result.
+
+    Within an event of SQLAlchemy, such as `before_commit`, it is called at once, because the caller cannot await.
+    """
+    if not import_module("sqlalchemy.util.concurrency").in_greenlet():
+        return _require_await_before_commit(db, function, *arguments)
+    sync_db = db.sync_session if hasattr(db, "sync_session") else db.sync_connection
+    result = asyncio.get_running_loop().create_future()
+    result.set_result(function(sync_db, *arguments))
+    return result
+
+
+def _require_await_before_commit(db: Any, *function_and_arguments: Any) -> Any:
     """Return a coroutine that calls a synchronous function through `db.run_sync`.
 
     If the user forgets to await the coroutine, the commit of `db` raises RuntimeError. Otherwise that commit would

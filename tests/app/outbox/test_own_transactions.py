@@ -46,6 +46,8 @@ async def test_only_the_service_is_serializable(url: sa.URL, engine: sa.Engine, 
         def configure(connection: Any, _: Any) -> None:
             connection.cursor().execute("SET default_transaction_isolation = serializable")
             connection.commit()
+            if url.get_driver_name() == "asyncpg":  # older versions of SQLAlchemy override the server's default
+                connection.set_isolation_level(None)
 
         if set_by == "connect event":
             service.listen("connect", configure)
@@ -139,6 +141,8 @@ async def test_prepared_statements_work_through_pgbouncer(
         async with open_statements(url, poolclass=sa.NullPool, connect_args=arguments) as (_, statements):
             for number in range(8):  # psycopg prepares a statement after five runs on a connection
                 await statements.run(LOCK, str(number))
+                # For a list, asyncpg asks for the type between preparing the statement and running it.
+                await statements.run("DELETE FROM redbroker_outbox WHERE id IN ? AND event_id IN ?", [1], ["a"])
     assert column(engine, "SELECT owner FROM redbroker_relay") == ["7"]
 
 

@@ -39,7 +39,7 @@ class Shop:
         app = RedBroker()
         self.orders = app.topic("orders")
         self.outbox = app.outbox(engine)
-        self.added = list[str]()
+        self.added = list[Any]()
 
     def add(self, db: Any) -> None:
         self.added.append(self.outbox.add(db, self.orders, b""))
@@ -94,6 +94,18 @@ async def test_an_event_of_a_mapper_can_add(url: sa.URL, engine: sa.Engine, pass
         await sessions.remove()
     assert len(shop.added) == 2
     assert column(engine, EVENT_IDS) == shop.added[1:]
+
+
+@pytest.mark.parametrize("driver", ["aiosqlite"])
+async def test_an_event_before_the_commit_can_pass_the_async_session(url: sa.URL, engine: sa.Engine) -> None:
+    sync_sessions = sessionmaker()
+    async with AnyEngine(url) as service:
+        shop = Shop(service.engine)
+        sa.event.listen(sync_sessions, "before_commit", lambda _: shop.add(db))
+        async with async_sessionmaker(service.engine, sync_session_class=sync_sessions).begin() as db:
+            db.add(Order(number=1))
+    [event_id] = column(engine, EVENT_IDS)
+    assert await shop.added[0] == event_id
 
 
 @pytest.mark.parametrize("routing", ["binds", "binds and another default", "get_bind"])
