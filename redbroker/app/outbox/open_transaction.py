@@ -13,7 +13,11 @@ from typing import Any
 from redbroker.app.outbox.database import Database
 
 JOIN_MODE = "rollback_only"
-"""With it, the session's `commit` only flushes. A real commit would store the inbox's row without the sent events."""
+"""With it, the session's `commit` only flushes. A real commit would store the inbox's row without the later events."""
+COMMITS_EARLY = (
+    "With inbox=, the transaction commits when the handler returns, and not before. Fix: remove the commit of the"
+    " connection. To write your changes, call ctx.db.flush()."
+)
 
 
 @contextlib.contextmanager
@@ -26,7 +30,8 @@ def open_transaction(database: Database) -> Iterator[Any]:
         return
     session_class = import_module("sqlalchemy.orm").Session
     with database.source.begin() as connection, session_class(connection, join_transaction_mode=JOIN_MODE) as session:
-        yield session
+        with _keep_open(session):
+            yield session
         session.commit()
 
 
@@ -38,5 +43,29 @@ async def open_async_transaction(database: Database) -> AsyncIterator[Any]:
         database.source.begin() as connection,
         session_class(connection, join_transaction_mode=JOIN_MODE) as session,
     ):
-        yield session
+        with _keep_open(session.sync_session):
+            yield session
         await session.commit()
+
+
+@contextlib.contextmanager
+def _keep_open(session: Any) -> Iterator[None]:
+    """Within the block, a commit of the session's connection raises, and closing the session only flushes it.
+
+    A closed session would forget the changes that it has not flushed, while all others commit.
+    """
+    events = import_module("sqlalchemy.event")
+    events.listen(session.bind, "commit", _refuse_commit)
+    session.close = session.flush
+    session.reset = session.flush
+    try:
+        yield
+    finally:
+        del session.close
+        del session.reset
+        events.remove(session.bind, "commit", _refuse_commit)
+
+
+def _refuse_commit(connection: Any) -> None:
+    connection.invalidate()  # SQLAlchemy sends no rollback after a failed commit
+    raise RuntimeError(COMMITS_EARLY)

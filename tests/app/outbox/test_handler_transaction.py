@@ -14,6 +14,7 @@ from typing import Any, Literal
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from redbroker import Context, RedBroker, Retry
 from tests.support.outbox_service import column, django_database
@@ -119,6 +120,74 @@ async def test_a_savepoint_takes_back_what_was_sent_in_it(database: Any, engine:
     async with app.test() as t:
         await t.send("orders", b"")
         assert await t.sent(sent) == column(engine, INVOICES) == [0, 2]
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
+async def test_a_commit_of_the_connection_is_refused(database: Any, engine: sa.Engine) -> None:
+    app = RedBroker()
+    app.outbox(database)
+    sent = app.topic("sent", value=int, partitions=1)
+    errors: list[str] = []
+
+    def bill(order: bytes, ctx: Context) -> int:
+        ctx.db.execute(BILL, {"number": ctx.attempt})
+        try:
+            if ctx.attempt == 1:
+                ctx.db.connection().commit()
+        except RuntimeError as error:
+            errors.append(str(error))
+        return ctx.attempt
+
+    async def bill_async(order: bytes, ctx: Context) -> int:
+        await ctx.db.execute(BILL, {"number": ctx.attempt})
+        connection = await ctx.db.connection()
+        try:
+            if ctx.attempt == 1:
+                await connection.commit()
+        except RuntimeError as error:
+            errors.append(str(error))
+        return ctx.attempt
+
+    subscribe = app.topic("orders").subscribe(group="g", inbox=app.inbox(database), to=sent, retry=Retry(attempts=2))
+    subscribe(bill if database is engine else bill_async)
+    async with app.test() as t:
+        await t.send("orders", b"")
+        await t.advance(10)
+        assert await t.sent(sent) == column(engine, INVOICES) == [2]
+    [error] = errors
+    assert "Fix: remove the commit" in error
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Invoice(Base):
+    __tablename__ = "invoices"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    number: Mapped[int]
+
+
+@pytest.mark.parametrize("driver", ["pysqlite", "asyncpg"])
+async def test_closing_the_session_keeps_its_changes(database: Any, engine: sa.Engine) -> None:
+    app = RedBroker()
+
+    def bill(order: bytes, ctx: Context) -> None:
+        with ctx.db:
+            ctx.db.add(Invoice(number=1))
+        ctx.db.add(Invoice(number=2))
+        ctx.db.reset()
+
+    async def bill_async(order: bytes, ctx: Context) -> None:
+        async with ctx.db:
+            ctx.db.add(Invoice(number=1))
+        ctx.db.add(Invoice(number=2))
+        await ctx.db.reset()
+
+    app.topic("orders").subscribe(group="g", inbox=app.inbox(database))(bill if database is engine else bill_async)
+    async with app.test() as t:
+        await t.send("orders", b"")
+    assert column(engine, INVOICES) == [1, 2]
 
 
 DJANGO_SERVICE = """
