@@ -73,6 +73,16 @@ class Dispatcher:
         """Whether a key is busy."""
         return bool(self._busy_keys)
 
+    @property
+    def is_at_limit(self) -> bool:
+        """Whether rows of keys that are not busy may have to wait, because memory or the share of a topic is full."""
+        return not self._has_room() or bool(self.list_skipped().topics)
+
+    @property
+    def needs_release(self) -> bool:
+        """Whether further rows wait for `release_done_keys`, because a key is done or memory is full."""
+        return any(key.task.done() for key in self._busy_keys.values()) or not self._has_room()
+
     async def send(self, rows: list[Row], wait_s: float | None) -> None:
         """Begin to send rows, whose keys must not be busy. Wait until they are sent, but at most for `wait_s`."""
         new_keys: dict[int, BusyKey] = {}
@@ -165,6 +175,7 @@ class Dispatcher:
 
     def _has_room(self) -> bool:
         held_rows = [row for key in self._busy_keys.values() for row in key.rows]
+        held_rows += self._stored_rows
         return len(held_rows) < HELD_ROWS_MAX and sum(row.size for row in held_rows) < HELD_BYTES_MAX
 
     async def _send_in_order(self, key: BusyKey) -> None:

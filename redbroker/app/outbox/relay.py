@@ -42,6 +42,8 @@ log = logging.getLogger(__name__)
 ROUND_S = 0.1
 """How long the relay waits for the keys of one read. Slower ones continue while it reads for the others."""
 LOOK_S = 1.0
+DELETE_S = 1.0
+"""How long the stored rows of a busy key may stay in the table. A delete in each round would slow that key down."""
 LOG_S = 30.0
 DRAIN_S = 3.0
 LAST_SENDS_S = 2.0
@@ -83,6 +85,7 @@ class Relay(Runner):
         self._lock = RelayLock(declared.sender, self._sql, lock_ms)
         self._under_test = declared.sender.instance is not None and declared.sender.instance.under_test
         self._retried_s = -math.inf
+        self._released_s = -math.inf
         self._logged_s = -math.inf
         self._problems: dict[object, str] = {}  # the last error of each step that is failing, by its method
         self._reader = RowReader(self._sql)
@@ -211,15 +214,18 @@ class Relay(Runner):
         if self._wakeups.is_woken:
             self._reader.expect_rows()
         self._wakeups.begin_read()
-        await self._release_done_keys()
+        if self._dispatcher.needs_release or time.monotonic() - self._released_s >= DELETE_S:
+            await self._release_done_keys()
         await self._retry_due_rows()
         has_sent = await self._send_new_rows()
-        poll_s = self._poll_s
-        if self._dispatcher.is_busy:
-            self._wakeups.stay_awake()
-            poll_s = max(poll_s, ROUND_S)  # more polls would slow the busy keys down
-        if not has_sent:
-            await self._wakeups.wait(poll_s, sleep_s=LOOK_S if self._backlog.failed else None)
+        if self._dispatcher.is_at_limit:
+            self._wakeups.stay_awake()  # no notification announces the rows that were left out
+        if has_sent:
+            return 0
+        if self._dispatcher.is_busy:  # each poll slows the busy keys down
+            await self._wakeups.wait(max(self._poll_s, ROUND_S), sleep_s=DELETE_S)
+        else:
+            await self._wakeups.wait(self._poll_s, sleep_s=LOOK_S if self._backlog.failed else None)
         return 0
 
     async def _retry_due_rows(self) -> None:
@@ -261,6 +267,7 @@ class Relay(Runner):
     async def _release_done_keys(self) -> None:
         """Write the outcomes of the sends to the table, and log a failure."""
         for key in await self._dispatcher.release_done_keys():
+            self._wakeups.stay_awake()  # no notification announces its next rows
             if key.is_slow:
                 self._reader.expect_old_rows()
             if key.error is not None:
@@ -268,6 +275,7 @@ class Relay(Runner):
                     f"Row {key.rows[0].id} of redbroker_outbox is not sent, so later ones with its key wait:"
                     f" {describe_error(key.error)}"
                 )
+        self._released_s = time.monotonic()
 
     def _log_throttled(self, message: str) -> None:
         """Log an error, unless one was logged within the last `LOG_S`."""

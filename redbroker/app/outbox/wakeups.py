@@ -1,8 +1,8 @@
 """Lets an idle relay sleep instead of polling, on PostgreSQL. The commit of the next `add` wakes it.
 
 NOTIFY makes the commits of a database wait for each other. So `add` notifies only while the relay sleeps, and a relay
-with work polls. An advisory lock shows which is the case: the relay holds it while it sleeps, and `add` tries to share
-it until its commit. If `add` gets it, the relay cannot fall asleep before that commit. If not, `add` notifies.
+that finds rows polls. An advisory lock shows which is the case: the relay holds it while it sleeps, and `add` tries to
+share it until its commit. If `add` gets it, the relay cannot fall asleep before that commit. If not, `add` notifies.
 
 Notifications can be lost without an error: poolers drop them, and the `add` of 0.8.0 sends none. So the relay sleeps
 only after one has arrived, still counts the rows meanwhile, and polls again if it finds one without a notification.

@@ -96,6 +96,30 @@ async def test_a_stop_deletes_the_stored_rows_although_a_send_hangs(
     assert column(engine, "SELECT topic FROM redbroker_outbox") == ["audit"]
 
 
+@pytest.mark.parametrize("driver", ["pysqlite"])
+@pytest.mark.parametrize(("limit", "value"), [("relay.DELETE_S", 0), ("dispatcher.HELD_ROWS_MAX", 2)])
+async def test_the_stored_rows_of_a_busy_key_are_deleted_together_at_a_limit(
+    valkey: Server, engine: sa.Engine, watch: RelayWatch, monkeypatch: pytest.MonkeyPatch, limit: str, value: int
+) -> None:
+    monkeypatch.setattr(relay, "DELETE_S", 3_600)
+    service = Service(valkey.url, engine)
+    turns = asyncio.Semaphore(0)
+    watch.before_send = lambda _: turns.acquire()
+    service.commit(engine, "ann:1", "ann:2", "ann:3")
+    async with service.app:
+        turns.release()
+        turns.release()
+        await until(lambda: watch.stored == ["ann:1", "ann:2"])
+        watch.statements.clear()
+        await until(lambda: watch.statements.count(reader.NEW) >= 3)
+        assert len(column(engine, "SELECT id FROM redbroker_outbox")) == 3
+        monkeypatch.setattr(f"redbroker.app.outbox.{limit}", value)
+        await until(lambda: len(column(engine, "SELECT id FROM redbroker_outbox")) == 1)
+        turns.release()
+        await until(lambda: not column(engine, "SELECT id FROM redbroker_outbox"))
+    assert watch.stored == ["ann:1", "ann:2", "ann:3"]
+
+
 async def test_rows_behind_a_rejected_one_are_read_only_after_a_count(
     valkey: Server, engine: sa.Engine, watch: RelayWatch, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -92,6 +92,26 @@ async def test_a_commit_wakes_the_relay_also_after_its_connection_was_lost(
         relay_engine.dispose()
 
 
+@pytest.mark.usefixtures("only_notifications")
+@pytest.mark.parametrize("driver", ["psycopg"])
+async def test_the_relay_sleeps_while_a_key_is_busy_and_wakes_for_other_keys(
+    valkey: Server, engine: sa.Engine, watch: RelayWatch, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(relay, "DELETE_S", 3_600)
+    is_writable = asyncio.Event()
+    watch.before_send = lambda event: is_writable.wait() if event.key == b"ann" else asyncio.sleep(0)
+    service = Service(valkey.url, engine)
+    async with service.app:
+        await until(lambda: is_asleep(service))
+        service.commit(engine, "ann:1", "bob:1")
+        await until(lambda: watch.stored == ["bob:1"] and is_asleep(service))
+        service.commit(engine, "ann:2", "bob:2")
+        await until(lambda: watch.stored == ["bob:1", "bob:2"] and is_asleep(service))
+        is_writable.set()
+        # A relay that waited for a notification of "ann:2" would not sleep again.
+        await until(lambda: watch.stored == ["bob:1", "bob:2", "ann:1", "ann:2"] and is_asleep(service))
+
+
 def test_a_relay_with_django_sleeps(valkey: Server, url: sa.URL, engine: sa.Engine) -> None:
     arguments = [valkey.url, str(url), "django", "none", "none", "0", "1"]
     with subprocess.Popen([sys.executable, "-m", "tests.support.outbox_service", *arguments]) as process:
