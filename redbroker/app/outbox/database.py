@@ -57,7 +57,7 @@ class Database:
             return call_in_async_transaction(db, self.run_in_transaction, make_result, sql, *arguments)
         check_transaction = check_django_transaction if self.is_django else check_sqlalchemy_transaction
         connection = check_transaction(db, self.source)
-        rows = self.schema.execute(connection, sql, arguments)
+        rows = self.schema.execute_for_tenant(connection, sql, arguments)
         return make_result(rows)
 
 

@@ -1,7 +1,8 @@
 """Finds the schema of PostgreSQL that has the tables, and names it in the statements.
 
 With a schema for each tenant, `search_path` changes from one transaction to the next, and each schema can have the
-tables. The relay reads only one outbox, so all events must go there: to the one that a new connection finds.
+tables. The relay reads only one outbox: the shared one that a new connection finds. All events go there, except
+those of tenants that have relays of their own.
 """
 
 from __future__ import annotations
@@ -22,6 +23,24 @@ LIST_SCHEMAS = """SELECT nspname, pg_table_is_visible(pg_class.oid) FROM pg_clas
 """Returns each schema that has an outbox, and whether it is the one that `search_path` finds."""
 NO_SCHEMA = ""
 """Stands for a schema if other schemas have the tables, but a new connection finds none."""
+HAS_HAD_RELAY = "(pg_relation_size(pg_class.oid) > 0 OR pg_stat_get_tuples_deleted(pg_class.oid) > 0)"
+"""Whether a table redbroker_relay has ever had a row. This needs no permission to read the table.
+
+A relay of 0.8 deletes its only row when it stops. The page stays until VACUUM, and the statistics until a crash.
+"""
+SERVED_TABLES = f"""SELECT 1 FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
+    WHERE relname = 'redbroker_relay' AND {HAS_HAD_RELAY}"""
+HAS_OWN_RELAY = f"EXISTS ({SERVED_TABLES} AND pg_class.oid = to_regclass('redbroker_relay'))"
+KEEPS_OWN_TABLE = f"""SELECT CASE
+    WHEN to_regclass('redbroker_outbox') IS NULL THEN false
+    WHEN {HAS_OWN_RELAY} THEN true
+    WHEN EXISTS ({SERVED_TABLES} AND nspname = ?) THEN false
+    ELSE EXISTS ({SERVED_TABLES}) END"""
+"""Takes the shared schema. If only tenants have had relays, that of a new tenant is still to start."""
+FINDS_NO_OTHER_OUTBOX = (
+    "to_regclass('redbroker_outbox') IS NULL OR pg_table_is_visible(CAST('redbroker_outbox' AS regclass))"
+)
+"""`_add_schema` changes only the second name."""
 
 
 class TableSchema:
@@ -37,6 +56,22 @@ class TableSchema:
         # A tenant's inbox needs no relay, and has the rows of what was handled. So `search_path` may choose it.
         self._tables = "outbox|relay|inbox" if self._translated_schema else "outbox|relay"
         self._schema: str | None = None
+        self._has_several_outboxes = False
+
+    def execute_for_tenant(self, db: Any, sql: str, arguments: Sequence[Any]) -> Rows:
+        """Run a statement of the user's transaction as `execute` does. A tenant with a relay keeps its table."""
+        if get_dialect(db) != "postgresql" or not _names_table(sql, "outbox|relay"):
+            return self.execute(db, sql, arguments)
+        schema = self._load_schema(db)
+        if schema and not self._has_several_outboxes and sql.startswith("INSERT INTO redbroker_outbox"):
+            rows = self.execute(db, _skip_insert_for_tenant(sql), arguments)
+            if rows:
+                return rows
+            self._schema = None  # the first tenant has got its tables since
+            schema = self._load_schema(db)
+        if schema and self._has_several_outboxes and execute(db, KEEPS_OWN_TABLE, (schema,))[0][0]:
+            return execute(db, sql, arguments)
+        return self.execute(db, sql, arguments)
 
     def execute(self, db: Any, sql: str, arguments: Sequence[Any]) -> Rows:
         """Run a statement in the open transaction of a connection, and return its rows.
@@ -45,10 +80,7 @@ class TableSchema:
         """
         if get_dialect(db) != "postgresql" or not _names_table(sql, self._tables):
             return execute(db, sql, arguments)
-        schema = self._schema
-        if schema is None:
-            schema = self._find_schema(db)
-            self._schema = schema
+        schema = self._load_schema(db)
         try:
             if schema:
                 sql = _add_schema(sql, self._tables, schema)
@@ -58,6 +90,14 @@ class TableSchema:
         except Exception:
             self._schema = None  # a migration may have created or moved the tables
             raise
+
+    def _load_schema(self, db: Any) -> str | None:
+        """Return the result of `_find_schema`, which is remembered."""
+        schema = self._schema
+        if schema is None:
+            schema = self._find_schema(db)
+            self._schema = schema
+        return schema
 
     def _find_schema(self, db: Any) -> str | None:
         """Return the schema whose outbox a new connection finds, or else the engine's translated one, or `NO_SCHEMA`.
@@ -69,6 +109,7 @@ class TableSchema:
             is_visible_by_schema = dict(execute_in_driver(db, LIST_SCHEMAS))
         if not is_visible_by_schema:
             return None
+        self._has_several_outboxes = len(is_visible_by_schema) > 1
         if list(is_visible_by_schema.values()) != [True]:
             is_visible_by_schema = self._list_schemas_without_tenant(db)
         for schema, is_visible in is_visible_by_schema.items():
@@ -110,12 +151,23 @@ class TableSchema:
 
 
 def _check_own_relay(db: Any) -> None:
-    """Raise RuntimeError unless another process runs a relay for the outbox that this transaction finds."""
-    if not execute(db, "SELECT 1 FROM redbroker_relay LIMIT 1"):
+    """Raise RuntimeError unless another process has run a relay for the outbox that this transaction finds."""
+    if not execute(db, f"SELECT {HAS_OWN_RELAY}")[0][0]:
         raise RuntimeError(
             "No relay reads the outbox in the schema of this transaction, and a new connection finds no outbox."
             " Fix: create the tables of outbox_tables(…) in the shared schema, usually public."
         )
+
+
+@functools.cache
+def _skip_insert_for_tenant(insert: str) -> str:
+    """Return an INSERT that stores and returns no row if `search_path` finds another outbox than the shared one.
+
+    So a process notices the first tenant without a statement of its own.
+    """
+    statement, _, result = insert.partition(" RETURNING ")
+    target, _, values = statement.rstrip().removesuffix(")").partition(" VALUES (")
+    return f"{target} SELECT {values} WHERE {FINDS_NO_OTHER_OUTBOX} RETURNING {result or 1}"
 
 
 @functools.cache

@@ -24,6 +24,17 @@ def create_tables(engine: sa.Engine, *schemas: str) -> None:
             METADATA.create_all(db)
 
 
+def start_relay(engine: sa.Engine, schema: str) -> None:
+    """Store the lock, which is all that a relay of 0.8 stores."""
+    column(engine, f"INSERT INTO {schema}.redbroker_relay VALUES ('relay', 'other', 0) RETURNING id")
+
+
+def stop_relay(engine: sa.Engine, schema: str) -> None:
+    with engine.begin() as db:
+        db.exec_driver_sql(f"DELETE FROM {schema}.redbroker_relay")
+        db.exec_driver_sql("SELECT pg_stat_force_next_flush()")
+
+
 @pytest.mark.parametrize("driver", POSTGRES_DRIVERS)
 @pytest.mark.parametrize("chosen_by", ["SET LOCAL", "SET", "an event"])
 async def test_the_events_of_all_tenants_go_to_the_table_of_the_relay(
@@ -103,6 +114,7 @@ def test_without_a_shared_table_a_tenant_needs_a_relay_of_its_own(engine: sa.Eng
     with pytest.raises(RuntimeError, match="shared schema"):
         add("acme")
     METADATA.create_all(engine)
+    start_relay(engine, "public")
     assert [add("acme")] == column(engine, "SELECT event_id FROM public.redbroker_outbox")
 
 
@@ -128,3 +140,61 @@ async def test_the_translated_schema_of_the_engine_counts_if_search_path_finds_n
             outbox.add(db, orders, b"")
         await t.settle()
     assert len(column(engine, f"SELECT id FROM {used}.redbroker_inbox")) == 1
+
+
+@pytest.mark.parametrize("relay", ["runs", "restarts", "restarts during VACUUM", "restarts without statistics"])
+async def test_a_tenant_with_a_relay_keeps_its_table(engine: sa.Engine, relay: str) -> None:
+    create_tables(engine, "public", "acme", "zenith")
+    start_relay(engine, "public")
+    start_relay(engine, "acme")
+    if relay != "runs":
+        stop_relay(engine, "acme")
+    if relay == "restarts during VACUUM":
+        with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as db:
+            db.exec_driver_sql("VACUUM FULL acme.redbroker_relay")
+    if relay == "restarts without statistics":
+        column(engine, "SELECT pg_stat_reset()")
+    app = RedBroker()
+    orders = app.topic("orders")
+    outbox = app.outbox(engine)
+    for tenant, used in (("acme", "acme"), ("zenith", "public")):
+        with engine.begin() as db:
+            db.exec_driver_sql(f"SET LOCAL search_path = {tenant}")
+            event_id = outbox.add(db, orders, b"")
+        assert column(engine, f"SELECT event_id FROM {used}.redbroker_outbox") == [event_id]
+
+    sa.event.listen(engine, "begin", lambda db: db.exec_driver_sql(f'SET LOCAL search_path = "{TENANT.get()}", public'))
+    token = TENANT.set("acme")
+    statements = Statements(Database(engine))
+    assert await statements.run("SELECT event_id FROM redbroker_outbox") == [(event_id,)]
+    await statements.close()
+    TENANT.reset(token)
+
+
+@pytest.mark.parametrize("driver", POSTGRES_DRIVERS)
+async def test_one_outbox_needs_one_statement_until_tenants_come(url: sa.URL, engine: sa.Engine) -> None:
+    """The shared table has no relay, and that of `zenith` has not started yet."""
+    async with AnyEngine(url) as service:
+        app = RedBroker()
+        orders = app.topic("orders")
+        outbox = app.outbox(service.engine)
+        statements: list[str] = []
+
+        def add(db: sa.Connection) -> None:
+            db.exec_driver_sql(f"SET LOCAL search_path = {tenant}")
+            statements.clear()
+            outbox.add(db, orders, b"")
+
+        service.listen("before_cursor_execute", lambda _db, _cursor, sql, *_: statements.append(sql))
+        tenant = "public"
+        await service.in_transaction(add)
+        await service.in_transaction(add)
+        assert len(statements) == 1
+        assert column(engine, "SELECT count(*) FROM public.redbroker_outbox") == [2]
+
+        create_tables(engine, "public", "acme", "zenith")
+        start_relay(engine, "acme")
+        for tenant in ("acme", "zenith"):
+            await service.in_transaction(add)
+            assert column(engine, f"SELECT count(*) FROM {tenant}.redbroker_outbox") == [1]
+        assert column(engine, "SELECT count(*) FROM public.redbroker_outbox") == [0]
