@@ -10,7 +10,8 @@ import functools
 import itertools
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextvars import ContextVar
 from typing import Any
 
 Rows = list[Any]
@@ -18,6 +19,7 @@ DIALECTS = {  # the SQL for `NOW_MS`, and for `IN ?`
     "postgresql": ("CAST(EXTRACT(EPOCH FROM statement_timestamp()) * 1000 AS BIGINT)", "= ANY(?)"),
     "sqlite": ("CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)", "IN (SELECT value FROM json_each(?))"),
 }
+_IS_HIDDEN = ContextVar("redbroker_hides_statements", default=False)
 
 
 def check_dialect(dialect: str) -> None:
@@ -37,8 +39,20 @@ def get_dialect(db: Any) -> str:
     return dialect
 
 
+@contextlib.contextmanager
+def hide_statements() -> Iterator[None]:
+    """Make `execute` behave as `execute_in_driver` within the block, only for the current thread or task."""
+    token = _IS_HIDDEN.set(True)
+    try:
+        yield
+    finally:
+        _IS_HIDDEN.reset(token)
+
+
 def execute(db: Any, sql: str, arguments: Sequence[Any] = ()) -> Rows:
     """Run a statement through Django or SQLAlchemy, and return its rows."""
+    if _IS_HIDDEN.get():
+        return execute_in_driver(db, sql, arguments)
     sql, arguments = _translate_for(db, sql, arguments)
     if is_of_django(db):
         with db.cursor() as cursor:

@@ -7,6 +7,8 @@ import math
 import time
 from typing import TYPE_CHECKING, Any
 
+from redbroker.app.outbox.dialects import hide_statements
+
 if TYPE_CHECKING:
     from redbroker.app.outbox.database import Database
 
@@ -32,21 +34,32 @@ class RelayWatch:
         """Log a warning if no relay has been alive lately.
 
         `db` is the transaction in which an event was just added. If it is async, call this within its `run_sync`.
+        The application sees neither the statements nor their errors: its tests may count the queries of `add`.
         """
         if time.monotonic() - self._checked_s < CHECK_S:
             return
         self._checked_s = time.monotonic()
-        db = _get_synchronous(db)
+        try:
+            with hide_statements():
+                has_relay = self._has_relay(_get_synchronous(db))
+        except Exception as error:
+            log.debug("Whether the outbox has a relay is unknown: %s", error)
+            return
+        if not has_relay:
+            log.warning(NO_RELAY)
+
+    def _has_relay(self, db: Any) -> bool:
+        """Return whether a relay has been alive lately. After an error, the transaction is still usable."""
         run = self._database.run_in_transaction
         # The user of the database may lack the permission to read. Without a savepoint, that would end the transaction.
         run(db, bool, "SAVEPOINT redbroker_watch")
         try:
-            if not run(db, bool, READ_LIVING):
-                log.warning(NO_RELAY)
-        except Exception as error:
-            log.debug("Whether the outbox has a relay is unknown: %s", error)
+            return bool(run(db, bool, READ_LIVING))
+        except Exception:
             run(db, bool, "ROLLBACK TO SAVEPOINT redbroker_watch")
-        run(db, bool, "RELEASE SAVEPOINT redbroker_watch")
+            raise
+        finally:
+            run(db, bool, "RELEASE SAVEPOINT redbroker_watch")
 
 
 def _get_synchronous(db: Any) -> Any:

@@ -90,12 +90,11 @@ def test_the_changes_of_a_session_are_written_before_the_event(engine: sa.Engine
         __table__ = METADATA.tables["orders"]
 
     app = RedBroker()
-    statements = []
-    sa.event.listen(engine, "before_cursor_execute", lambda *call: statements.append(call[2].split()))
+    tables = []
+    sa.event.listen(engine, "before_cursor_execute", lambda *call: tables.append(call[2].split()[2]))
     with Session(engine) as db, db.begin():
         db.add(Order(number=1))
         app.outbox(engine).add(db, app.topic("orders"), b"")
-    tables = [words[2] for words in statements if words[0] == "INSERT"]
     assert tables == ["orders", '"public".redbroker_outbox']
 
 

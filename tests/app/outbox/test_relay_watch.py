@@ -1,11 +1,14 @@
 """`add` warns of a table that no relay serves."""
 
+import sqlite3
+
 import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from redbroker import RedBroker
 from redbroker.app.outbox.relay_watch import NO_RELAY
+from tests.support.outbox_engines import run_django
 from tests.support.outbox_service import column
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -35,12 +38,39 @@ async def test_it_warns_unless_a_relay_was_alive_lately(
     assert NO_RELAY in caplog.messages
 
 
+@pytest.mark.parametrize("driver", ["pysqlite"])
 def test_only_the_first_event_asks_the_database(engine: sa.Engine, caplog: pytest.LogCaptureFixture) -> None:
     statements = []
-    sa.event.listen(engine, "before_cursor_execute", lambda *call: statements.append(call[2].split()[0]))
+
+    @sa.event.listens_for(engine, "checkout")
+    def trace_statements(connection: sqlite3.Connection, *_: object) -> None:
+        connection.set_trace_callback(lambda sql: statements.append(sql.split()[0]))
+
     add_in_new_app(engine, count=3)
-    assert statements == ["INSERT", "SAVEPOINT", "SELECT", "RELEASE", "INSERT", "INSERT"]
+    assert statements == ["BEGIN", "INSERT", "SAVEPOINT", "SELECT", "RELEASE", "INSERT", "INSERT", "COMMIT"]
     assert caplog.messages.count(NO_RELAY) == 1
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
+def test_django_sees_only_the_insert(url: sa.URL, engine: sa.Engine) -> None:
+    program = """
+        from django.db import connection, transaction
+        from django.test.utils import CaptureQueriesContext
+        from redbroker import RedBroker
+
+        def print_statement(execute, sql, *arguments):
+            print("wrapped", sql.split()[0])
+            return execute(sql, *arguments)
+
+        shop = RedBroker()
+        with transaction.atomic(), CaptureQueriesContext(connection) as queries:
+            with connection.execute_wrapper(print_statement):
+                shop.outbox("default").add(connection, shop.topic("orders"), b"")
+        print("queries", len(queries))
+    """
+    output = run_django(url, program)
+    assert NO_RELAY in output
+    assert [line for line in output.splitlines() if NO_RELAY not in line][-2:] == ["wrapped INSERT", "queries 1"]
 
 
 @pytest.mark.parametrize("driver", ["asyncpg", "aiosqlite"])
@@ -60,8 +90,11 @@ async def test_an_async_transaction_warns_and_can_roll_back(
 def test_an_event_is_stored_if_the_relays_table_cannot_be_read(engine: sa.Engine) -> None:
     with engine.begin() as db:
         db.exec_driver_sql("DROP TABLE redbroker_relay")
-    add_in_new_app(engine)
-    assert column(engine, "SELECT id FROM redbroker_outbox") == [1]
+    errors = []
+    sa.event.listen(engine, "handle_error", errors.append)
+    add_in_new_app(engine, count=2)
+    assert errors == []
+    assert column(engine, "SELECT id FROM redbroker_outbox ORDER BY id") == [1, 2]
 
 
 async def test_a_process_with_a_relay_does_not_warn(engine: sa.Engine, caplog: pytest.LogCaptureFixture) -> None:
