@@ -39,4 +39,5 @@ def redbroker_url() -> Iterator[str]:
 @pytest.fixture
 def redbroker_storage(redbroker_url: str) -> dict[str, Any]:
     """Provide arguments for `RedBroker`, `Producer` and `Consumer`: the URL of the server, and a unique key prefix."""
+    # The outbox recognises the form of this prefix: see `TEST_PREFIX`.
     return {"storage": redbroker_url, "key_prefix": f"test-{uuid.uuid4().hex[:16]}"}

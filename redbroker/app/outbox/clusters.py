@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import json
+import re
 import socket
 from typing import TYPE_CHECKING, Literal, NamedTuple
 from urllib.parse import urlsplit
@@ -17,6 +18,8 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 Verdict = Literal["send", "claim", "replace", "borrow", "wait", "refuse"]
+TEST_PREFIX = re.compile(r"test-[0-9a-f]{16}")
+"""The key prefixes of the fixture `redbroker_storage`. By its form, a process that a test starts knows one too."""
 
 
 class Cluster(NamedTuple):
@@ -58,22 +61,28 @@ class TableState(NamedTuple):
     has_foreign_rows: bool
 
 
-def decide(table: TableState, cluster: Cluster, *, has_address: bool, is_starting: bool) -> Verdict:
+def decide(
+    table: TableState, cluster: Cluster, *, has_address: bool, is_starting: bool, is_test: bool = False
+) -> Verdict:
     """Return what a relay of `cluster` does with a table. Without `has_address`, it has the default storage.
+
+    With `is_test`, it has a storage of the pytest fixture. That ends with the test, so it never gets the table.
 
     send      the table belongs to its cluster
     claim     the table has no cluster, and gets this one
     replace   the table gets this cluster instead of an earlier one of this machine, but only for rows added with it
-    borrow    it sends the rows that were added with its storage, and the table remains without a cluster
+    borrow    it sends the rows that were added with its storage, and the table does not get its cluster
     wait      a relay that names no cluster holds the lock, so it is too early to claim the table
     refuse    it sends nothing
     """
     if table.cluster is None:
-        if not has_address:
+        if is_test or not has_address:
             return "refuse" if table.has_foreign_rows else "borrow"
         return "wait" if table.is_locked else "claim"
     if table.cluster.id == cluster.id:
         return "send"
+    if is_test:  # it may share the database of a developer
+        return "borrow" if _is_local_successor(cluster, table.cluster) and not table.has_foreign_rows else "refuse"
     is_unused = not (table.is_locked or table.has_rows)
     if is_starting and is_unused and _is_local_successor(cluster, table.cluster):
         return "replace"
@@ -85,9 +94,19 @@ def has_address(settings: Settings) -> bool:
     return not isinstance(settings.storage_url, NotGiven)
 
 
+def has_test_storage(settings: Settings) -> bool:
+    """Return whether the storage is one of the fixture `redbroker_storage`, and the user has not set a cluster id."""
+    return bool(TEST_PREFIX.fullmatch(settings.key_prefix)) and not settings.cluster_id
+
+
 @functools.lru_cache(64)
 def hash_local_storage(storage_url: str, prefix: str) -> str:
-    """Return a short name for a storage on this machine, or an empty string for any other."""
+    """Return a short name for a storage on this machine, or an empty string for any other.
+
+    All storages of the pytest fixture have one name, so that a test also sends the rows that an earlier one has left.
+    """
+    if TEST_PREFIX.fullmatch(prefix):
+        return "tests"
     storage = format_storage_name(storage_url)
     if not _is_local(storage):
         return ""

@@ -13,7 +13,7 @@ import time
 from collections import deque
 from typing import TYPE_CHECKING, NamedTuple, cast
 
-from redbroker.app.outbox.clusters import Cluster, TableState, decide, has_address, hash_local_storage
+from redbroker.app.outbox.clusters import Cluster, TableState, decide, has_address, has_test_storage, hash_local_storage
 from redbroker.engine import Engine
 from redbroker.engine.keys import MetaKeys
 
@@ -94,7 +94,13 @@ class Ownership:
         [(stored, *facts)] = await self._sql.run(READ_STATE, lock_owner, own_rows_pattern)
         owner = None if stored is None else Owner.from_json(stored)
         table = TableState(owner.cluster if owner else None, *map(bool, facts))
-        verdict = decide(table, cluster, has_address=has_address(settings), is_starting=self._is_starting)
+        verdict = decide(
+            table,
+            cluster,
+            has_address=has_address(settings),
+            is_starting=self._is_starting,
+            is_test=has_test_storage(settings),
+        )
         if verdict == "refuse":
             self._refuse(table.cluster, cluster)
         else:
@@ -148,11 +154,15 @@ class Ownership:
 
     def _refuse(self, table_cluster: Cluster | None, cluster: Cluster) -> None:
         """Set `refusal`, and log it every `LOG_S`."""
-        if table_cluster is None:
+        fix = MOVE_FIX
+        if has_test_storage(self._sender.engine.settings):
+            reason = "this is a test, and the table has the cluster or the rows of another storage"
+            fix = "Fix: give the tests a database of their own, or set REDBROKER_CLUSTER_ID=tests."
+        elif table_cluster is None:
             reason = "this process has no storage address, and rows wait that may be meant for another storage"
         else:
             reason = f"its table belongs to {table_cluster}, but this process uses {cluster}"
-        self.refusal = f"The outbox sends nothing: {reason}. {MOVE_FIX}"
+        self.refusal = f"The outbox sends nothing: {reason}. {fix}"
         if time.monotonic() - self._logged_s > LOG_S:
             self._logged_s = time.monotonic()
             log.error("%s", self.refusal)

@@ -209,6 +209,44 @@ async def test_a_fixed_cluster_id_makes_all_storages_one_cluster(valkey: Server,
     await Process(engine, valkey.url, cluster_id="tests", key_prefix="next").serve("b")
 
 
+@pytest.fixture
+def in_test(redbroker_storage: dict[str, Any], engine: sa.Engine) -> Process:
+    """An app with the storage of the fixture `redbroker_storage`."""
+    return Process(engine, **redbroker_storage)
+
+
+async def test_the_tests_of_a_suite_share_a_table(in_test: Process, redbroker_url: str, engine: sa.Engine) -> None:
+    await in_test.serve("a")
+    in_test.add("left over")
+    next_test = Process(engine, redbroker_url, key_prefix="test-0123456789abcdef")
+    await next_test.serve("b")
+    assert next_test.arrived == {"left over", "b"}
+    assert column(engine, "SELECT id FROM redbroker_relay") == []
+
+
+async def test_a_test_takes_neither_the_table_nor_the_rows_of_a_service(
+    in_test: Process, valkey: Server, engine: sa.Engine
+) -> None:
+    service = Process(engine, valkey.url)
+    service.add("before the first relay")
+    assert "database of their own" in await in_test.be_refused()
+    await service.serve("a")
+    owners = column(engine, "SELECT owner FROM redbroker_relay")
+    await in_test.serve("of the test")
+    assert column(engine, "SELECT owner FROM redbroker_relay") == owners
+    service.add("b")
+    async with in_test.app:
+        await until(lambda: in_test["state"] == "refused")
+    await service.serve("c")
+    assert service.arrived == {"before the first relay", "a", "b", "c"}
+
+
+def test_a_test_refuses_the_empty_table_of_another_machine() -> None:
+    table = TableState(Cluster("service", "redis://redis:6379", "rb", ""), False, False, False)
+    cluster = Cluster("test", "unix:///tmp/rb/socket", "test-0123456789abcdef", "laptop")
+    assert decide(table, cluster, has_address=True, is_starting=True, is_test=True) == "refuse"
+
+
 @pytest.mark.parametrize(
     ("storage", "machine", "verdict"),
     [
