@@ -273,7 +273,7 @@ class Relay(Runner):
             if key.error is not None:
                 self._log_throttled(
                     f"Row {key.rows[0].id} of redbroker_outbox is not sent, so later ones with its key wait:"
-                    f" {describe_error(key.error)}"
+                    f" {describe_error(key.error)} (ID for `redbroker outbox discard`: {key.rows[0].event.event_id})"
                 )
         self._released_s = time.monotonic()
 

@@ -148,6 +148,8 @@ async def test_a_rejected_row_stays_and_delays_only_its_key(
     async with shop.app:
         await until(lambda: shop.seen == ["a0", "b0"] and shop["waiting"] == len(later) + 1)
         assert "max.message.bytes" in shop["error"] and "Row 2 of redbroker_outbox" in caplog.text
+        [event_id] = column(engine, "SELECT event_id FROM redbroker_outbox WHERE id = 2")
+        assert f"`redbroker outbox discard`: {event_id})" in caplog.text
         assert registry.get_sample_value("redbroker_client_outbox_failed_events") == 1
         assert 0 < registry.get_sample_value("redbroker_client_outbox_oldest_seconds") < 120
         column(engine, "DELETE FROM redbroker_outbox WHERE id > 4 RETURNING id")
