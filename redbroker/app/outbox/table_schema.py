@@ -69,7 +69,7 @@ class TableSchema:
                 return rows
             self._schema = None  # the first tenant has got its tables since
             schema = self._load_schema(db)
-        if schema and self._has_several_outboxes and execute(db, KEEPS_OWN_TABLE, (schema,))[0][0]:
+        if schema and self._has_several_outboxes and _ask_catalog(db, KEEPS_OWN_TABLE, schema):
             return execute(db, sql, arguments)
         return self.execute(db, sql, arguments)
 
@@ -150,9 +150,24 @@ class TableSchema:
             pool.dispose()
 
 
+def _ask_catalog(db: Any, sql: str, *arguments: str) -> bool:
+    """Return the result of a condition on the catalog of PostgreSQL. The application does not see the statement.
+
+    It fails only if the transaction is unusable. Then it runs again, to raise the exception of Django or SQLAlchemy.
+    """
+    try:
+        rows = execute_in_driver(db, sql, arguments)
+    except Exception:
+        rows = execute(db, sql, arguments)
+    return bool(rows[0][0])
+
+
 def _check_own_relay(db: Any) -> None:
     """Raise RuntimeError unless another process has run a relay for the outbox that this transaction finds."""
-    if not execute(db, f"SELECT {HAS_OWN_RELAY}")[0][0]:
+    sql = f"SELECT {HAS_OWN_RELAY}"
+    if _ask_catalog(db, sql):
+        return
+    if not execute(db, sql)[0][0]:  # a hook of the application may set `search_path` for each statement
         raise RuntimeError(
             "No relay reads the outbox in the schema of this transaction, and a new connection finds no outbox."
             " Fix: create the tables of outbox_tables(…) in the shared schema, usually public."

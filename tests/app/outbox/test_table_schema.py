@@ -198,3 +198,22 @@ async def test_one_outbox_needs_one_statement_until_tenants_come(url: sa.URL, en
             await service.in_transaction(add)
             assert column(engine, f"SELECT count(*) FROM {tenant}.redbroker_outbox") == [1]
         assert column(engine, "SELECT count(*) FROM public.redbroker_outbox") == [0]
+
+
+@pytest.mark.parametrize("schemas", [("public", "acme"), ("zenith", "acme")])
+def test_the_application_sees_only_the_insert_of_a_tenant(engine: sa.Engine, schemas: tuple[str, ...]) -> None:
+    create_tables(engine, *schemas)
+    start_relay(engine, "acme")
+    app = RedBroker()
+    orders = app.topic("orders")
+    outbox = app.outbox(engine)
+    statements = []
+    with engine.begin() as db:
+        db.exec_driver_sql("SET LOCAL search_path = acme")
+        sa.event.listen(db, "before_cursor_execute", lambda *call: statements.append(call[2].split()[0]))
+        outbox.add(db, orders, b"")
+        assert statements == ["INSERT"]
+        with pytest.raises(sa.exc.DataError):
+            db.exec_driver_sql("SELECT 1 / 0")
+        with pytest.raises(sa.exc.InternalError, match="transaction is aborted"):
+            outbox.add(db, orders, b"")
