@@ -303,7 +303,7 @@ class Queue(Generic[V]):
         if outbox_sends is not None:
             if every is not None:
                 raise TypeError("With inbox=, a job goes through the outbox, which has no every=. Fix: use delay=.")
-            job: SentJob = outbox_sends.add_job(
+            job: SentJob = await outbox_sends.add_job(
                 self,
                 value,
                 key=key,

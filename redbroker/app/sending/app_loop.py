@@ -17,7 +17,7 @@ import time
 import weakref
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from types import TracebackType
 from typing import Any, Literal, Protocol, TypeVar
 
@@ -40,6 +40,11 @@ STOP_POLL_S = 0.005
 """How often an app that stops looks for calls that still run."""
 CANCEL_S = 5.0
 """How long an app that stops waits for cancelled calls."""
+
+AROUND_BLOCKING_CALL: contextvars.ContextVar[Callable[[], AbstractContextManager[None]]] = contextvars.ContextVar(
+    "redbroker_around_blocking_call", default=nullcontext
+)
+"""Encloses each `AppLoop.run`, in the caller's thread. With it, a handler with `inbox=` stores its sends there."""
 NOT_RUNNING = (
     "The app is not running, so it cannot send. Fix: start it with `async with app`, `app.run()` or `app.lifespan`, or"
     " call `.blocking.send(…)`, which needs none of them."
@@ -229,10 +234,12 @@ class AppLoop:
         unless the call `only_reads`: then it begins again when the app has started.
         """
         check_fork()
+        around_blocking_call = AROUND_BLOCKING_CALL.get()
         while True:
             try:
-                result, begun = self._submit_when_running(work, only_reads=only_reads)
-                return self._wait_for_result(result, begun)
+                with around_blocking_call():
+                    result, begun = self._submit_when_running(work, only_reads=only_reads)
+                    return self._wait_for_result(result, begun)
             except StoppedError:
                 if not only_reads:
                     raise

@@ -39,14 +39,14 @@ SENT_BY_CHILD = (
 
 
 class OutboxSends(Protocol):
-    """Collects what a handler with `inbox=` sends through `sender`, until its database transaction stores that."""
+    """Stores what a handler with `inbox=` sends through `sender`, in its database transaction."""
 
     @property
     def sender(self) -> object: ...
     async def add_record(
         self, topic: str, value: bytes | None, key: bytes | None, headers: Any, **unsupported: int | None
     ) -> Sent: ...
-    def add_job(self, queue: Any, value: Any, **options: Any) -> Any: ...
+    async def add_job(self, queue: Any, value: Any, **options: Any) -> Any: ...
     def close(self, reason: str) -> None: ...
 
 

@@ -123,6 +123,64 @@ async def test_a_savepoint_takes_back_what_was_sent_in_it(database: Any, engine:
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
+async def test_sends_are_rows_among_the_handlers_own(database: Any, engine: sa.Engine) -> None:
+    """Each number is sent and inserted, so the table says which ones must arrive, and in which order."""
+    draw = random.Random(1)
+    steps: list[str] = []
+    for _ in range(10):
+        before, within = (draw.choices(["send", "add"], k=2) for _ in range(2))
+        ending = draw.choice([["RELEASE SAVEPOINT own"], ["ROLLBACK TO SAVEPOINT own", "RELEASE SAVEPOINT own"]])
+        steps += [*before, "SAVEPOINT own", *within, *ending]
+    app = RedBroker()
+    outbox = app.outbox(database)
+    sent = app.topic("sent", key=str, value=int, partitions=1)
+
+    def bill(order: bytes, ctx: Context) -> None:
+        for number, step in enumerate(steps):
+            if step == "send":
+                sent.blocking.send(number, key="ann")
+            elif step == "add":
+                outbox.add(ctx.db, sent, number, key="ann")
+            ctx.db.execute(sa.text(step) if "SAVEPOINT" in step else BILL, {"number": number})
+
+    async def bill_async(order: bytes, ctx: Context) -> None:
+        for number, step in enumerate(steps):
+            if step == "send":
+                await sent.send(number, key="ann")
+            elif step == "add":
+                await outbox.add(ctx.db, sent, number, key="ann")
+            await ctx.db.execute(sa.text(step) if "SAVEPOINT" in step else BILL, {"number": number})
+
+    app.topic("orders").subscribe(group="g", inbox=app.inbox(database))(bill if database is engine else bill_async)
+    async with app.test() as t:
+        await t.send("orders", b"")
+        numbers = await t.sent(sent)
+    assert numbers == column(engine, INVOICES)
+    assert 20 < len(numbers) < 40
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "aiosqlite"])
+async def test_a_failure_beside_running_sends_takes_them_back(database: Any) -> None:
+    app = RedBroker()
+    app.outbox(database)
+    sent = app.topic("sent", key=str, value=int, partitions=1)
+
+    @app.topic("orders").subscribe(group="g", inbox=app.inbox(database), retry=Retry(attempts=2))
+    async def bill(order: bytes, ctx: Context) -> None:
+        async def check() -> None:
+            if ctx.attempt == 1:
+                raise ValueError
+
+        await sent.send(0, key="ann")
+        await asyncio.gather(*(sent.send(number, key="ann") for number in range(1, 5)), check())
+
+    async with app.test() as t:
+        await t.send("orders", b"")
+        await t.advance(10)
+        assert await t.sent(sent) == [0, 1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
 async def test_a_commit_of_the_connection_is_refused(database: Any, engine: sa.Engine) -> None:
     app = RedBroker()
     app.outbox(database)
@@ -212,6 +270,9 @@ def bill(number: int, ctx: Context) -> int:
     with contextlib.suppress(ValueError), transaction.atomic():
         sent.blocking.send(3, key=ctx.key)
         raise ValueError
+    savepoint = transaction.savepoint()
+    sent.blocking.send(5, key=ctx.key)
+    transaction.savepoint_rollback(savepoint)
     if ctx.attempt == 1:
         transaction.set_rollback(True)
     return 4
@@ -296,6 +357,24 @@ async def test_a_mistake_fails_the_record(engine: sa.Engine, mistake: Callable[.
         [letter] = await t.records("dead")
     assert message in str(letter.headers)
     assert column(engine, INVOICES) == column(engine, "SELECT id FROM redbroker_inbox") == []
+
+
+@sqlite
+@pytest.mark.parametrize("place", ["thread", "loop"])
+async def test_a_synchronous_handler_sends_only_in_its_thread(engine: sa.Engine, place: str) -> None:
+    app = RedBroker()
+    app.outbox(engine)
+    sent = app.topic("sent")
+
+    @app.topic("orders").subscribe(group="billing", inbox=app.inbox(engine), dlq="dead")
+    def bill(order: bytes) -> None:
+        asyncio.run(asyncio.to_thread(sent.blocking.send, order) if place == "thread" else sent.send(order))
+
+    async with app.test() as t:
+        await t.send("orders", b"")
+        [letter] = await t.records("dead")
+        assert await t.sent(sent) == []
+    assert "own thread" in str(letter.headers)
 
 
 @sqlite
