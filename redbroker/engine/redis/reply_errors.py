@@ -72,7 +72,9 @@ def is_unknown(error_message: str) -> bool:
 
     The command may have run or not, and it may succeed on another connection.
     """
-    is_known = code_of(error_message).lstrip("-") in CODES or error_message.startswith(SCRIPT_STOPPED)
+    code = code_of(error_message).lstrip("-")
+    is_script_missing = code == "NOSCRIPT" or error_message.startswith("ERR Function not found")
+    is_known = code in CODES or is_script_missing or error_message.startswith(SCRIPT_STOPPED)
     return not is_known and not LASTING_ERROR.search(error_message)
 
 

@@ -87,3 +87,8 @@ def test_a_missing_right_is_named_with_the_command_that_prints_all(text: str, wh
 
 def test_arguments_that_a_server_repeats_are_removed() -> None:
     assert "secret" not in translate("ERR unknown command 'XADD', with args beginning with: 'k' 'secret'")[1]
+
+
+@pytest.mark.parametrize("text", ["NOSCRIPT No matching script. Please use EVAL.", "ERR Function not found"])
+def test_a_missing_script_is_no_reason_to_repeat_other_scripts(text: str) -> None:
+    assert not is_unknown(text)
