@@ -50,7 +50,12 @@ async def main(storage: str, address: str, library: str, step: str, name: str, f
     async def run(self: Statements, sql: str, *arguments: Any, run: Any = Statements.run) -> Any:
         reach("sent" if sql == dispatcher.DELETE else "")
         rows = await run(self, sql, *arguments)
-        reach("deleted" if sql == dispatcher.DELETE else "read" if sql == reader.NEW and rows else "")
+        if sql == dispatcher.DELETE:
+            reach("deleted")
+        elif sql == reader.NEW and rows:
+            reach("read")
+        else:
+            reach("")
         return rows
 
     async def send(*arguments: Any, send: Any = dispatcher.send_event) -> None:

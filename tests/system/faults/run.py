@@ -202,7 +202,12 @@ def run(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None] = rou
         a_cache(world) if plan.cache else nullcontext(),
     ):
         names = topics_of(plan)
-        clients = () if services else (*plan.clients, *(AGAIN if plan.tier and ALL in names else ()))
+        if services:
+            clients = ()
+        elif plan.tier and ALL in names:
+            clients = (*plan.clients, *AGAIN)
+        else:
+            clients = tuple(plan.clients)
         log = History(history, "nemesis")
         server = world.server
         asyncio.run(create(world.storage.url, names, TIERED if plan.tier else {}, spare=plan.spare))
