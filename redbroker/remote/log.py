@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.background import await_shielded
 from redbroker.base.backoff import Backoff
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Append, Appended, Bounds, EpochEnd, Read, ReadResult
 from redbroker.remote.appends import Appends
 from redbroker.remote.fetches import BYTES_MAX, FETCH, WRONG_EPOCH, RemoteFetches, make_fetch_part, parse_fetch_result
@@ -120,7 +121,21 @@ class RemoteLog:
 
     async def epoch_end(self, wants: PartitionLookups, *, fail_fast: bool = False) -> list[EpochEnd | KafkaError]:
         """Return the offset at which each (topic, partition, leader epoch) ends, with the partition's current epoch."""
-        parts = [(topic, partition, {"leader_epoch": epoch}) for topic, partition, epoch in wants]
+        results: dict[int, EpochEnd | KafkaError] = {}
+        for indexes in _split_repeated_partitions(wants):
+            ends = await self._find_epoch_ends([wants[index] for index in indexes], fail_fast=fail_fast)
+            results.update(zip(indexes, ends, strict=True))
+        return [results[index] for index in range(len(wants))]
+
+    async def trim(self, wants: PartitionLookups) -> list[int | KafkaError]:
+        """Delete the records before each (topic, partition, offset), and return the new log start offsets."""
+        parts = [(topic, partition, {"offset": offset}) for topic, partition, offset in wants]
+        responses = await self._ask(DELETE_RECORDS, parts, fail_fast=False, timeout_ms=TIMEOUT_MS)
+        return [response if isinstance(response, KafkaError) else response.low_watermark for response in responses]
+
+    async def _find_epoch_ends(self, queries: PartitionLookups, *, fail_fast: bool) -> list[EpochEnd | KafkaError]:
+        """Send OffsetForLeaderEpoch for each (topic, partition, leader epoch). No partition may occur twice."""
+        parts = [(topic, partition, {"leader_epoch": epoch}) for topic, partition, epoch in queries]
 
         def set_current_epochs() -> None:
             for topic, partition, fields in parts:
@@ -130,19 +145,31 @@ class RemoteLog:
         responses = await self._ask(
             EPOCH_END, parts, fail_fast=fail_fast, before_retry=set_current_epochs, replica_id=CLIENT_REPLICA_ID
         )
-        results: list[EpochEnd | KafkaError] = []
-        for (_, _, fields), response in zip(parts, responses, strict=True):
-            if isinstance(response, KafkaError):
-                results.append(response)
-            else:
-                results.append(EpochEnd(response.leader_epoch, response.end_offset, fields["current_leader_epoch"]))
-        return results
+        ends = list(map(_parse_epoch_end, parts, responses))
+        fenced_indexes = [index for index, end in enumerate(ends) if _is_fenced(end)]
+        if fenced_indexes:
+            repeated_ends = await self._repeat_fenced([queries[index] for index in fenced_indexes])
+            for index, end in zip(fenced_indexes, repeated_ends, strict=True):
+                ends[index] = end or ends[index]
+        return ends
 
-    async def trim(self, wants: PartitionLookups) -> list[int | KafkaError]:
-        """Delete the records before each (topic, partition, offset), and return the new log start offsets."""
-        parts = [(topic, partition, {"offset": offset}) for topic, partition, offset in wants]
-        responses = await self._ask(DELETE_RECORDS, parts, fail_fast=False, timeout_ms=TIMEOUT_MS)
-        return [response if isinstance(response, KafkaError) else response.low_watermark for response in responses]
+    async def _repeat_fenced(self, queries: PartitionLookups) -> list[EpochEnd | KafkaError | None]:
+        """Ask the leaders for their current epochs, and repeat OffsetForLeaderEpoch with them.
+
+        The result is None if a leader does not name its epoch.
+
+        The cached epoch is outdated just when records may be lost, and the metadata can take a while to show the new
+        one. A caller such as a transaction or a stop cannot wait for that.
+        """
+        latest_queries = [(topic, partition, LATEST) for topic, partition, _ in queries]
+        log_ends = await self._list_offsets(latest_queries, fail_fast=True, committed=False)
+        parts: dict[int, Part] = {}
+        for index, ((topic, partition, epoch), log_end) in enumerate(zip(queries, log_ends, strict=True)):
+            if not isinstance(log_end, KafkaError) and log_end.leader_epoch >= 0:
+                parts[index] = (topic, partition, {"leader_epoch": epoch, "current_leader_epoch": log_end.leader_epoch})
+        responses = await self._ask(EPOCH_END, list(parts.values()), fail_fast=True, replica_id=CLIENT_REPLICA_ID)
+        ends = dict(zip(parts, map(_parse_epoch_end, parts.values(), responses), strict=True))
+        return [ends.get(index) for index in range(len(queries))]
 
     async def _list_offsets(self, queries: PartitionLookups, *, fail_fast: bool, committed: bool) -> list[Any]:
         """Send ListOffsets for each (topic, partition, timestamp), and return the result or the error of each.
@@ -217,6 +244,29 @@ class RemoteLog:
         parts[partition_key] = part
         results_by_partition = await await_shielded(request_task)
         return results_by_partition[partition_key]
+
+
+def _split_repeated_partitions(queries: PartitionLookups) -> list[list[int]]:
+    """Return the indexes of the queries for each request. A request can name each partition only once."""
+    requests: dict[int, list[int]] = {}
+    occurrences = Counter[tuple[bytes, int]]()
+    for index, (topic, partition, _) in enumerate(queries):
+        occurrences[topic.hex, partition] += 1
+        requests.setdefault(occurrences[topic.hex, partition], []).append(index)
+    return list(requests.values())
+
+
+def _parse_epoch_end(part: Part, response: Any) -> EpochEnd | KafkaError:
+    """Return a result of OffsetForLeaderEpoch. It lacks the current epoch, but confirms the one in the request."""
+    if isinstance(response, KafkaError):
+        return response
+    _, _, fields = part
+    return EpochEnd(response.leader_epoch, response.end_offset, fields["current_leader_epoch"])
+
+
+def _is_fenced(result: EpochEnd | KafkaError) -> bool:
+    """Return whether the partition has a newer leader epoch than the request has named."""
+    return isinstance(result, KafkaError) and result.code is ErrorCode.FENCED_LEADER_EPOCH
 
 
 def _combine_bounds(start: Any, stable: Any, end: Any) -> Bounds | KafkaError:

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import random
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
@@ -13,15 +14,18 @@ from prometheus_client import CollectorRegistry
 
 from redbroker import RedBroker, Retry
 from redbroker.app.handlers.runner import SubscriptionRunner
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.connection import Connection
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.memory.storage import MemoryStorage
+from redbroker.remote.log import RemoteLog
+from redbroker.remote.transactions import RemoteTransactions
 from tests.client.conftest import connection as connection
 from tests.support.apps import instance_of
 from tests.support.reading import FIRST, committed, orders
 from tests.support.remote_engines import redirect
 from tests.support.repetitions import in_long
-from tests.support.snapshots import Snapshot, after_scripts
+from tests.support.snapshots import EVERYTHING, Snapshot, after_scripts
 from tests.support.virtual_redis import VirtualRedis
 from tests.support.waiting import until
 from tests.system.test_handlers_after_truncation import read_all, send
@@ -188,9 +192,90 @@ async def test_a_transaction_that_loses_a_part_while_it_is_open_is_reported(
     assert max(counts) == 1 or LOST_COMMIT in caplog.text
 
 
-async def test_a_stop_reports_records_that_were_just_lost(
-    valkey: VirtualRedis, caplog: pytest.LogCaptureFixture
+async def assert_lost_order_has_no_invoice(valkey: VirtualRedis, pattern: str, restore_after_s: float) -> None:
+    """Let Redis lose an order so long after its handler has returned, and check that only other orders are billed."""
+    app = RedBroker(valkey.url)
+    app.topic("invoices", value=str, partitions=1)
+    source = app.topic("orders", value=str, partitions=1)
+
+    @source.subscribe(group="billing", to="invoices", exactly_once=True)
+    async def bill(order: str) -> str:
+        if order == "lost":
+            consumer.pause(FIRST)  # so that no fetch notices the loss before the transaction does
+            await asyncio.sleep(2)
+            asyncio.get_running_loop().call_later(restore_after_s, snapshot.restore)
+        return order
+
+    async with app, Connection(valkey.url) as connection:
+        consumer = instance_of(app).handlers[0].consumer
+        await source.send("kept")
+        await asyncio.sleep(SETTLED_S)
+        snapshot = Snapshot(valkey, pattern)
+        await source.send("lost")
+        await asyncio.sleep(SETTLED_S)
+        assert await read_all(connection, "invoices") == ["kept"]
+        assert app.health()["subscriptions"][0]["reruns"]["truncation"] == 1
+        await source.send("new")
+        await asyncio.sleep(SETTLED_S)
+        assert await read_all(connection, "invoices") == ["kept", "new"]
+
+
+@pytest.mark.parametrize("protocol", ["redis", "kafka"])
+@pytest.mark.parametrize("pattern", [EVERYTHING, MASTERS["input"]], ids=["all", "input"])
+async def test_a_transaction_does_not_store_the_result_of_a_record_that_was_just_lost(
+    valkey: VirtualRedis, monkeypatch: pytest.MonkeyPatch, protocol: str, pattern: str
 ) -> None:
+    if protocol == "kafka":
+        redirect(monkeypatch, valkey, None)
+    await assert_lost_order_has_no_invoice(valkey, pattern, restore_after_s=0)
+
+
+async def test_a_transaction_waits_until_a_new_leader_says_what_it_has_kept(
+    valkey: VirtualRedis, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After an election, Apache Kafka does not name the end of a log for a while."""
+    redirect(monkeypatch, valkey, None)
+    list_offsets = RemoteLog._list_offsets
+    errors = [KafkaError(ErrorCode.OFFSET_NOT_AVAILABLE)]
+    restore = Snapshot.restore
+
+    async def fail_once(log: RemoteLog, *arguments: Any, **options: Any) -> list[Any]:
+        return [errors.pop()] if errors else await list_offsets(log, *arguments, **options)
+
+    def elect(snapshot: Snapshot) -> None:
+        restore(snapshot)
+        monkeypatch.setattr(RemoteLog, "_list_offsets", fail_once)
+
+    monkeypatch.setattr(Snapshot, "restore", elect)
+    await assert_lost_order_has_no_invoice(valkey, MASTERS["input"], restore_after_s=0)
+    assert not errors
+
+
+@pytest.mark.parametrize("slow_writes", [["append"], ["commit_offsets"], ["append", "commit_offsets"]], ids=" ".join)
+async def test_a_write_that_arrives_after_a_loss_does_not_store_the_result_of_a_lost_record(
+    valkey: VirtualRedis, monkeypatch: pytest.MonkeyPatch, slow_writes: list[str]
+) -> None:
+    """With Kafka's protocol, such a write opens the transaction again."""
+    redirect(monkeypatch, valkey, None)
+
+    def delay(write: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+        async def write_later(*arguments: Any, **options: Any) -> Any:
+            await asyncio.sleep(1)
+            return await write(*arguments, **options)
+
+        return write_later
+
+    for name in slow_writes:
+        monkeypatch.setattr(RemoteTransactions, name, delay(getattr(RemoteTransactions, name)))
+    await assert_lost_order_has_no_invoice(valkey, EVERYTHING, restore_after_s=0.5)
+
+
+@pytest.mark.parametrize("protocol", ["redis", "kafka"])
+async def test_a_stop_reports_records_that_were_just_lost(
+    valkey: VirtualRedis, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, protocol: str
+) -> None:
+    if protocol == "kafka":
+        redirect(monkeypatch, valkey, None)
     app = RedBroker(valkey.url)
     invoices = app.topic("invoices", value=str, partitions=1)
     async with app:
@@ -199,6 +284,26 @@ async def test_a_stop_reports_records_that_were_just_lost(
         await invoices.send("lost")
         snapshot.restore()
     assert LOST_RECORDS in caplog.text and "the offsets 1 to 1" in caplog.text
+
+
+@pytest.mark.parametrize("response_s", [0, 60])
+async def test_a_stop_says_if_its_last_check_gets_no_response(
+    valkey: VirtualRedis, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, response_s: int
+) -> None:
+    caplog.set_level("INFO", logger="redbroker")
+    redirect(monkeypatch, valkey, None)
+    epoch_end = RemoteLog.epoch_end
+
+    async def respond_later(*arguments: Any, **options: Any) -> Any:
+        await asyncio.sleep(response_s)
+        return await epoch_end(*arguments, **options)
+
+    monkeypatch.setattr(RemoteLog, "epoch_end", respond_later)
+    app = RedBroker(valkey.url)
+    invoices = app.topic("invoices", value=str, partitions=1)
+    async with app:
+        await invoices.send("sent")
+    assert ("stops without knowing" in caplog.text) == bool(response_s)
 
 
 @pytest.mark.parametrize("later_count", [0, 3], ids=["the log is shorter", "its offsets are used again"])
@@ -222,6 +327,25 @@ async def test_lost_records_are_reported_with_kafkas_protocol(
         await asyncio.sleep(2 * SETTLED_S)
     assert caplog.text.count(LOST_RECORDS) == 1
     assert "the offsets 2 to 2" in caplog.text
+
+
+async def test_a_loss_is_reported_with_kafkas_protocol_if_others_have_filled_the_log_again(
+    valkey: VirtualRedis, connection: Connection, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    await orders(connection, b"kept")
+    redirect(monkeypatch, valkey, None)
+    app = RedBroker(valkey.url)
+    source = app.topic("orders", value=str, partitions=1)
+    async with app:
+        snapshot = Snapshot(valkey, MASTERS["input"])
+        await source.send("lost after a check")
+        await asyncio.sleep(SETTLED_S + 1)
+        await source.send("lost before a check")
+        snapshot.restore()
+        await send(connection, "foreign", 3)
+        await asyncio.sleep(SETTLED_S)
+    assert caplog.text.count(LOST_RECORDS) == 1
+    assert "the offsets 1 to " in caplog.text
 
 
 @pytest.mark.parametrize("options", ["exactly once", *in_long("at least once")])

@@ -384,9 +384,21 @@ class Instance:
         left_s = await calls.finish_calls(max(drain_times_s, default=DRAIN_S))
         await self.producer.close(left_s)
         await calls.cancel_calls()
+        await self._check_sent_records()
+
+    async def _check_sent_records(self) -> None:
+        """Report sent records that are lost. If that is not known within `LAST_CHECK_S`, log that instead."""
+        engine = self.connection.engine
+        is_checked = False
         with contextlib.suppress(TimeoutError):
             async with timeout(LAST_CHECK_S):
-                await self.connection.engine.lost_writes.check()
+                is_checked = await engine.lost_writes.check()
+        if not is_checked:
+            log.info(
+                "The app stops without knowing whether %s still has the records that it has sent last."
+                " `redbroker doctor` shows all known losses.",
+                engine.server,
+            )
 
 
 def log_failure(message: str, task: asyncio.Task[None]) -> None:

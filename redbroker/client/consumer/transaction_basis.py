@@ -58,7 +58,10 @@ class TransactionBasis:
 
     async def find_loss(self, engine: ClientEngine, *, checks_commits: bool) -> KafkaError | None:
         """Return why the transaction must not be committed, or None. For a loss, the code is FENCED_MEMBER_EPOCH."""
-        self._truncated = await self._find_truncated(engine)
+        try:
+            self._truncated = await self._find_truncated(engine)
+        except KafkaError as error:
+            return error
         if self._truncated:
             message = f"{self._truncated[0].partition} has lost records that the member has read"
             return KafkaError(ErrorCode.FENCED_MEMBER_EPOCH, message)
@@ -83,7 +86,10 @@ class TransactionBasis:
                 await check_truncation(state)
 
     async def _find_truncated(self, engine: ClientEngine) -> list[PartitionState]:
-        """Return the partitions whose log ends before their position. Those that do not respond count as whole."""
+        """Return the partitions whose log ends before their position. Those that do not respond count as whole.
+
+        Raises FENCED_LEADER_EPOCH if a log has had a restart or failover, and it is not known yet what it has kept.
+        """
         if not self._positions:
             return []
         queries = [(read.topic, read.state.partition.partition, read.leader_epoch) for read in self._positions]
@@ -95,6 +101,9 @@ class TransactionBasis:
             return []
         truncated = []
         for position, end in zip(self._positions, ends, strict=True):
-            if not isinstance(end, KafkaError) and 0 <= end.end_offset < position.offset:
+            if isinstance(end, KafkaError):
+                if end.code is ErrorCode.FENCED_LEADER_EPOCH:
+                    raise end
+            elif 0 <= end.end_offset < position.offset:
                 truncated.append(position.state)
         return truncated

@@ -64,7 +64,7 @@ Encode = Callable[..., EncodedRecord]
 class GroupOffsets(NamedTuple):
     """Offsets that a consumer commits in a transaction, with its membership.
 
-    `find_obstacle` is awaited while they are stored. If it returns an error, the transaction fails with that.
+    `find_obstacle` is awaited while the transaction is open. If it returns an error, the transaction fails with that.
     """
 
     group: str
@@ -284,6 +284,12 @@ class TransactionalSession:
 
     async def _store(self, offsets: GroupOffsets | None) -> None:
         """Store all records and the offsets. Raises the first error."""
+        last_check = None
+        if offsets is not None and self.state.engine.is_remote:
+            # With Kafka's protocol, each write opens the transaction, also one that a restart has lost. So an obstacle
+            # can arise unnoticed until the last write is stored.
+            last_check = offsets.find_obstacle
+            offsets = offsets._replace(find_obstacle=None)
         with self.state.flushing():
             if offsets is None:
                 await self.topics.flush()
@@ -291,6 +297,8 @@ class TransactionalSession:
                 await asyncio.gather(self.topics.flush(), self._store_offsets(offsets))
         if self.state.failure is not None:
             raise self.state.failure
+        if last_check is not None and (obstacle := await last_check()):
+            raise obstacle
 
     async def _store_offsets(self, offsets: GroupOffsets) -> None:
         """Add the group to the transaction, and store its offsets there. Raises the first error."""

@@ -6,6 +6,10 @@ each log reached in its leader epoch, and so does a commit. If that epoch now en
     read, append, fetched commit ─► the leader epoch has changed ─► in the background: where does the old one end?
 
 A new leader epoch alone proves nothing: it also begins after a restart or failover that has kept all records.
+
+This is for operators: it covers anyone's records, and stores the losses in Redis for `doctor` and the console. So it
+runs only in processes that are connected to Redis, and sends no request until it meets a new epoch. lost_writes.py
+reports to a sender instead, about its own records, also if it is idle or uses `kafka://`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
 """Notices that a log has lost records that this process has written, although they were acknowledged.
 
 For each partition, it remembers where the process's records end in each leader epoch. If that epoch ends earlier in
-the log, a failover or a restart has truncated it (KIP-320). Unlike loss_watch.py, this asks regularly, also with
-`kafka://`, and only about the process's own records.
+the log, a failover or a restart has truncated it (KIP-320).
+
+This is for the sender, who can send the records again: losses go to its log and its metrics. So it asks regularly, and
+needs only Kafka's protocol. loss_watch.py reports to operators instead, about anyone's records.
 
 Kafka's response to Produce has no leader epoch. There, records get the epoch that the partition has at the next check.
 Until then, a loss shows if the log is too short, or if a later batch gets the offset of an earlier one.
