@@ -50,7 +50,7 @@ INTERNAL = {
     "JobFunction": "__init__ queue signature",
     "KeyContext": "__init__ is_by_clock timer",
     "Operation": "arguments code keep named place",
-    "Outbox": "__init__ unsent_jobs",
+    "Outbox": "__init__",
     "Producer": "async_class cancels_calls config sessions",
     "Queue": "app begin create keep_schedules options result_type schedules sender workers",
     "SentJob": "__init__",
@@ -199,10 +199,17 @@ def _find_assigned_by_class(module: str) -> dict[str, set[str]]:
     assigned: dict[str, set[str]] = {}
     for definition in definitions:
         for node in ast.walk(definition):
-            match node:
-                case ast.Attribute(ast.Name("self"), name, ast.Store()):
-                    assigned.setdefault(definition.name, set()).add(name)
+            if name := _find_own_attribute(node):
+                assigned.setdefault(definition.name, set()).add(name)
     return assigned
+
+
+def _find_own_attribute(node: ast.AST) -> str | None:
+    """Return the name of the attribute if a node is the target of an assignment to `self.NAME`, and otherwise None."""
+    match node:
+        case ast.Attribute(ast.Name("self"), name, ast.Store()):
+            return name
+    return None
 
 
 def _members(cls: type) -> Iterator[tuple[str, Any]]:
@@ -226,15 +233,15 @@ def _members(cls: type) -> Iterator[tuple[str, Any]]:
 
 
 def _assigned(init: Any) -> dict[str, str]:
-    """The attributes that a constructor sets, with their classes where it creates an object."""
+    """The attributes that a constructor sets on `self`, with their classes where it creates an object."""
     found: dict[str, str] = {}
     for node in ast.walk(ast.parse(textwrap.dedent(inspect.getsource(init)))):
-        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
-            found.setdefault(node.attr, "")
+        if name := _find_own_attribute(node):
+            found.setdefault(name, "")
         elif isinstance(node, ast.Assign):
             value = node.value.body if isinstance(node.value, ast.IfExp) else node.value
             made = value.func.id if isinstance(value, ast.Call) and isinstance(value.func, ast.Name) else ""
-            names = [target.attr for target in node.targets if isinstance(target, ast.Attribute)]
+            names = [name for target in node.targets if (name := _find_own_attribute(target))]
             found |= dict.fromkeys(names, made if made[:1].isupper() else "")
     return found
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import functools
+from typing import Any
 
 import pytest
 
 from tests.interface.breaks import breaks, name_of
 from tests.interface.lists import LISTS, broken, path_of
-from tests.interface.sdk import find_public_attributes, sdk
+from tests.interface.sdk import _assigned, find_public_attributes, sdk
 
 HELP = """
 Programs, scripts, dashboards or other versions that use this would fail. Fix: keep it. A better form can have a new
@@ -49,6 +50,17 @@ def test_each_way_to_define_an_attribute_is_found() -> None:
             return 1
 
     assert find_public_attributes(Example) == {"inherited", "constant", "annotated", "method", "set_later", "cached"}
+
+
+def test_what_a_constructor_sets_on_other_objects_is_not_a_field() -> None:
+    class Example:
+        def __init__(self, other: Any) -> None:
+            self.own = Exception()
+            self.own.nested = 1
+            other.own = ValueError()
+            other.foreign = 1
+
+    assert _assigned(Example.__init__) == {"own": "Exception"}
 
 
 def test_a_later_version_needs_no_more() -> None:
