@@ -62,7 +62,7 @@ RECORD_COMMANDS = {
     "XADD": "no record can be stored",
     "XRANGE": "no record can be read",
     "SPUBLISH": "each write fails, although its records can be stored",
-    "HLEN": "no topic can be created",
+    "HLEN": "no topic can be created, and a partition remembers any number of producers until they expire",
 }
 """What it costs if one of these is missing. A process starts, because it may only read or only write."""
 COSTS_IF_MISSING = {

@@ -30,9 +30,9 @@ def sample(names: list[str], *fast: str) -> list[Any]:
     return [pytest.param(name, marks=() if name in fast else pytest.mark.long) for name in names]
 
 
-async def store(url: str, **settings: Any) -> None:
+async def store(url: str, partition: int | None = None, **settings: Any) -> None:
     async with Producer(url, **settings) as producer:
-        await producer.send("orders", b"1")
+        await producer.send("orders", b"1", partition=partition)
 
 
 async def read_first(url: str) -> bytes:
@@ -41,11 +41,16 @@ async def read_first(url: str) -> bytes:
 
 
 async def use_what_remains(url: str, *, missing: str) -> None:
-    """Read the record of an existing topic if the missing command is for writes. Otherwise store one."""
+    """Read the record of an existing topic if the missing command is for writes. Otherwise store records.
+
+    The existing record must be in partition 0. A write runs more commands there, because it has a producer.
+    """
     if missing in ("XADD", "SPUBLISH"):
         assert await read_first(url) == b"1"
-    else:
-        await store(url)
+        return
+    async with Producer(url) as producer:
+        for partition in (0, 1):
+            await producer.send("orders", b"1", partition=partition)
 
 
 async def workload(url: str) -> None:
@@ -81,7 +86,7 @@ async def test_without_one_right_the_start_names_it_or_all_works(
 ) -> None:
     redis7.command("ACL", "SETUSER", "one-less", "reset", ">secret", *RULES, f"-{name}")
     url = f"redis://one-less:secret@{redis7.address}"
-    await store(redis7.url)
+    await store(redis7.url, partition=0)
     changes = redis7.info("rdb_changes_since_last_save")
     try:
         if message := await refusal(url):
@@ -127,7 +132,7 @@ async def test_an_existing_topic_is_used_as_far_as_the_remaining_commands_allow(
     name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Server() as complete:
-        await store(complete.url)
+        await store(complete.url, partition=0)
         complete.command("SAVE")
         shutil.copy(complete.directory / "dump.rdb", tmp_path)
     with Server("--dir", str(tmp_path), "--rename-command", name, "") as server:

@@ -75,5 +75,8 @@ local function expire_producers(producers, now, expiration_s, producers_max)
       end
     end
   end
-  if oldest and redis.call('HLEN', producers) >= producers_max then redis.call('HDEL', producers, oldest) end
+  if not oldest then return end
+  -- A Redis may lack HLEN. An error here would leave a batch half stored, and the partition would accept no other.
+  local count = redis.pcall('HLEN', producers)
+  if type(count) == 'number' and count >= producers_max then redis.call('HDEL', producers, oldest) end
 end
