@@ -22,9 +22,9 @@ from tests.support.command import command
 from tests.support.repetitions import in_long
 from tests.support.servers import Server, redis_binary
 from tests.support.worker import response_of
-from tests.system.stored import streams_group
-from tests.system.stored.cluster import GROUPS, TOPICS, a_worker, read_audit, until_forgotten
-from tests.system.stored.fixture import FIXTURES, a_folder, commands_of, finish, read, unpack
+from tests.system.stored import losses, streams_group
+from tests.system.stored.cluster import GROUPS, TOPICS, YEAR_2020_MS, a_worker, read_audit, until_forgotten
+from tests.system.stored.fixture import FIXTURES, a_folder, commands_of, finish, make, read, unpack
 
 pytestmark = pytest.mark.system
 
@@ -101,6 +101,28 @@ def test_the_audit_log_is_there(archive: Path, server: Server) -> None:
             pytest.skip("it stored no audit log")
         load(folder, server)
     assert not differences(facts["audit"], read_audit(server.url))
+
+
+@each_release
+def test_the_reports_of_lost_records_are_there(archive: Path, server: Server) -> None:
+    with a_folder() as folder:
+        facts = unpack(archive, folder)
+        load(folder, server)
+    assert anyio.run(losses.read, server.url) == facts.get("losses", [])
+
+
+@pytest.mark.long
+def test_the_fixture_of_the_next_release_can_be_written_and_opens(server: Server, tmp_path: Path) -> None:
+    """After a release, it is too late to correct what its fixture lacks."""
+    archive = tmp_path / "next.tar.xz"
+    make(archive)
+    with a_folder() as folder:
+        facts = unpack(archive, folder)
+    assert facts["losses"] == [["a.b_c-D", 0, 20, 12, YEAR_2020_MS + 1000]]
+    assert facts["apps"]["mailing"]["states"]["duplicate"] == "delayed"
+    test_the_reports_of_lost_records_are_there(archive, server)
+    server.flush()
+    test_everything_is_there_and_continues(archive, server)
 
 
 @each_release

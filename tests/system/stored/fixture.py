@@ -26,7 +26,7 @@ from typing import Any
 from examples.processes import Process
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
-from tests.system.stored import apps, cluster, depot, mailing
+from tests.system.stored import apps, cluster, depot, losses, mailing
 
 FIXTURES = Path(__file__).parent / "fixtures"
 REWRITTEN_BYTES = 200
@@ -69,8 +69,11 @@ def make(archive: Path) -> None:
             for part in folder.iterdir():
                 packed.add(part, part.name)
             audit = {"audit": cluster.read_audit(storage)} if cluster.HAS_AUDIT else {}
+            reports = {"losses": asyncio.run(losses.read(storage))} if losses.HAS_LOSSES else {}
             with cluster.a_worker(storage, bucket) as worker:
-                facts = audit | read(worker, has_all=has_all) | finish(worker, storage, folder, has_all=has_all)
+                facts = (
+                    audit | reports | read(worker, has_all=has_all) | finish(worker, storage, folder, has_all=has_all)
+                )
             (folder / "facts.json").write_text(json.dumps({"folder": str(folder), "has_all": has_all, **facts}))
             packed.add(folder / "facts.json", "facts.json")
 
@@ -78,6 +81,8 @@ def make(archive: Path) -> None:
 async def begin_apps(storage: str, folder: Path) -> None:
     """Those of `apps` are last: the locks and delays of their jobs must not end before the worker stops."""
     async with Engine.open(Settings(storage_url=storage)) as engine:
+        if losses.HAS_LOSSES:
+            await losses.fill(engine)
         await depot.begin(storage, engine)
         await mailing.begin(storage, engine, folder)
     await apps.begin(storage)

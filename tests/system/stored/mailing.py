@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,9 @@ from redbroker.engine import Engine
 from redbroker.engine.health.expiry import Expiry
 from tests.system.stored.apps import IN_2100, KEPT, until
 from tests.system.stored.cluster import WAIT_S
+
+HAS_DUPLICATES = find_spec("redbroker.app.jobs.duplicates") is not None
+"""Whether the id of a duplicate job in the outbox leads to the earlier job. Releases up to 0.8 store nothing for it."""
 
 
 class Service:
@@ -47,6 +51,19 @@ class Service:
 
         await until(is_done)
 
+    async def add_duplicate(self, rows: sqlalchemy.Table) -> str:
+        """Let the relay find that a job has the `unique` key of an earlier one. Return the id of the duplicate."""
+        await self.mails.send("first", unique="twice", at=IN_2100, result=KEPT)
+        with self.database.begin() as db:
+            job_id: str = self.outbox.add(db, self.mails, "second", unique="twice", at=IN_2100, result=KEPT)
+
+        async def is_sent() -> bool:
+            with self.database.begin() as db:
+                return db.execute(rows.select()).first() is None
+
+        await until(is_sent)
+        return job_id
+
 
 async def begin(storage: str, engine: Engine, folder: Path) -> None:
     """Leave results without an expiry, cancelled jobs, events that are not sent, and events that come again."""
@@ -69,6 +86,8 @@ async def begin(storage: str, engine: Engine, folder: Path) -> None:
             job = await mails.send(name, result=kept)
             await job.result(WAIT_S)
             ids[name] = job.id
+        if HAS_DUPLICATES:
+            ids["duplicate"] = await service.add_duplicate(rows)
     await engine.storage.call(b"", "CONFIG", "SET", "maxmemory-policy", "noeviction")
     await queues.pause_queue(cluster, "mails")
     async with service.app.sending():
