@@ -49,12 +49,13 @@ LOGGED_TYPES_MAX = 100
 
 
 class DeliveryLimitError(Exception):
-    """Each member that handled this record died, or lost its partition."""
+    """No member that began this record has a stored commit for it."""
 
     def __init__(self, limit: int) -> None:
         super().__init__(
-            f"{limit} members in a row began this record and did not finish it (delivery_limit). For longer than their"
-            " session, their processes were dead or blocked, or could not reach Redis."
+            f"{limit} members in a row began this record, and Redis has no commit for it (delivery_limit). Possible"
+            " causes: their processes were dead or blocked, or could not reach Redis, for longer than their session; or"
+            " Redis lost the commit in a restart or failover."
         )
 
 
@@ -291,7 +292,11 @@ class RecordProcessor:
         elif subscription.dlq is not None:
             await self._send_to_dlq(record, error)
         else:
-            log.warning("%s has failed for the last time, so its subscription stops at it.", self._name(record))
+            log.warning(
+                "%s has failed for the last time, so its subscription stops at it. To continue after such failures, set"
+                " dlq.",
+                self._name(record),
+            )
             raise error
         return retry_later
 

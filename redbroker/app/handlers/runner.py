@@ -210,9 +210,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
 
     @property
     def failure_message(self) -> str:
-        fix = " (to continue after failures of a handler, set dlq)" if self.subscription.dlq is None else ""
         return (
-            f"Group {self.subscription.group!r}: the subscription to {self.subscription.topic.name} failed{fix}, and"
+            f"Group {self.subscription.group!r}: the subscription to {self.subscription.topic.name} failed, and"
             " handles no more records"
         )
 

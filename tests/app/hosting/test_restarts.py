@@ -315,3 +315,23 @@ async def test_it_does_not_wait_for_its_own_member_that_could_not_leave(
         assert now_s() - outage_end_s < 5
         group = await groups.get("g")
         assert len(group.members) == 1
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("failing", ["handler", "poll"])
+async def test_a_dlq_is_advised_only_for_a_failure_that_it_would_take(
+    connection: Connection, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, failing: str
+) -> None:
+    await orders(connection, b"first")
+    app = RedBroker(connection)
+    if failing == "poll":
+        denied = KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED, "The user may not read orders.")
+        monkeypatch.setattr(Consumer, "getmany", mock.AsyncMock(side_effect=denied))
+
+    @app.topic("orders", value=str).subscribe(group="g")
+    async def handle(value: str) -> None:
+        raise ConnectionError
+
+    async with app:
+        await until(lambda: errors(caplog))
+    assert ("set dlq" in caplog.text) == (failing == "handler")
