@@ -1,4 +1,4 @@
-"""Makes dead letters of jobs whose last attempt has ended without a result, because their process died.
+"""Makes dead letters of jobs whose last attempt has no stored outcome, for example because their process died.
 
 `ShareReader` returns these jobs with a lock. If that ends before the dead letter is stored, another process continues.
 """

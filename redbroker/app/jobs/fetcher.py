@@ -98,6 +98,7 @@ class JobFetcher:
     ) -> None:
         self._queue = queue
         self._store = store
+        self._clock = clock
         self._membership = membership
         self._decoder = decoder
         self._locks = locks
@@ -219,13 +220,14 @@ class JobFetcher:
         self._set_in_flight_max(self._locks.limits.in_flight_max + unknown_count)
         for level in self._priority_order.choose_order():
             partitions = self._prepare_read(level, has_unknown_jobs=unknown_count > 0)
+            read_began_s = self._clock.now_s()
             deliveries = await self.reader.read(partitions, max_records=max_jobs - locked_count, max_bytes=READ_BYTES)
             self._note_read_errors(partitions, deliveries)
             for (topic, partition), delivery in zip(partitions, deliveries, strict=True):
                 if isinstance(delivery, KafkaError):
                     errors.append(delivery)
                 elif delivery.ranges:
-                    locked_count += self._enqueue_jobs(topic, partition, delivery)
+                    locked_count += self._enqueue_jobs(topic, partition, delivery, read_began_s)
             if locked_count:  # start them now, because a quota can delay the next read
                 self._locks.has_locks.set()
                 self._reporter.has_activity.set()
@@ -283,7 +285,7 @@ class JobFetcher:
             log.warning("Queue %s: reading failed, and is repeated: %s", self._queue.name, error)
         await asyncio.sleep(ERROR_BACKOFF_S)
 
-    def _enqueue_jobs(self, topic: Topic, partition: int, delivery: Delivery) -> int:
+    def _enqueue_jobs(self, topic: Topic, partition: int, delivery: Delivery, read_began_s: float) -> int:
         """Add the jobs that a read has locked to the executor's waiting jobs, and return how many it has locked.
 
         A job is suspect if its last lock has expired and this attempt can be its last: it may have killed its process.
@@ -298,7 +300,9 @@ class JobFetcher:
         for record, acquired in self._decoder.iter_locked_records(topic.name, partition, delivery):
             if locked_partition is None or locked_partition.leader_epoch != record.leader_epoch:
                 locked_partition = self._locks.find_partition(share, record)
-            job = locked_partition.add_job(record, acquired.attempts, now_s, expired=acquired.expired)
+            job = locked_partition.add_job(
+                record, acquired.attempts, now_s, expired=acquired.expired, read_began_s=read_began_s
+            )
             if job is None:
                 continue
             if acquired.expired:

@@ -60,15 +60,20 @@ UNKNOWN_REASONS_MAX = 100
 
 
 class UnfinishedJob(Exception):
-    """The error in the dead letter of a job that no process has finished, or that a Kafka client has rejected."""
+    """The error in the dead letter of a job whose last attempt has no outcome, or that a Kafka client has rejected.
+
+    Redis does not know why an outcome is missing, so the message names each possible cause.
+    """
 
     def __init__(self, attempts: int, rejected: bool = False) -> None:
         if rejected:
             message = "A worker that uses a Kafka client has rejected this job."
         else:
             message = (
-                f"{attempts} attempts ended without a result. For longer than the lock, the processes of the workers"
-                " were dead or blocked, or could not reach Redis."
+                f"The job has no attempt left, and Redis has no result of attempt {attempts}, which may have succeeded."
+                " Possible causes: its process ended, or was blocked for longer than the lock; the process could not"
+                " store the outcome; Redis lost the outcome in a restart or failover; or the job was released by a"
+                " Kafka client, or by a process that allows more attempts."
             )
         super().__init__(message)
 
@@ -173,7 +178,7 @@ class JobProcessor:
             job.finish()  # it was cancelled
             return
         if job.attempt > callee.retry.attempts:
-            # The lock of the last allowed attempt has expired, for example because its process died.
+            # The last allowed attempt has no stored outcome, for example because its process died.
             await self.bury(record, job.attempt - 1, UnfinishedJob(job.attempt - 1))
             job.finish()
             return

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
@@ -58,16 +59,20 @@ class LockedJob:
     """A job that this process has locked in the share group. It first waits in memory, and then runs.
 
     `task` is the task that runs the job, or None while it waits. `since_s` is the time of the event loop at which the
-    job began to wait; once it runs, it is the time at which it began to run.
+    job began to wait; once it runs, it is the time at which it began to run. The lock was taken or last renewed no
+    earlier than `renewed_s`, by the app's clock.
     """
 
-    __slots__ = ("attempt", "partition", "record", "since_s", "task")
+    __slots__ = ("attempt", "partition", "record", "renewed_s", "since_s", "task")
 
-    def __init__(self, partition: LockedPartition, record: ConsumerRecord, attempt: int, since_s: float) -> None:
+    def __init__(
+        self, partition: LockedPartition, record: ConsumerRecord, attempt: int, since_s: float, renewed_s: float
+    ) -> None:
         self.partition = partition
         self.record = record
         self.attempt = attempt
         self.since_s = since_s
+        self.renewed_s = renewed_s
         self.task: asyncio.Task[None] | None = None
 
     @property
@@ -131,7 +136,7 @@ class LockedPartition:
         self._send_error: KafkaError | None = None  # of the last call
         self._send_task: asyncio.Task[None] | None = None
         self._next_send_s = 0.0  # when the next call for acknowledgements may begin
-        self._renewed_s = 0.0  # all current locks were taken or renewed at this time, or later
+        self._oldest_renewal_s = math.inf  # of the jobs that were finished since the last call began
 
     @property
     def is_idle(self) -> bool:
@@ -154,11 +159,14 @@ class LockedPartition:
         self._read_count += 1
         self._acknowledged_since_read.clear()
 
-    def add_job(self, record: ConsumerRecord, attempt: int, since_s: float, *, expired: bool) -> LockedJob | None:
+    def add_job(
+        self, record: ConsumerRecord, attempt: int, since_s: float, *, expired: bool, read_began_s: float
+    ) -> LockedJob | None:
         """Add a job that a read has just locked, and return it. Return None if the job must not be started.
 
         It must not be started if it waits or runs here already, or if this process has just finished it and that
         outcome still counts. `expired` says that the job's previous lock ran out before Redis got an acknowledgement.
+        The age of the lock counts from `read_began_s`, because this process may have stalled before it saw the reply.
         """
         offset = record.offset
         if offset in self.jobs:
@@ -172,15 +180,14 @@ class LockedPartition:
             # Redis has released or returned the job, even if its reply is still missing. So this is a new lock, and
             # the old outcome must not be sent for it.
             self._unacknowledged.pop(offset, None)
-        if not self.jobs:
-            self._renewed_s = self._clock.now_s()
-        job = LockedJob(self, record, attempt, since_s)
+        job = LockedJob(self, record, attempt, since_s, read_began_s)
         self.jobs[offset] = job
         return job
 
     def finish(self, offset: int, ending: Ending, delay_ms: int = 0) -> None:
         """Remove a job from `jobs`, and queue its acknowledgement. A background task sends it."""
-        del self.jobs[offset]
+        job = self.jobs.pop(offset)
+        self._oldest_renewal_s = min(self._oldest_renewal_s, job.renewed_s)
         self._unacknowledged[offset] = ACCEPTED if ending == "accept" else Outcome(ending, delay_ms)
         if self._send_task is None:
             self._send_task = asyncio.get_running_loop().create_task(self._send_acknowledgements())
@@ -196,7 +203,7 @@ class LockedPartition:
                 del outcomes[offset]
         for offset in [offset for offset in self.jobs if offset >= first_offset]:
             job = self.jobs.pop(offset)
-            self._on_lock_lost(job.name, job.task, self._renewed_s, 1)
+            self._on_lock_lost(job.name, job.task, job.renewed_s, 1)
 
     async def flush(self) -> None:
         """Wait until all finished jobs are acknowledged."""
@@ -211,6 +218,7 @@ class LockedPartition:
     async def renew(self) -> None:
         """Renew the locks of all jobs. Remove those whose lock is lost, and report them to `on_lock_lost`."""
         began_s = self._clock.now_s()
+        renewed_jobs = list(self.jobs.values())
         renewals = merge_acknowledgements(dict.fromkeys(self.jobs, RENEWED))
         failed_indexes = await self.share.acknowledge(self._member_id, self._limits, renewals, self.leader_epoch)
         # A range fails if any of its locks is lost. Renew its jobs one by one to find out which.
@@ -226,8 +234,9 @@ class LockedPartition:
             for index in lost_indexes:
                 job = self.jobs.pop(single_renewals[index].first_offset, None)
                 if job is not None:
-                    self._on_lock_lost(job.name, job.task, self._renewed_s, 1)
-        self._renewed_s = began_s
+                    self._on_lock_lost(job.name, job.task, job.renewed_s, 1)
+        for job in renewed_jobs:
+            job.renewed_s = began_s
 
     async def _send_acknowledgements(self) -> None:
         """Acknowledge finished jobs until none is left. Failed calls are repeated, unless the topic is deleted."""
@@ -241,9 +250,11 @@ class LockedPartition:
                     continue  # check again: during the sleep, `add_job` may have removed outcomes
                 self._next_send_s = now_s() + SEND_INTERVAL_S
                 outcomes = self._unacknowledged.copy()
+                renewed_s = self._oldest_renewal_s
+                self._oldest_renewal_s = math.inf
                 reads_begun_before = self._read_count
                 try:
-                    await self._acknowledge(merge_acknowledgements(outcomes), is_retry=backoff.failures > 0)
+                    await self._acknowledge(merge_acknowledgements(outcomes), renewed_s, is_retry=backoff.failures > 0)
                     backoff.failures = 0
                     self._sent_count += 1
                     self._send_error = None
@@ -273,8 +284,11 @@ class LockedPartition:
         finally:
             self._send_task = None
 
-    async def _acknowledge(self, acknowledgements: list[Acknowledgement], *, is_retry: bool) -> None:
-        """Send acknowledgements in one call. Report each one for which a lock had ended before to `on_lock_lost`."""
+    async def _acknowledge(self, acknowledgements: list[Acknowledgement], renewed_s: float, *, is_retry: bool) -> None:
+        """Send acknowledgements in one call. Report each one for which a lock had ended before to `on_lock_lost`.
+
+        `renewed_s` is when the oldest of their locks was last renewed.
+        """
         lost_indexes = await self.share.acknowledge(self._member_id, self._limits, acknowledgements, self.leader_epoch)
         # In a retry, jobs also seem to be lost if the first call has acknowledged them, and only its reply was lost.
         if is_retry:
@@ -286,7 +300,7 @@ class LockedPartition:
             name = format_record_position(*self._name, lost_range.first_offset)
             if job_count > 1:
                 name += f" to {format_record_position(*self._name, lost_range.last_offset)}"
-            self._on_lock_lost(name, task, self._renewed_s, job_count)
+            self._on_lock_lost(name, task, renewed_s, job_count)
 
 
 def merge_acknowledgements(outcomes: Mapping[int, Outcome]) -> list[Acknowledgement]:

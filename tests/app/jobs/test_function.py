@@ -206,7 +206,9 @@ async def test_a_job_that_kills_its_process_has_only_the_attempts_of_its_functio
                 process.kill()
             killed += (await output)[0].count(b"killed")
     results = ended.result()
-    assert str(results.pop(3)).startswith("UnfinishedJob: 3 attempts ended without a result")
+    assert str(results.pop(3)).startswith(
+        "UnfinishedJob: The job has no attempt left, and Redis has no result of attempt 3"
+    )
     assert (results, killed) == ([None] * 5, 3)
 
 

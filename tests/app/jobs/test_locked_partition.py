@@ -47,16 +47,25 @@ class Place:
     def __init__(self, app: RedBroker, share: SharePartition) -> None:
         self.share = share
         self.lossy = LossyShare(share)
-        self.partition = LockedPartition(
-            self.lossy, "ann", LIMITS, host_of(app).declared.sender.clock, lambda name, task: None
-        )  # type: ignore[arg-type]
+        self._clock = host_of(app).declared.sender.clock
+        self.lost_after_s: dict[str, float] = {}
+        """For each job that has lost its lock, how long ago that was reported to be renewed."""
+        self.partition = LockedPartition(self.lossy, "ann", LIMITS, self._clock, self._note_lost_lock)  # type: ignore[arg-type]
+
+    def _note_lost_lock(self, name: str, task: object, renewed_s: float, job_count: int) -> None:
+        self.lost_after_s[name] = self._clock.now_s() - renewed_s
 
     async def lock(self, offset: int) -> LockedJob | None:
         self.partition.begin_read()
+        began_s = self._clock.now_s()
         [found] = (await self.share.acquire("ann", LIMITS, end=offset + 1, max_records=1, begin=0)).ranges
         assert found.first_offset == offset
         return self.partition.add_job(
-            ConsumerRecord("jobs", 0, offset, 0, None, b""), found.attempts, 0.0, expired=found.expired
+            ConsumerRecord("jobs", 0, offset, 0, None, b""),
+            found.attempts,
+            0.0,
+            expired=found.expired,
+            read_began_s=began_s,
         )
 
     async def ben_locks(self) -> int:
@@ -133,3 +142,20 @@ async def test_a_lost_lock_among_neighbours_is_logged_as_their_range(caplog: pyt
         await until(lambda: "may run twice" in caplog.text)
         assert "the lock of up to 3 jobs of mails:0:0 to mails:0:2" in caplog.text
         assert app.health()["queues"][0]["reruns"]["lost_lock"] == 3
+
+
+async def test_a_lost_lock_keeps_its_age_if_another_job_is_locked_before_it_is_reported() -> None:
+    async with a_place() as (t, place):
+        place.lossy.calls.append([])  # so no reply is lost
+        job = await place.lock(0)
+        assert job is not None
+        stall_s = 2 * LIMITS.lock_ms / 1000
+        t.clock.advance(stall_s)
+        assert await place.ben_locks()
+        other = ConsumerRecord("jobs", 0, 1, 0, None, b"")
+        await place.share.acquire("ann", LIMITS, end=2, max_records=1)
+        job.finish()
+        place.partition.add_job(other, 1, 0.0, expired=False, read_began_s=t.clock.now_s())
+        await place.partition.flush()
+        assert list(place.lost_after_s) == ["jobs:0:0"]
+        assert place.lost_after_s["jobs:0:0"] >= stall_s

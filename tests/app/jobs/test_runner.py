@@ -24,13 +24,18 @@ from redbroker.app.app import RedBroker
 from redbroker.app.jobs import fetcher, runner
 from redbroker.app.jobs.job import Job
 from redbroker.app.jobs.queue import Queue
+from redbroker.app.retries import Retry
 from redbroker.client.errors import DeliveryError
+from redbroker.engine.shares.reader import ShareReader
+from redbroker.engine.shares.shares import ShareLimits
 from redbroker.wire.records import iter_records
 from tests.support.apps import host_of, instance_of
 from tests.support.engines import read_partition
 from tests.support.moving_address import MovingAddress
+from tests.support.reading import reader
 from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server
+from tests.support.virtual_redis import block_loop
 from tests.support.waiting import stalls, until
 from tests.support.warm_python import WARM
 
@@ -188,6 +193,51 @@ async def test_a_job_whose_lock_ended_is_cancelled_and_runs_elsewhere(
     [line] = [each.message for each in caplog.records if "has ended before the job" in each.message]
     assert line.startswith("Queue numbers: the lock of job numbers:0:0 (1 s) has ended before the job")
     assert "event loop" not in line
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("job_s", [0, 60])
+async def test_a_stall_before_the_reply_that_locks_a_job_is_the_reason_of_its_lost_lock(
+    valkey: Server, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, job_s: float
+) -> None:
+    service = Service(valkey.url, lock="1s", concurrency=1, drain_s=0)
+    service.slow = {1: job_s}
+    read = ShareReader.read
+
+    async def read_and_stall(*arguments: Any, **options: Any) -> Any:
+        deliveries: Any = await read(*arguments, **options)
+        if any(delivery.ranges for delivery in deliveries):
+            block_loop(3)
+            engine: Any = service.app.connection.engine
+            share = engine.shares.of(engine.topics.get("numbers"), 0, "numbers")
+            await share.acquire("other", ShareLimits(), end=1, max_records=1)
+        return deliveries
+
+    monkeypatch.setattr(ShareReader, "read", read_and_stall)
+    async with service.app:
+        await service.queue.send(1)
+        await until(lambda: "has ended before the job" in caplog.text)
+    assert "may run twice. Reason: the event loop was blocked for 3." in caplog.text
+
+
+async def test_if_redis_loses_the_end_of_the_last_attempt_the_dead_letter_names_that_cause() -> None:
+    with Server() as server:
+        app = RedBroker(server.url)
+        numbers = app.queue("numbers", value=int, partitions=1, lock="2s", retry=Retry(attempts=1))
+
+        @numbers.worker
+        async def take_snapshot(number: int) -> None:
+            server.command("SAVE")
+
+        async with app:
+            job = await numbers.send(1, result=True)
+            await job.result(30)
+        server.restart()
+        async with app, reader(app.connection, "numbers.dlq") as consumer:
+            [dead_letter] = await consumer.getmany(1, timeout_ms=60_000)
+    cause = dict(dead_letter.headers)["redbroker-cause"]
+    assert b"no result of attempt 1, which may have succeeded" in cause
+    assert b"Redis lost the outcome in a restart or failover" in cause
 
 
 async def test_if_redis_was_unreachable_a_lost_lock_is_not_blamed_on_the_event_loop(
