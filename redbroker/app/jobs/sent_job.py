@@ -133,7 +133,7 @@ class SentJob(Generic[R]):
 
         Raises `JobError` if the job has failed for the last time, or if no result can come any more, for example
         because it was cancelled. Raises TimeoutError after `timeout_s`; the job continues then. Raises RuntimeError if
-        it was sent without `result=`, or by the current handler with `exactly_once`.
+        it was sent without `result=`, or by the current handler with `exactly_once` or `inbox`.
         """
         sender = self._get_sender()
         timeout_s = parse_wait_s("timeout_s", timeout_s)
@@ -143,6 +143,7 @@ class SentJob(Generic[R]):
                 "The job is stored when the handler has returned (exactly_once=True), so it cannot wait for the result."
                 " Fix: let the worker send the result to a topic."
             )
+        self._check_committed("wait for its result")
         if not self._queue and await self.status() is None:  # after `app.job(id)`, this finds out the queue
             raise JobError(NO_SUCH_JOB)
         stored_result = await sender.calls.run_async(partial(self._wait_for_result, timeout_s))
@@ -174,9 +175,10 @@ class SentJob(Generic[R]):
         that must call `Job.raise_if_cancelled`. If it returns before it is stopped, it has succeeded.
 
         Raises KafkaError after 5 s if Redis is unreachable or a replica is missing: call it again then. Raises
-        RuntimeError if the job was sent without `result=`.
+        RuntimeError if the job was sent without `result=`, or by the current handler with `inbox`.
         """
         sender = self._get_sender()
+        self._check_committed("cancel it")
         if not self._has_valid_id:
             return False
         return await sender.calls.run_async(partial(call_with_retries, self._cancel, REQUEST_TIMEOUT_S, setting=""))
@@ -196,6 +198,15 @@ class SentJob(Generic[R]):
         if self._sender is None:
             raise RuntimeError("The result of this job is not stored. Fix: send it with result=True.")
         return self._sender
+
+    def _check_committed(self, action: str) -> None:
+        """Raise RuntimeError if the current handler with `inbox=` has sent this job: its row is not committed yet."""
+        outbox_sends = self._get_sender().outbox_sends
+        if outbox_sends is not None and self.id in outbox_sends.job_ids:
+            raise RuntimeError(
+                f"The job is stored when the handler has returned (inbox=), so the handler cannot {action}. Fix: store"
+                " the id of the job, and use app.job(id) later."
+            )
 
     @property
     def _store(self) -> QueueStore:

@@ -3,136 +3,47 @@
     begin ─► record the event in the inbox ─► the function, whose sends go into the outbox ─► commit
                 └─► it is recorded already: skip
 
-A send inserts its row before it returns, so the database decides on its order and on savepoints. Sends run in the app's
-event loop, and several can run at once, but a connection belongs to one thread and runs one statement at a time. So
-those of an async handler take turns, and those of a synchronous one hand their rows to its thread.
+The inbox's row must never be committed without the rest, or the next attempt would be skipped. PostgreSQL refuses a
+commit by the handler: see `transaction_guard`. SQLite cannot, so there the row is taken out while the function runs.
+Its write lock keeps other transactions away meanwhile.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import functools
 import inspect
-import secrets
-import threading
 from collections.abc import Callable, Iterator
-from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.app.calls.handler import Handler, is_unstarted_work
 from redbroker.app.handlers.handler_inbox import SKIPPED
-from redbroker.app.jobs.sent_job import SentJob
-from redbroker.app.outbox.events import Event, _make_event, make_job_event
-from redbroker.app.outbox.open_transaction import open_async_transaction, open_transaction
+from redbroker.app.outbox.dialects import is_of_django
+from redbroker.app.outbox.open_transaction import get_connection, open_async_transaction, open_transaction
+from redbroker.app.outbox.session_turns import SessionTurns
+from redbroker.app.outbox.transaction_guard import mark_prevents_commit, remove_mark, set_mark, watch_transaction
+from redbroker.app.outbox.transaction_sends import TransactionSends
 from redbroker.app.sending.app_loop import AROUND_BLOCKING_CALL
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
 from redbroker.base.callables import unwrap_layers
-from redbroker.client.types import Sent
 
 if TYPE_CHECKING:
     from redbroker.app.calls.context import Context
     from redbroker.app.declarations.declarations import Declarations
-    from redbroker.app.jobs.queue import Queue
     from redbroker.app.outbox.database import Database
 
-UNKNOWN = -1
-HAS_ENDED = "The handler's transaction has ended, so nothing can be sent in it. Fix: send before it returns."
-SENT_ELSEWHERE = (
-    "The transaction of a synchronous handler with inbox= belongs to its thread, so no other thread or event loop can"
-    " send in it. Fix: send with `.blocking`, in the handler's own thread."
-)
 
-_BLOCKING_CALL_EVENTS: ContextVar[list[Event] | None] = ContextVar("redbroker_blocking_call_events", default=None)
-"""The events of the call for which a synchronous handler waits. The task of that call has a copy of its context."""
+class InboxRows(Protocol):
+    """The part of `Inbox` that writes its rows. Here, `db` is always synchronous."""
 
-
-def check_outbox(declared: Declarations, database: Database) -> None:
-    """Raise ValueError unless the app has an outbox in this database."""
-    if declared.outbox is None or declared.outbox._database.source != database.source:
-        raise ValueError(
-            "A handler with inbox= sends through the outbox, and the app has none in the inbox's database. Fix: declare"
-            " app.outbox(…) before the handler, with the same argument as app.inbox(…)."
-        )
-
-
-class TransactionSends:
-    """Inserts what one call of a handler sends into the outbox, in its transaction `db`."""
-
-    def __init__(self, declared: Declarations, database: Database, db: Any) -> None:
-        self.sender = declared.sender
-        self._declared = declared
-        self._database = database
-        self._db = db
-        self._is_async = hasattr(db, "run_sync")
-        self._thread_id = threading.get_ident()
-        self._insert_lock = asyncio.Lock()
-        self._closed_because: str | None = None
-
-    async def add_record(
-        self, topic: str, value: bytes | None, key: bytes | None, headers: Any, **unsupported: int | None
-    ) -> Sent:
-        """Add an encoded record. Raises `DeliveryError` if its topic would reject it. Its position is unknown: -1."""
-        for name, argument in unsupported.items():
-            if argument is not None:
-                raise TypeError(f"With inbox=, a record goes through the outbox, which has no {name}=. Fix: remove it.")
-        event = _make_event(secrets.token_hex(16), topic, key, value, headers)
-        await self.sender.encode_bytes(topic, value, key, headers)
-        await self._add(event)
-        return Sent(topic, UNKNOWN, UNKNOWN, UNKNOWN)
-
-    async def add_job(self, queue: Queue[Any], value: Any, **options: Any) -> SentJob:
-        """Add a job. `options` are those of `Queue.send`."""
-        event = make_job_event(queue, value, **options)
-        await self._add(event)
-        if not options["result"]:
-            return SentJob(event.event_id)
-        job: SentJob = self.sender.app.job(event.event_id)  # it also finds the row
-        return job
-
-    @contextlib.contextmanager
-    def around_blocking_call(self) -> Iterator[None]:
-        """In the thread of a synchronous handler, insert the events of the block's call when that has returned."""
-        if self._is_async or threading.get_ident() != self._thread_id:
-            yield
-            return
-        events: list[Event] = []
-        token = _BLOCKING_CALL_EVENTS.set(events)
-        try:
-            yield
-        finally:
-            _BLOCKING_CALL_EVENTS.reset(token)
-        for event in events:
-            self._declared.outbox._store(self._db, event)
-
-    def close(self, reason: str = HAS_ENDED) -> None:
-        """Make later sends raise RuntimeError with this reason."""
-        self._closed_because = reason
-
-    async def wait_for_insert(self) -> None:
-        """Wait until no insert runs. One task of a handler can fail while another one still sends."""
-        async with self._insert_lock:
-            pass
-
-    async def _add(self, event: Event) -> None:
-        async with self._insert_lock:
-            if self._closed_because is not None:
-                raise RuntimeError(self._closed_because)
-            check_outbox(self._declared, self._database)
-            if self._is_async:
-                await self._db.run_sync(self._declared.outbox._store, event)
-                return
-            events = _BLOCKING_CALL_EVENTS.get()
-            if events is None:
-                raise RuntimeError(SENT_ELSEWHERE)
-            events.append(event)
+    def _record_event(self, db: Any, event: Context) -> Any: ...
+    def _forget_event(self, db: Any, event: Context) -> None: ...
 
 
 class TransactionalHandler:
     """Calls a function in a transaction. Raises TypeError if only one of the function and the database is async.
 
-    record_event   records an event in the inbox, in a synchronous transaction, and returns whether it is new
-    to             the topic for the function's results
+    to   the topic for the function's results
     """
 
     def __init__(
@@ -140,14 +51,14 @@ class TransactionalHandler:
         function: Callable[..., Any],
         declared: Declarations,
         database: Database,
-        record_event: Callable[[Any, Context], bool],
+        inbox: InboxRows,
         to: str | None,
     ) -> None:
         self._function = function
         self._handler = Handler(function)
         self._declared = declared
         self._database = database
-        self._record_event = record_event
+        self._inbox = inbox
         self._to = to
         self._is_async = hasattr(database.source, "sync_engine")
         name = self._handler.name
@@ -169,47 +80,75 @@ class TransactionalHandler:
     def _run_sync(self, value: Any, context: Any) -> object:
         outer_call = CURRENT_CALL.get()
         with open_transaction(self._database) as db:
-            if not self._record_event(db, context):
+            if not self._begin(db, context):
                 return SKIPPED
-            sends = TransactionSends(self._declared, self._database, db)
-            with self._route_sends(context, db, sends) as call:
-                args, kwargs = self._handler._bind(value, context)
-                result = self._function(*args, **kwargs)
-                if is_unstarted_work(result):
-                    raise TypeError(
-                        f"{self._handler.name} returned a {type(result).__name__}, which cannot run in a synchronous"
-                        " transaction. Fix: do the work in the function."
-                    )
-                _check_not_abandoned(outer_call)  # after a stop, the next line would start the app again
-                if call.has_open_sends or self._has_result(result):
-                    self._declared.sender.calls.run(lambda: self._finish_sends(call, context, result))
-                self._check_transaction(db)
+            with watch_transaction(get_connection(db), self._handler.name):
+                self._call_sync(db, value, context)
+                self._prepare_commit(db, context)
             _check_not_abandoned(outer_call)
         return None
 
     async def _run_async(self, value: Any, context: Any) -> object:
         async with open_async_transaction(self._database) as db:
-            if not await db.run_sync(self._record_event, context):
+            if not await db.run_sync(self._begin, context):
                 return SKIPPED
-            sends = TransactionSends(self._declared, self._database, db)
-            try:
-                with self._route_sends(context, db, sends) as call:
-                    args, kwargs = self._handler._bind(value, context)
-                    result = self._function(*args, **kwargs)
-                    if is_unstarted_work(result):
-                        result = await self._handler._await_result(result)
-                    await self._finish_sends(call, context, result)
-            finally:
-                await sends.wait_for_insert()
-            await db.run_sync(self._check_transaction)
+            with watch_transaction(get_connection(db.sync_session), self._handler.name):
+                await self._call_async(db, value, context)
+                await db.run_sync(self._prepare_commit, context)
         return None
 
-    def _check_transaction(self, db: Any) -> None:
-        """Raise if the synchronous transaction `db` has failed.
+    def _begin(self, db: Any, context: Context) -> bool:
+        """Return whether the event is new. If it is, mark the synchronous transaction `db`."""
+        if not self._inbox._record_event(db, context):
+            return False
+        connection = get_connection(db)
+        if not mark_prevents_commit(connection):
+            self._inbox._forget_event(connection, context)
+        set_mark(connection)
+        return True
 
-        After an error that the handler has caught, PostgreSQL takes a commit for a rollback, and reports nothing.
-        """
-        self._database.run_in_transaction(db, bool, "SELECT 1")
+    def _prepare_commit(self, db: Any, context: Context) -> None:
+        """Complete the synchronous transaction `db`. Raises if it has failed, or is not the one with the mark."""
+        if not is_of_django(db):
+            db.commit()  # this ends only the session's part: see `JOIN_MODE`
+        connection = get_connection(db)
+        remove_mark(connection)
+        if not mark_prevents_commit(connection):
+            self._inbox._record_event(connection, context)
+
+    def _call_sync(self, db: Any, value: Any, context: Any) -> None:
+        """Call a synchronous function, and insert all that it sends."""
+        outer_call = CURRENT_CALL.get()
+        sends = TransactionSends(self._declared, self._database, db, turns=None)
+        with self._route_sends(context, db, sends) as call:
+            args, kwargs = self._handler._bind(value, context)
+            result = self._function(*args, **kwargs)
+            if is_unstarted_work(result):
+                raise TypeError(
+                    f"{self._handler.name} returned a {type(result).__name__}, which cannot run in a synchronous"
+                    " transaction. Fix: do the work in the function."
+                )
+            _check_not_abandoned(outer_call)  # after a stop, a send would start the app again
+            _flush(db)
+            if call.has_open_sends or self._has_result(result):
+                self._declared.sender.calls.run(lambda: self._finish_sends(call, context, result))
+
+    async def _call_async(self, db: Any, value: Any, context: Any) -> None:
+        """Call an async function, and insert all that it sends."""
+        turns = SessionTurns(db)
+        sends = TransactionSends(self._declared, self._database, db, turns)
+        try:
+            with self._route_sends(context, db, sends) as call:
+                args, kwargs = self._handler._bind(value, context)
+                result = self._function(*args, **kwargs)
+                if is_unstarted_work(result):
+                    result = await self._handler._await_result(result)
+                turns.check_no_overlap()  # else the flush would report only a consequence
+                await turns.run(_flush)
+                await self._finish_sends(call, context, result)
+        finally:
+            await turns.wait_until_idle()  # one task of a handler can fail while another one still sends
+        turns.check_no_overlap()
 
     @contextlib.contextmanager
     def _route_sends(self, context: Context, db: Any, sends: TransactionSends) -> Iterator[HandlerCall]:
@@ -244,6 +183,12 @@ class TransactionalHandler:
         if self._has_result(result):
             assert self._to is not None
             await context.send(self._to, result, key=context.key)
+
+
+def _flush(db: Any) -> None:
+    """Flush a synchronous session while the handler can still send: the application's events of a flush may do that."""
+    if not is_of_django(db):
+        db.flush()
 
 
 def _check_not_abandoned(call: HandlerCall | None) -> None:

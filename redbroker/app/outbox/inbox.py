@@ -15,7 +15,8 @@ from redbroker.app.handlers.batch_context import BatchRecord
 from redbroker.app.jobs.job import Job
 from redbroker.app.outbox.database import AsyncTransaction, Database, Statements, describe_error
 from redbroker.app.outbox.events import HEADER
-from redbroker.app.outbox.handler_transaction import TransactionalHandler, check_outbox
+from redbroker.app.outbox.handler_transaction import TransactionalHandler
+from redbroker.app.outbox.transaction_sends import check_outbox
 from redbroker.app.retries import parse_origin
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
 from redbroker.base.durations import TIMEDELTA_MS_MAX, Duration, to_ms
@@ -31,6 +32,7 @@ EXPIRE_S = 60.0
 INSERT = "INSERT INTO redbroker_inbox (id, expires_ms) VALUES (?, NOW_MS + ?) ON CONFLICT DO NOTHING RETURNING id"
 INSERT_FOR_REPLAY = """INSERT INTO redbroker_inbox (id, expires_ms) VALUES (?, NOW_MS + ?), (?, NOW_MS + ?)
     ON CONFLICT DO NOTHING RETURNING id"""
+FORGET = "DELETE FROM redbroker_inbox WHERE id = ?"
 EXPIRE = f"""DELETE FROM redbroker_inbox WHERE expires_ms < NOW_MS AND id IN (
     SELECT id FROM redbroker_inbox WHERE expires_ms < NOW_MS ORDER BY expires_ms LIMIT {ROWS_MAX}
 ) RETURNING 1"""
@@ -89,20 +91,19 @@ class Inbox:
 
     def _wrap_handler(self, function: Callable[..., Any], to: str | None) -> Callable[..., Any]:
         """Return a handler that calls `function` in a transaction. Raises TypeError if it does not fit the database."""
-        handler = TransactionalHandler(function, self._declared, self._database, self._record_event, to)
+        handler = TransactionalHandler(function, self._declared, self._database, inbox=self, to=to)
         return handler.build_function()
 
     def _record_event(self, db: Any, event: Context | BatchRecord | Job) -> Any:
         """Insert the row of an event. Return whether it is new, or a coroutine with that if `db` is async."""
         identity = _identify(event, self._declared)
-        row_id = _hash(identity)
+        row_id = self._make_row_id(identity)
         sql = INSERT
         arguments = [row_id, self._keep_ms]
         if self._replay is not None:
             # The usual row is stored as well, so that the event stays known when `replay` is removed.
-            row_id = _hash(identity + self._replay.encode())
             sql = INSERT_FOR_REPLAY
-            arguments += [row_id, self._keep_ms]
+            arguments = [_hash(identity), self._keep_ms, *arguments]
         call = CURRENT_CALL.get()
 
         def is_inserted(rows: list[Any]) -> bool:
@@ -112,6 +113,15 @@ class Inbox:
             return is_new
 
         return self._database.run_in_transaction(db, is_inserted, sql, *arguments)
+
+    def _forget_event(self, db: Any, event: Context) -> None:
+        """Delete the row that makes an event known, in the synchronous transaction that has just recorded it."""
+        row_id = self._make_row_id(_identify(event, self._declared))
+        self._database.run_in_transaction(db, bool, FORGET, row_id)
+
+    def _make_row_id(self, identity: bytes) -> str:
+        """Return the id of the row that decides whether an event is new. A replay has rows of its own."""
+        return _hash(identity if self._replay is None else identity + self._replay.encode())
 
     def _count_skip(self, event: Context | BatchRecord | Job, call: HandlerCall | None) -> None:
         """Count a repeated event for the subscription or queue that runs, and log the first one."""

@@ -1,6 +1,6 @@
 """Opens the database transaction of a handler with `inbox=`: in SQLAlchemy, synchronous or async, or in Django.
 
-Each context manager commits when its block ends, and rolls back if the block raises.
+Each context manager commits when its block ends, and rolls back if the block raises. The block must flush a session.
 """
 
 from __future__ import annotations
@@ -11,12 +11,17 @@ from importlib import import_module
 from typing import Any
 
 from redbroker.app.outbox.database import Database
+from redbroker.app.outbox.dialects import is_of_django
 
 JOIN_MODE = "rollback_only"
 """With it, the session's `commit` only flushes. A real commit would store the inbox's row without the later events."""
 COMMITS_EARLY = (
     "With inbox=, the transaction commits when the handler returns, and not before. Fix: remove the commit of the"
     " connection. To write your changes, call ctx.db.flush()."
+)
+NEVER_COMMITS = (
+    "Django's autocommit is off, so atomic() would never commit the transaction of inbox=. Fix: remove AUTOCOMMIT from"
+    " DATABASES, or give the inbox and the outbox an alias without it."
 )
 
 
@@ -25,14 +30,18 @@ def open_transaction(database: Database) -> Iterator[Any]:
     """Yield a `Session` of SQLAlchemy, or Django's connection, in a new transaction."""
     if database.is_django:
         connection = import_module("django.db").connections[database.source]
+        if not connection.in_atomic_block and not connection.get_autocommit():
+            raise RuntimeError(NEVER_COMMITS)
         with import_module("django.db.transaction").atomic(using=database.source):
             yield connection
         return
     session_class = import_module("sqlalchemy.orm").Session
-    with database.source.begin() as connection, session_class(connection, join_transaction_mode=JOIN_MODE) as session:
-        with _keep_open(session):
-            yield session
-        session.commit()
+    with (
+        database.source.begin() as connection,
+        session_class(connection, join_transaction_mode=JOIN_MODE) as session,
+        _keep_open(session),
+    ):
+        yield session
 
 
 @contextlib.asynccontextmanager
@@ -45,7 +54,11 @@ async def open_async_transaction(database: Database) -> AsyncIterator[Any]:
     ):
         with _keep_open(session.sync_session):
             yield session
-        await session.commit()
+
+
+def get_connection(db: Any) -> Any:
+    """Return the connection of what `open_transaction` yields, or of the synchronous side of an `AsyncSession`."""
+    return db if is_of_django(db) else db.bind
 
 
 @contextlib.contextmanager

@@ -41,6 +41,8 @@ SENT_BY_CHILD = (
 class OutboxSends(Protocol):
     """Stores what a handler with `inbox=` sends through `sender`, in its database transaction."""
 
+    job_ids: set[str]
+
     @property
     def sender(self) -> object: ...
     async def add_record(

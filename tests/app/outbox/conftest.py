@@ -1,10 +1,12 @@
 """Databases with the tables of the outbox."""
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from tests.support.outbox_service import METADATA
 from tests.support.postgres import INITDB, Postgres
@@ -39,3 +41,14 @@ def engine(url: sa.URL) -> Iterator[sa.Engine]:
     METADATA.create_all(engine)
     yield engine
     engine.dispose()
+
+
+@pytest.fixture
+async def database(url: sa.URL, engine: sa.Engine, driver: str) -> AsyncIterator[Any]:
+    """An engine with the driver, which may be async."""
+    if driver not in ("asyncpg", "aiosqlite"):
+        yield engine
+        return
+    async_engine = create_async_engine(url)
+    yield async_engine
+    await async_engine.dispose()

@@ -7,7 +7,7 @@ import random
 import subprocess
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -25,17 +25,6 @@ BILL = sa.text("INSERT INTO invoices (number) VALUES (:number)")
 INVOICES = "SELECT number FROM invoices ORDER BY id"
 DRIVERS = ["psycopg", "asyncpg", "pysqlite", "aiosqlite"]
 sqlite = pytest.mark.parametrize("driver", ["pysqlite"])
-
-
-@pytest.fixture
-async def database(url: sa.URL, engine: sa.Engine, driver: str) -> AsyncIterator[Any]:
-    """An engine with the driver, which may be async."""
-    if driver not in ("asyncpg", "aiosqlite"):
-        yield engine
-        return
-    async_engine = create_async_engine(url)
-    yield async_engine
-    await async_engine.dispose()
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
@@ -355,8 +344,104 @@ async def test_a_mistake_fails_the_record(engine: sa.Engine, mistake: Callable[.
     async with app.test() as t:
         await t.send("orders", b"")
         [letter] = await t.records("dead")
-    assert message in str(letter.headers)
+    assert message in dict(letter.headers)["redbroker-cause"].decode()
     assert column(engine, INVOICES) == column(engine, "SELECT id FROM redbroker_inbox") == []
+
+
+@sqlite
+@pytest.mark.parametrize(
+    ("mistake", "message"),
+    [
+        (lambda mails: mails.blocking.send(bytes(20_000_000)), "DeliveryError"),
+        (lambda mails: mails.blocking.send(b"", result=True).result(), "cannot wait for its result"),
+        (lambda mails: mails.blocking.send(b"", result=True).cancel(), "cannot cancel it"),
+    ],
+)
+async def test_a_mistake_with_a_job_fails_the_record(engine: sa.Engine, mistake: Any, message: str) -> None:
+    app = RedBroker()
+    app.outbox(engine)
+    mails = app.queue("mails", value=bytes)
+    app.topic("orders").subscribe(group="billing", inbox=app.inbox(engine), dlq="dead")(lambda order: mistake(mails))
+    async with app.test() as t:
+        await t.send("orders", b"")
+        [letter] = await t.records("dead")
+    assert message in dict(letter.headers)["redbroker-cause"].decode()
+
+
+@pytest.mark.parametrize("driver", ["pysqlite", "aiosqlite"])
+async def test_a_send_in_the_last_flush_is_part_of_the_transaction(database: Any, engine: sa.Engine) -> None:
+    app = RedBroker()
+    app.outbox(database)
+    sent = app.topic("sent", value=int)
+
+    def bill(order: bytes, ctx: Context) -> None:
+        session = getattr(ctx.db, "sync_session", ctx.db)
+        sa.event.listen(session, "after_flush", lambda *_: sent.send(1))
+        session.add(Invoice(number=1))
+
+    async def bill_async(order: bytes, ctx: Context) -> None:
+        bill(order, ctx)
+
+    app.topic("orders").subscribe(group="g", inbox=app.inbox(database))(bill if database is engine else bill_async)
+    async with app.test() as t:
+        await t.send("orders", b"")
+        [record] = await t.records(sent)
+    assert "outbox-id" in dict(record.headers)
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "aiosqlite"])
+@pytest.mark.parametrize("use", ["assign", "savepoint", "earlier statement"])
+async def test_using_the_session_during_a_send_fails_the_record(database: Any, engine: sa.Engine, use: str) -> None:
+    app = RedBroker()
+    app.outbox(database)
+    sent = app.topic("sent", value=int)
+
+    @app.topic("orders").subscribe(group="g", inbox=app.inbox(database), dlq="dead")
+    async def bill(order: bytes, ctx: Context) -> None:
+        invoice = Invoice(number=1)
+        statement_runs = asyncio.Event()
+        sa.event.listen(ctx.db.sync_session.bind, "before_cursor_execute", lambda *_: statement_runs.set())
+
+        async def use_session() -> None:
+            if use == "earlier statement":
+                await ctx.db.execute(BILL, {"number": 2})
+                return
+            await statement_runs.wait()
+            if use == "assign":
+                invoice.number = 2
+            else:
+                savepoint = await ctx.db.begin_nested()
+                await ctx.db.execute(BILL, {"number": 2})
+                await savepoint.rollback()
+
+        if use == "assign":
+            ctx.db.add(invoice)
+        await asyncio.gather(use_session(), sent.send(1), return_exceptions=True)
+
+    async with app.test() as t:
+        await t.send("orders", b"")
+        [letter] = await t.records("dead")
+        assert await t.sent(sent) == column(engine, INVOICES) == []
+    assert "await the send first" in dict(letter.headers)["redbroker-cause"].decode()
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "aiosqlite"])
+async def test_sends_in_other_tasks_flush_the_session(database: Any, engine: sa.Engine) -> None:
+    app = RedBroker()
+    app.outbox(database)
+    sent = app.topic("sent", key=str, value=int)
+    tasks: list[asyncio.Task[Any]] = []
+
+    @app.topic("orders").subscribe(group="g", inbox=app.inbox(database))
+    async def bill(order: bytes, ctx: Context) -> None:
+        ctx.db.add_all([Invoice(number=1), Invoice(number=2)])
+        await asyncio.gather(sent.send(1, key="ann"), sent.send(2, key="ann"))
+        ctx.db.add(Invoice(number=3))
+        tasks.append(asyncio.create_task(sent.send(3, key="ann")))
+
+    async with app.test() as t:
+        await t.send("orders", b"")
+        assert await t.sent(sent) == column(engine, INVOICES) == [1, 2, 3]
 
 
 @sqlite
@@ -374,7 +459,7 @@ async def test_a_synchronous_handler_sends_only_in_its_thread(engine: sa.Engine,
         await t.send("orders", b"")
         [letter] = await t.records("dead")
         assert await t.sent(sent) == []
-    assert "own thread" in str(letter.headers)
+    assert "own thread" in dict(letter.headers)["redbroker-cause"].decode()
 
 
 @sqlite
