@@ -202,6 +202,7 @@ Cluster: rb:{meta}:…
     reads          channel  requests of processes that need records from the bucket, see engine/tier/relay.py
     demands        hash     node id -> "<time, ms> <JSON: what the worker needs of each quota>", while quotas are in use
     demand_totals  hash     quota -> the totals of `demands`, if many workers have some; see exchange_demands.lua
+    outbox_marks   hash     which rows of an outbox are meant for this storage, see app/outbox/embedded_marks.py
     own_rules      hash     process -> "<end, ms> <JSON {process, rules}>", see metadata/own_rules.py
     mirrors        hash     topic name -> a time that changes while `redbroker mirror` runs, see metadata/mirrors.py
     unlogged       list     JSON of each change by a command or an app, until it is in the audit log of a worker
@@ -486,6 +487,7 @@ class MetaKeys:
         "missing",
         "needs",
         "nodes",
+        "outbox_marks",
         "own_rules",
         "reads",
         "replicas",
@@ -538,6 +540,7 @@ class MetaKeys:
         self.mirrors = f"{stem}mirrors".encode()
         self.missing = f"{stem}missing".encode()
         self.absent = f"{stem}absent".encode()
+        self.outbox_marks = f"{stem}outbox_marks".encode()
         self.own_rules = f"{stem}own_rules".encode()
 
 

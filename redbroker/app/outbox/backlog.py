@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from redbroker.app.outbox.database import Statements
+from redbroker.app.outbox.marks import VisibleRows
 
 COUNT = "SELECT count(*), count(retry_ms), coalesce(NOW_MS - min(added_ms), 0), min(error) FROM redbroker_outbox"
 
@@ -22,7 +22,7 @@ class Backlog(NamedTuple):
     error: str | None = None
 
 
-async def count_backlog(sql: Statements) -> Backlog:
+async def count_backlog(sql: VisibleRows) -> Backlog:
     """Read the whole table, and return what waits in it."""
     [(waiting, failed, oldest_ms, error)] = await sql.run(COUNT)
     return Backlog(waiting=waiting, failed=failed, oldest_s=max(0, oldest_ms) / 1000, error=error)

@@ -182,7 +182,7 @@ class Dispatcher:
         """Send the rows of a key, up to the first that fails."""
         try:
             while key.rows and self._may_send():
-                await self._ownership.check_event(key.rows[0].event)
+                self._ownership.check_event(key.rows[0].event)
                 await send_event(self._declared, key.rows[0].event)
                 self._stored_rows.append(key.rows.popleft())
                 self.sent_count += 1

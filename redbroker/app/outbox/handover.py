@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from redbroker.app.outbox.database import Statements
 from redbroker.app.outbox.dispatcher import RETRY_MS, Dispatcher
 from redbroker.app.outbox.events import NOT_DECLARED
+from redbroker.app.outbox.marks import VisibleRows
 from redbroker.app.outbox.reader import READ, ROWS_MAX, Skipped, read_rows
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ TAKE = f"""UPDATE redbroker_outbox SET error = ?, retry_ms = NOW_MS + ? WHERE er
 ROWS_OF_KEYS = READ.format(which="key_hash IN ?", order="id")
 
 
-async def send_undeclared_rows(declared: Declarations, sql: Statements, dispatcher: Dispatcher) -> bool:
+async def send_undeclared_rows(declared: Declarations, sql: VisibleRows, dispatcher: Dispatcher) -> bool:
     """Send such rows of the topics that this process declares, with later ones of their keys. Return whether any were.
 
     If this process dies meanwhile, the sending relay tries the rows again after `RETRY_MS`, and marks them again.

@@ -28,11 +28,11 @@ UNLOCK = "DELETE FROM redbroker_relay WHERE owner = ?"
 class RelayLock:
     """Takes, renews and releases the lock for one relay. It expires `lock_ms` after its last renewal."""
 
-    def __init__(self, sender: Sender, sql: Statements, lock_ms: int) -> None:
+    def __init__(self, sender: Sender, sql: Statements, ownership: Ownership, lock_ms: int) -> None:
         self._sender = sender
         self._sql = sql
         self._lock_ms = lock_ms
-        self.ownership = Ownership(sender, sql)
+        self._ownership = ownership
         self._owner = secrets.token_hex(8)
         self._held_until_s = -math.inf
         self.is_held_by_other = False
@@ -56,7 +56,7 @@ class RelayLock:
         if cluster is None:
             self.is_held_by_other = False
             return attempt_s
-        if not await self.ownership.check_table(cluster, self._owner):
+        if not await self._ownership.check_table(cluster, self._owner):
             self.is_held_by_other = False
             await self.release()
             return attempt_s

@@ -13,7 +13,7 @@ from redbroker.app.outbox.database import AsyncTransaction, Database
 from redbroker.app.outbox.default_poll import DEFAULT_POLL
 from redbroker.app.outbox.event_checks import EventChecks
 from redbroker.app.outbox.events import Event, make_job_event, make_record_event
-from redbroker.app.outbox.ownership import mark_origin
+from redbroker.app.outbox.marks import add_marks
 from redbroker.app.outbox.relay import OutboxUsage, Relay
 from redbroker.app.outbox.relay_watch import RelayWatch
 from redbroker.app.outbox.unsent_jobs import UnsentJobs
@@ -118,7 +118,7 @@ class Outbox:
             return event.event_id
 
         self._usage.has_added = True
-        row = mark_origin(event, self._declared.sender.app.connection.settings)
+        row = add_marks(event, self._declared.sender.app.connection.settings)
         insert = f"{INSERT} {WAKE_RELAY}" if can_notify(self._database) else INSERT
         return self._database.run_in_transaction(db, check_relay, insert, *row)
 

@@ -1,7 +1,7 @@
 """A table belongs to one cluster, so that a process with another storage cannot take its events.
 
 The row 'cluster' of redbroker_relay has that cluster as JSON in `owner`. Its `until_ms` says when a relay of the
-cluster was last alive. `clusters.decide` has the rules.
+cluster was last alive. `clusters.decide` has the rules. A test needs none: it sends its own rows of any table.
 """
 
 from __future__ import annotations
@@ -10,11 +10,21 @@ import json
 import logging
 import math
 import time
-from collections import deque
 from typing import TYPE_CHECKING, NamedTuple, cast
 
-from redbroker.app.outbox.clusters import Cluster, TableState, decide, has_address, has_test_storage, hash_local_storage
+from redbroker.app.outbox.clusters import Cluster, TableState, decide, has_address, has_test_storage
+from redbroker.app.outbox.embedded_marks import load_embedded_marks
+from redbroker.app.outbox.marks import (
+    TESTS,
+    VisibleRows,
+    make_storage_mark,
+    match_storages,
+    match_this_process,
+    parse_storage_mark,
+)
+from redbroker.client.config import warn_once
 from redbroker.engine import Engine
+from redbroker.engine.interface import require_redis
 from redbroker.engine.keys import MetaKeys
 
 if TYPE_CHECKING:
@@ -23,22 +33,20 @@ if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
     from redbroker.engine.interface import ClientEngine
     from redbroker.remote.engine import RemoteEngine
-    from redbroker.settings.config import Settings
 
 log = logging.getLogger("redbroker.app.outbox.relay")
 
 CONFIRM_S = 5.0
 """How long a relay relies on what it has read about the cluster of its table."""
 LOG_S = 30.0
-ADDED_HERE: deque[str] = deque(maxlen=10_000)
-"""The ids of the last events that this process has added. `app.test()` may send them from any table."""
 
 READ_OWNER = "SELECT owner FROM redbroker_relay WHERE id = 'cluster'"
+HAS_FOREIGN_ROWS = "EXISTS (SELECT 1 FROM redbroker_outbox WHERE NOT ({own_rows}))"
 READ_STATE = f"""SELECT ({READ_OWNER}),
     EXISTS (SELECT 1 FROM redbroker_relay WHERE id = 'relay' AND owner <> ? AND until_ms >= NOW_MS),
     EXISTS (SELECT 1 FROM redbroker_outbox),
-    EXISTS (SELECT 1 FROM redbroker_outbox WHERE details NOT LIKE ?)"""
-IS_SERVED = "SELECT id FROM redbroker_relay WHERE id IN ('relay', 'cluster')"
+    {HAS_FOREIGN_ROWS}"""
+IS_UNSERVED = "NOT EXISTS (SELECT 1 FROM redbroker_relay WHERE id IN ('relay', 'cluster'))"
 INSERT_OWNER = "INSERT INTO redbroker_relay (id, owner, until_ms)"
 CLAIM = f"{INSERT_OWNER} VALUES ('cluster', ?, NOW_MS) ON CONFLICT (id) DO NOTHING RETURNING id"
 MOVE = f"{INSERT_OWNER} VALUES ('cluster', ?, 0) ON CONFLICT (id) DO UPDATE SET owner = excluded.owner"
@@ -48,93 +56,117 @@ MOVE_FIX = (
     "Fix: check REDBROKER_STORAGE_URL and the key prefix. If they are right, as after Redis has lost its data, run"
     " `redbroker outbox move MODULE:APP`."
 )
+FOREIGN_ROWS_IN_TEST = (
+    "The outbox has events that were not added by this test. They stay in the table, and only the test's events are"
+    " sent. Fix: give the tests a database of their own, or discard the events: see `redbroker outbox list MODULE:APP`."
+)
 
 
 class Owner(NamedTuple):
-    """The cluster of a table. `is_provisional`: it has replaced another one without the command `move`."""
+    """The cluster of a table."""
 
     cluster: Cluster
-    is_provisional: bool = False
 
     def to_json(self) -> str:
         """Return the content of the column `owner`."""
-        return json.dumps({**self.cluster._asdict(), "is_provisional": self.is_provisional})
+        return json.dumps(self.cluster._asdict())
 
     @classmethod
     def from_json(cls, stored: str) -> Owner:
         """Parse the column `owner`. Fields that a later version has added are ignored."""
         fields = json.loads(stored)
         cluster = Cluster(*(fields[name] for name in Cluster._fields))
-        return cls(cluster, fields["is_provisional"])
+        return cls(cluster)
 
 
 class Ownership:
-    """Finds out for one relay whether it may send the rows of its table. `refusal` says why not, or is None."""
+    """Finds out for one relay which rows of its table it may send.
+
+    rows      reads the table. In a test, it hides the rows of others, so they are neither sent nor counted
+    refusal   why the relay may send nothing, or None
+    """
 
     def __init__(self, sender: Sender, sql: Statements) -> None:
         self.refusal: str | None = None
         self._sender = sender
         self._sql = sql
-        self._is_starting = True
-        self._sends_foreign_rows = False
-        self._stored_owner: str | None = None  # as last read, if it names the cluster of this process
+        self._test_rows = _match_test_rows(sender)
+        self.rows = VisibleRows(sql, self._test_rows)
+        self._allowed_marks: set[str] | None = None  # None: it may send all rows
+        self._was_owner = False
+        self._has_searched_foreign_rows = False
+        self._embedded_marks: set[str] | None = None
+        self._stored_owner: str | None = None  # as last read, if this relay sends all rows
         self._confirmed_s = -math.inf
         self._logged_s = -math.inf
 
     async def check_table(self, cluster: Cluster, lock_owner: str) -> bool:
         """Return whether this relay may take the lock. It claims a table without a cluster, and logs a refusal.
 
-        `lock_owner` is the name under which it holds the lock. Raises the errors of the database.
+        `lock_owner` is the name under which it holds the lock. Raises the errors of the database, or `KafkaError`.
         """
+        if self._test_rows is not None:
+            await self.warn_of_foreign_rows()
+            return True
         if await self._is_still_owner(cluster):
             return True
         self._stored_owner = None
+        own_marks = await self._load_own_marks()
+        own_rows = match_storages(own_marks)
+        [(stored, *facts)] = await self._sql.run(READ_STATE.format(own_rows=own_rows), lock_owner)
+        table_cluster = None if stored is None else Owner.from_json(stored).cluster
+        table = TableState(table_cluster, *map(bool, facts))
         settings = self._sender.engine.settings
-        own_rows_pattern = f'%"storage": "{_hash_storage(settings)}"%'
-        [(stored, *facts)] = await self._sql.run(READ_STATE, lock_owner, own_rows_pattern)
-        owner = None if stored is None else Owner.from_json(stored)
-        table = TableState(owner.cluster if owner else None, *map(bool, facts))
-        verdict = decide(
-            table,
-            cluster,
-            has_address=has_address(settings),
-            is_starting=self._is_starting,
-            is_test=has_test_storage(settings),
-        )
-        if verdict == "refuse":
-            self._refuse(table.cluster, cluster)
-        else:
-            self.refusal = None
-        if verdict == "claim":
-            await self._become_owner(CLAIM, Owner(cluster))
+        verdict = decide(table, cluster, has_address=has_address(settings), was_owner=self._was_owner)
+        if verdict == "own":
+            self._stored_owner = stored
+        elif verdict == "claim":
+            await self._become_owner(CLAIM, cluster)
         elif verdict == "replace":
-            await self._become_owner(REPLACE, Owner(cluster, is_provisional=True), stored)
+            await self._become_owner(REPLACE, cluster, stored)
             if self._stored_owner is not None:
                 log.warning("The outbox was empty and unused, so it moves from %s to %s.", table.cluster, cluster)
-        elif verdict == "send":
-            self._stored_owner = stored
-        self._is_starting = False
-        self._sends_foreign_rows = verdict == "claim" or (verdict == "send" and not (owner and owner.is_provisional))
-        return verdict == "borrow" or self._stored_owner is not None
+        elif verdict == "borrow" and table.cluster is not None:
+            warn_once(
+                f"The outbox belongs to {table.cluster}, but this process uses {cluster}. It sends only events that"
+                f" were added with its own address, and only while no others wait. {MOVE_FIX}"
+            )
+        is_owner = self._stored_owner is not None
+        self._was_owner |= is_owner
+        self._allowed_marks = None if is_owner else own_marks
+        self.refusal = None
+        if verdict == "refuse":
+            self._refuse(table.cluster, cluster)
+        return is_owner or verdict == "borrow"
 
-    async def check_event(self, event: Event) -> None:
-        """Raise RuntimeError if an event may be meant for another cluster, although this relay may use the table."""
-        if self._sends_foreign_rows:
-            return
-        instance = self._sender.instance
-        if instance is not None and instance.under_test:
-            await self._check_event_in_test(event)
-        elif json.loads(event.details).get("storage") != _hash_storage(self._sender.engine.settings):
+    def check_event(self, event: Event) -> None:
+        """Raise RuntimeError if an event may be meant for another storage. It was added after the last `check_table`.
+
+        Skipping it instead would let later events of its key overtake it.
+        """
+        if self._allowed_marks is not None and parse_storage_mark(event) not in self._allowed_marks:
             raise RuntimeError(f"The event was not added with the storage of the relay. {MOVE_FIX}")
 
-    async def _check_event_in_test(self, event: Event) -> None:
-        """Raise RuntimeError if another process has added the event to a table that has a relay of its own."""
-        if event.event_id in ADDED_HERE or not await self._sql.run(IS_SERVED):
+    async def warn_of_foreign_rows(self) -> None:
+        """In a test, log a warning if the table has rows that it leaves alone. Only the first call reads the table."""
+        if self._has_searched_foreign_rows:
             return
-        raise RuntimeError(
-            f"The outbox has the event {event.event_id} of another process, and a relay outside of tests uses it."
-            " app.test() would delete that event. Fix: give the tests a database of their own."
-        )
+        [(has_foreign_rows,)] = await self._sql.run(f"SELECT {HAS_FOREIGN_ROWS.format(own_rows=self._test_rows)}")
+        self._has_searched_foreign_rows = True
+        if has_foreign_rows:
+            warn_once(FOREIGN_ROWS_IN_TEST)
+
+    async def _load_own_marks(self) -> set[str]:
+        """Return the marks of the rows that this relay may send without owning the table.
+
+        They include that of tests: the storage of such a row is gone, and it must not stop a developer's service.
+        """
+        engine = self._sender.engine
+        if has_address(engine.settings):
+            return {TESTS, make_storage_mark(engine.settings)}
+        if self._embedded_marks is None:
+            self._embedded_marks = await load_embedded_marks(require_redis(engine), self._sender.topics)
+        return {TESTS, *self._embedded_marks}
 
     async def _is_still_owner(self, cluster: Cluster) -> bool:
         """Return whether the table belongs to this cluster as before. Every `CONFIRM_S`, record a living relay."""
@@ -147,38 +179,34 @@ class Ownership:
             self._confirmed_s = time.monotonic()
         return is_confirmed
 
-    async def _become_owner(self, statement: str, owner: Owner, *arguments: str) -> None:
-        """Store the owner with `CLAIM` or `REPLACE`. Nothing happens if another relay was faster."""
-        if await self._sql.run(statement, owner.to_json(), *arguments):
-            self._stored_owner = owner.to_json()
+    async def _become_owner(self, statement: str, cluster: Cluster, *arguments: str) -> None:
+        """Store the cluster with `CLAIM` or `REPLACE`. Nothing happens if another relay was faster."""
+        owner_json = Owner(cluster).to_json()
+        if await self._sql.run(statement, owner_json, *arguments):
+            self._stored_owner = owner_json
 
     def _refuse(self, table_cluster: Cluster | None, cluster: Cluster) -> None:
         """Set `refusal`, and log it every `LOG_S`."""
-        fix = MOVE_FIX
-        if has_test_storage(self._sender.engine.settings):
-            reason = "this is a test, and the table has the cluster or the rows of another storage"
-            fix = "Fix: give the tests a database of their own, or set REDBROKER_CLUSTER_ID=tests."
-        elif table_cluster is None:
-            reason = "this process has no storage address, and rows wait that may be meant for another storage"
-        else:
+        if table_cluster is not None and table_cluster.id != cluster.id:
             reason = f"its table belongs to {table_cluster}, but this process uses {cluster}"
-        self.refusal = f"The outbox sends nothing: {reason}. {fix}"
+        elif has_address(self._sender.engine.settings):
+            reason = f"rows wait that may be meant for another storage than {cluster}"
+        else:
+            reason = "this process has no storage address, and rows wait that may be meant for another storage"
+        self.refusal = f"The outbox sends nothing: {reason}. {MOVE_FIX}"
         if time.monotonic() - self._logged_s > LOG_S:
             self._logged_s = time.monotonic()
             log.error("%s", self.refusal)
 
 
-def mark_origin(event: Event, settings: Settings) -> Event:
-    """Remember that this process adds an event. If its storage is on this machine, return the event with a hash of it.
-
-    A relay that is not sure to have the right cluster sends only the events that have the hash of its own storage.
-    """
-    ADDED_HERE.append(event.event_id)
-    storage_hash = _hash_storage(settings)
-    if not storage_hash:
-        return event
-    details = {**json.loads(event.details), "storage": storage_hash}
-    return event._replace(details=json.dumps(details))
+def _match_test_rows(sender: Sender) -> str | None:
+    """Return the SQL condition for the rows that a test may send, or None if this is no test."""
+    own_rows = f"{match_this_process()} OR {match_storages([TESTS])}"
+    if sender.instance is not None and sender.instance.under_test:
+        return f"{own_rows} OR {IS_UNSERVED}"  # a process that the test starts cannot know that it belongs to a test
+    if has_test_storage(sender.engine.settings):
+        return own_rows
+    return None
 
 
 async def load_owner(sql: Statements) -> Owner | None:
@@ -201,8 +229,4 @@ async def load_cluster(engine: ClientEngine) -> Cluster:
         key = MetaKeys(settings.key_prefix).cluster
         stored_id = await engine.storage.call(key, "GET", key) or b""
         cluster_id = stored_id.decode()
-    return Cluster.from_settings(cluster_id, settings)
-
-
-def _hash_storage(settings: Settings) -> str:
-    return hash_local_storage(settings.storage_url, settings.key_prefix)
+    return Cluster.from_address(cluster_id, settings.storage_url, settings.key_prefix)

@@ -10,8 +10,9 @@ import math
 import time
 from typing import NamedTuple
 
-from redbroker.app.outbox.database import Rows, Statements
+from redbroker.app.outbox.database import Rows
 from redbroker.app.outbox.events import Event
+from redbroker.app.outbox.marks import VisibleRows
 
 ROWS_MAX = 1_000
 BYTES_MAX = 8 << 20
@@ -51,7 +52,7 @@ class Skipped(NamedTuple):
 class RowReader:
     """Decides when a read for new rows is worth its cost. `waiting_count` is about how many rows the table has."""
 
-    def __init__(self, sql: Statements) -> None:
+    def __init__(self, sql: VisibleRows) -> None:
         self._sql = sql
         self._reached_end_s = -math.inf  # when a read has last passed the whole table
         self._newest: Rows | None = None  # the newest row before that read; None if more rows are expected
@@ -96,7 +97,7 @@ class RowReader:
         return rows
 
 
-async def read_rows(sql: Statements, query: str, skipped: Skipped, *arguments: object) -> list[Row]:
+async def read_rows(sql: VisibleRows, query: str, skipped: Skipped, *arguments: object) -> list[Row]:
     """Run a form of `READ`. It returns at most `ROWS_MAX` rows, and begins no further row after `BYTES_MAX`."""
     rows = []
     for row_id, *columns in await sql.run(query, *skipped, *arguments):

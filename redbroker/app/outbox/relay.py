@@ -2,7 +2,7 @@
 
 This file runs its steps. Their rules are in these files:
 
-ownership.py   whether the table belongs to the relay's cluster
+ownership.py   which rows the relay may send
 lock.py        which of the relays sends
 reader.py      which rows are next
 dispatcher.py  the order of each key, and the limits of memory
@@ -19,7 +19,7 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from redbroker.app.calls.runner import Runner
 from redbroker.app.outbox.backlog import Backlog, count_backlog
@@ -28,6 +28,7 @@ from redbroker.app.outbox.default_poll import POLL_MS
 from redbroker.app.outbox.dispatcher import Dispatcher
 from redbroker.app.outbox.handover import send_undeclared_rows
 from redbroker.app.outbox.lock import RelayLock
+from redbroker.app.outbox.ownership import Ownership
 from redbroker.app.outbox.reader import DUE, RowReader, read_rows
 from redbroker.app.outbox.wakeups import Wakeups
 from redbroker.base.background import TaskSet
@@ -82,19 +83,20 @@ class Relay(Runner):
         usage.has_relay = True
         self._poll_s = (poll_ms or POLL_MS) / 1000
         self._may_sleep = poll_ms is None
-        self._lock = RelayLock(declared.sender, self._sql, lock_ms)
+        self._ownership = Ownership(declared.sender, self._sql)
+        self._lock = RelayLock(declared.sender, self._sql, self._ownership, lock_ms)
         self._under_test = declared.sender.instance is not None and declared.sender.instance.under_test
         self._retried_s = -math.inf
         self._released_s = -math.inf
-        self._logged_s = -math.inf
+        self._logged_s: dict[Literal["database", "row"], float] = {}
         self._problems: dict[object, str] = {}  # the last error of each step that is failing, by its method
-        self._reader = RowReader(self._sql)
+        self._reader = RowReader(self._ownership.rows)
         self._wakeups = Wakeups(database, self._sql, lambda: self._may_send)
         self._dispatcher = Dispatcher(
-            declared, self._sql, self._lock.ownership, may_send=lambda: self._may_send, on_key_done=self._wakeups.wake
+            declared, self._sql, self._ownership, may_send=lambda: self._may_send, on_key_done=self._wakeups.wake
         )
         self._standby_dispatcher = Dispatcher(
-            declared, self._sql, self._lock.ownership, may_send=lambda: self._is_on_standby, on_key_done=lambda: None
+            declared, self._sql, self._ownership, may_send=lambda: self._is_on_standby, on_key_done=lambda: None
         )
         self._backlog = Backlog()
         self._sent_before_count = 0  # when the backlog was counted
@@ -111,9 +113,9 @@ class Relay(Runner):
         state = "sending" if self._may_send else "standby"
         sent_count = self._dispatcher.sent_count + self._standby_dispatcher.sent_count
         health = {"state": state, "sent": sent_count, **self._backlog._asdict()}
-        if self._lock.ownership.refusal is not None:
+        if self._ownership.refusal is not None:
             health["state"] = "refused"
-            health["error"] = self._lock.ownership.refusal
+            health["error"] = self._ownership.refusal
         if self._problems:
             health["state"] = "unreachable"
             health["error"] = min(self._problems.values())
@@ -127,6 +129,7 @@ class Relay(Runner):
         async with self._settle_lock:
             if not self._usage.has_added:
                 return True
+            await self._ownership.warn_of_foreign_rows()
             rows = await self._reader.read_new(self._dispatcher.list_skipped(), waiting_count=0)
             await self._dispatcher.send(rows, wait_s=None)
             await self._dispatcher.wait(None)  # also for those of a call that was cancelled
@@ -184,7 +187,8 @@ class Relay(Runner):
             except Exception as error:
                 delay_s = LOOK_S
                 self._problems[step] = describe_error(error)
-                self._log_throttled(f"The outbox cannot use its database, and tries again: {self._problems[step]}")
+                message = f"The outbox cannot use its database, and tries again: {self._problems[step]}"
+                self._log_throttled("database", message)
             with contextlib.suppress(TimeoutError):
                 async with timeout(delay_s):
                     await self._stopped.wait()
@@ -194,7 +198,7 @@ class Relay(Runner):
 
         If there are any, the relay reads the table. So it also finds rows that no notification has announced.
         """
-        self._backlog = await count_backlog(self._sql)
+        self._backlog = await count_backlog(self._ownership.rows)
         self._sent_before_count = self._dispatcher.sent_count
         self._reader.expect_rows()
         if self._backlog.waiting and self._may_sleep:
@@ -234,7 +238,7 @@ class Relay(Runner):
             return
         if not (self._may_send and self._dispatcher.make_room()):
             return
-        rows = await read_rows(self._sql, DUE, self._dispatcher.list_skipped())
+        rows = await read_rows(self._ownership.rows, DUE, self._dispatcher.list_skipped())
         if rows:
             self._wakeups.stay_awake()
             await self._dispatcher.send(rows, ROUND_S)
@@ -261,7 +265,7 @@ class Relay(Runner):
         """On standby, send the rows for which the sending relay lacks a declaration. Return the seconds to wait."""
         if not (self._backlog.failed and self._is_on_standby):
             return LOOK_S
-        has_sent = await send_undeclared_rows(self._declared, self._sql, self._standby_dispatcher)
+        has_sent = await send_undeclared_rows(self._declared, self._ownership.rows, self._standby_dispatcher)
         return 0 if has_sent else LOOK_S
 
     async def _release_done_keys(self) -> None:
@@ -272,13 +276,14 @@ class Relay(Runner):
                 self._reader.expect_old_rows()
             if key.error is not None:
                 self._log_throttled(
+                    "row",
                     f"Row {key.rows[0].id} of redbroker_outbox is not sent, so later ones with its key wait:"
-                    f" {describe_error(key.error)} (ID for `redbroker outbox discard`: {key.rows[0].event.event_id})"
+                    f" {describe_error(key.error)} (ID for `redbroker outbox discard`: {key.rows[0].event.event_id})",
                 )
         self._released_s = time.monotonic()
 
-    def _log_throttled(self, message: str) -> None:
-        """Log an error, unless one was logged within the last `LOG_S`."""
-        if time.monotonic() - self._logged_s > LOG_S:
-            self._logged_s = time.monotonic()
+    def _log_throttled(self, kind: Literal["database", "row"], message: str) -> None:
+        """Log an error, unless one of its kind was logged within the last `LOG_S`."""
+        if time.monotonic() - self._logged_s.get(kind, -math.inf) > LOG_S:
+            self._logged_s[kind] = time.monotonic()
             log.error("%s", message)

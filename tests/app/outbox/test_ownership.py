@@ -1,6 +1,8 @@
 """A table belongs to one cluster: which processes send its rows, and where these arrive."""
 
+import json
 import random
+import secrets
 import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,8 +12,9 @@ import pytest
 import sqlalchemy as sa
 
 from redbroker import RedBroker
-from redbroker.app.outbox import lock, ownership, relay
+from redbroker.app.outbox import lock, marks, ownership, relay
 from redbroker.app.outbox.clusters import Cluster, TableState, decide
+from redbroker.client.config import warn_once
 from tests.support.outbox_service import column
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -35,6 +38,15 @@ class Process:
     def add(self, value: str) -> None:
         with self.engine.begin() as db:
             self.outbox.add(db, self.orders, value)
+
+    def add_unmarked(self, value: str) -> None:
+        """Add a row as 0.8 does."""
+        self.add(value)
+        with self.engine.begin() as db:
+            row_id, stored = db.execute(sa.text("SELECT id, details FROM redbroker_outbox ORDER BY id DESC")).first()
+            details = {name: part for name, part in json.loads(stored).items() if name in ("headers", "schemas")}
+            update = sa.text("UPDATE redbroker_outbox SET details = :details WHERE id = :id")
+            db.execute(update, {"details": json.dumps(details), "id": row_id})
 
     def __getitem__(self, field: str) -> Any:
         return self.app.health()["outbox"][field]
@@ -70,6 +82,8 @@ def short_delays(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(ownership, "CONFIRM_S", 0.05)
     monkeypatch.setattr("redbroker.app.outbox.dispatcher.RETRY_MS", 50)
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    marks._hash_address.cache_clear()
+    warn_once.cache_clear()
 
 
 @pytest.fixture(scope="module")
@@ -105,10 +119,6 @@ async def test_no_other_process_takes_an_event_of_the_service(
             await until(lambda s=script: s["state"] == "refused" or not count_rows(engine, "error IS NULL"))
             assert script["sent"] == 0
         async with service.app:
-            await until(lambda: service["state"] != "standby")
-            if service["state"] == "refused":  # the script has found the table empty; do what the error says
-                assert not adds_before_start and "redbroker outbox move" in service["error"]
-                await move_table(service)
             await until(lambda: service.arrived == committed and not count_rows(engine))
 
 
@@ -125,7 +135,9 @@ async def test_a_refusal_names_both_clusters_but_no_password(
     engine: sa.Engine, caplog: pytest.LogCaptureFixture
 ) -> None:
     with Server(password="canary") as server:
-        await Process(engine, server.url).serve("a")
+        service = Process(engine, server.url)
+        await service.serve("a")
+        service.add("b")
         refusal = await Process(engine, server.url, key_prefix="other").be_refused()
     assert refusal.count(server.address) == 2 and "key prefix other" in refusal and refusal in caplog.text
     assert "canary" not in refusal + str(column(engine, "SELECT owner FROM redbroker_relay"))
@@ -180,13 +192,83 @@ async def test_a_process_without_an_address_never_claims_a_table(valkey: Server,
             await until(lambda: service.arrived == {"a"})
 
 
+async def store_without_relay(headers: dict[str, str]) -> None:
+    """Store a record in the embedded storage, which no relay of this version has seen then."""
+    app = RedBroker()
+    orders = app.topic("orders", value=str, partitions=1)
+    async with app:
+        await orders.send("earlier", headers=headers)
+
+
+async def test_a_service_without_an_address_sends_the_rows_of_its_earlier_version(
+    valkey: Server, engine: sa.Engine
+) -> None:
+    await store_without_relay({"outbox-id": "orders/1"})
+    service = Process(engine, None)
+    for value in ("a", "b"):  # also after a restart
+        service.add_unmarked(value)
+        await service.serve(f"after {value}")
+        assert value in service.arrived
+    Process(engine, "redis://127.0.0.1:1").add("of another storage")
+    assert "no storage address" in await service.be_refused()
+
+
+async def test_what_a_script_has_sent_gives_it_no_rows_of_an_earlier_version(valkey: Server, engine: sa.Engine) -> None:
+    await store_without_relay({"other": "header"})
+    script = Process(engine, None)
+    await script.serve("own")
+    service = Process(engine, valkey.url)
+    service.add_unmarked("a")
+    assert "no storage address" in await script.be_refused()
+    await service.serve("b")
+    assert service.arrived == {"a", "b"}
+
+
+async def test_a_service_without_an_address_keeps_its_rows_with_a_new_host_name(
+    engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    service = Process(engine, None)
+    await service.serve("a")
+    service.add("before")
+    monkeypatch.setattr("socket.gethostname", lambda: "next-container")
+    marks._hash_address.cache_clear()
+    await service.serve("b")
+    assert service.arrived == {"a", "before", "b"}
+
+
+async def test_a_row_of_another_storage_is_not_overtaken(engine: sa.Engine) -> None:
+    script = Process(engine, None)
+    async with script.app:
+        await until(lambda: script["state"] == "sending")
+        with engine.begin() as db:
+            for value in ("foreign", "own"):
+                script.outbox.add(db, script.orders, value, key=b"same")
+            remove_mark = "UPDATE redbroker_outbox SET details = json_remove(details, '$.storage') WHERE value = ?"
+            db.exec_driver_sql(remove_mark, (b"foreign",))
+        await until(lambda: script["state"] == "refused")
+        assert (script["sent"], count_rows(engine)) == (0, 2)
+
+
+async def test_a_replaced_redis_gets_no_rows_of_the_earlier_one(
+    valkey: Server, second_redis: Server, engine: sa.Engine
+) -> None:
+    service = Process(engine, valkey.url)
+    await service.serve("a")
+    successor = Process(engine, second_redis.url)
+    await successor.serve("b")
+    service.add("c")
+    assert "its table belongs to" in await successor.be_refused()
+    await service.serve("d")
+    assert (service.arrived, successor.arrived) == ({"a", "c", "d"}, {"b"})
+
+
 async def test_a_table_is_not_claimed_while_an_earlier_version_serves_it(valkey: Server, engine: sa.Engine) -> None:
     column(engine, "INSERT INTO redbroker_relay VALUES ('relay', 'earlier', 9e15) RETURNING id")
     states_read = []
 
     @sa.event.listens_for(engine, "checkout")
     def trace_statements(connection: sqlite3.Connection, *_: object) -> None:
-        connection.set_trace_callback(lambda sql: states_read.append("NOT LIKE" in sql))
+        connection.set_trace_callback(lambda sql: states_read.append("owner <>" in sql))
 
     service = Process(engine, valkey.url)
     async with service.app:
@@ -202,6 +284,8 @@ async def test_each_test_run_can_have_a_fresh_redis(valkey: Server, second_redis
     valkey.flush()
     await Process(engine, valkey.url).serve("b")
     await Process(engine, second_redis.url).serve("c")
+    await Process(engine, valkey.url, key_prefix="next").serve("d")
+    await Process(engine, f"redis://{valkey.address}/1").serve("e")
 
 
 async def test_a_fixed_cluster_id_makes_all_storages_one_cluster(valkey: Server, engine: sa.Engine) -> None:
@@ -224,48 +308,83 @@ async def test_the_tests_of_a_suite_share_a_table(in_test: Process, redbroker_ur
     assert column(engine, "SELECT id FROM redbroker_relay") == []
 
 
+@pytest.mark.parametrize("driver", ["pysqlite", "psycopg"])
+@pytest.mark.parametrize("has_cluster", [False, True])
 async def test_a_test_takes_neither_the_table_nor_the_rows_of_a_service(
-    in_test: Process, valkey: Server, engine: sa.Engine
+    in_test: Process,
+    valkey: Server,
+    engine: sa.Engine,
+    has_cluster: bool,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     service = Process(engine, valkey.url)
-    service.add("before the first relay")
-    assert "database of their own" in await in_test.be_refused()
-    await service.serve("a")
+    if has_cluster:
+        await service.serve("first")
     owners = column(engine, "SELECT owner FROM redbroker_relay")
-    await in_test.serve("of the test")
+    service.add("a")
+    service.add_unmarked("b")
+    monkeypatch.setattr(marks, "PROCESS", secrets.token_hex(4))
+    for value in ("of one test", "of the next"):
+        in_test.add(value)
+        with engine.begin() as db:  # all rows have one key, and the first has failed
+            db.exec_driver_sql("UPDATE redbroker_outbox SET key_hash = 1")
+            db.exec_driver_sql(
+                "UPDATE redbroker_outbox SET retry_ms = 1 WHERE id = (SELECT min(id) FROM redbroker_outbox)"
+            )
+        async with in_test.app:
+            await until(lambda v=value: v in in_test.arrived and count_rows(engine) == 2 and not in_test["waiting"])
+    assert in_test.arrived == {"of one test", "of the next"}
+    assert caplog.text.count("database of their own") == 1
     assert column(engine, "SELECT owner FROM redbroker_relay") == owners
-    service.add("b")
-    async with in_test.app:
-        await until(lambda: in_test["state"] == "refused")
     await service.serve("c")
-    assert service.arrived == {"before the first relay", "a", "b", "c"}
+    assert service.arrived >= {"a", "b", "c"}
 
 
-def test_a_test_refuses_the_empty_table_of_another_machine() -> None:
-    table = TableState(Cluster("service", "redis://redis:6379", "rb", ""), False, False, False)
-    cluster = Cluster("test", "unix:///tmp/rb/socket", "test-0123456789abcdef", "laptop")
-    assert decide(table, cluster, has_address=True, is_starting=True, is_test=True) == "refuse"
+async def test_a_test_sends_what_another_app_of_its_process_adds(in_test: Process, engine: sa.Engine) -> None:
+    Process(engine, None).add("a")
+    await in_test.serve("b")
+    assert in_test.arrived == {"a", "b"}
+
+
+async def test_a_row_that_a_test_has_left_does_not_stop_a_service_without_an_address(
+    in_test: Process, engine: sa.Engine
+) -> None:
+    in_test.add("left over")
+    await Process(engine, None).serve("a")
+
+
+def test_a_redis_without_data_claims_no_table() -> None:
+    table = TableState(None, is_locked=False, has_rows=False, has_foreign_rows=False)
+    cluster = Cluster("", "redis://localhost", "rb", "laptop")
+    assert decide(table, cluster, has_address=True, was_owner=False) == "borrow"
 
 
 @pytest.mark.parametrize(
-    ("storage", "machine", "verdict"),
+    ("old", "new", "verdict"),
     [
-        ("redis://127.0.0.1:7000", "laptop", "replace"),
-        ("redis://127.0.0.1:7000", "server", "refuse"),
-        ("redis://redis:6379", "", "refuse"),
-        ("redis://127.0.0.1:6379/1", "laptop", "refuse"),
-        ("embedded:/data", "laptop", "refuse"),
+        (("redis://localhost", "rb", "laptop"), ("redis://localhost", "rb", "laptop"), "replace"),
+        (("redis://localhost", "rb", "laptop"), ("redis://localhost", "rb", "server"), "borrow"),
+        (("redis://localhost", "rb", "laptop"), ("redis://localhost", "other", "laptop"), "borrow"),
+        (("redis://localhost", "rb", "laptop"), ("redis://redis", "rb", ""), "borrow"),
+        (("redis://redis", "rb", ""), ("redis://redis", "rb", ""), "refuse"),
     ],
 )
-def test_only_a_redis_of_the_same_machine_replaces_another(storage: str, machine: str, verdict: str) -> None:
-    table = TableState(Cluster("old", "redis://localhost", "rb", "laptop"), False, False, False)
-    cluster = Cluster("new", storage, "rb", machine)
-    assert decide(table, cluster, has_address=True, is_starting=True) == verdict
-    assert decide(table, cluster, has_address=True, is_starting=False) == "refuse"
-    assert decide(table._replace(is_locked=True), cluster, has_address=True, is_starting=True) == "refuse"
+def test_another_cluster_uses_only_a_table_that_is_unused(
+    old: tuple[str, str, str], new: tuple[str, str, str], verdict: str
+) -> None:
+    table = TableState(Cluster("old", *old), is_locked=False, has_rows=False, has_foreign_rows=False)
+    cluster = Cluster("new", *new)
+    assert decide(table, cluster, has_address=True, was_owner=False) == verdict
+    assert decide(table, cluster, has_address=True, was_owner=True) == "refuse"
+    assert decide(table, cluster, has_address=False, was_owner=False) != "borrow"
+    for used_table in (table._replace(is_locked=True), table._replace(has_rows=True, has_foreign_rows=True)):
+        assert decide(used_table, cluster, has_address=True, was_owner=False) == "refuse"
 
 
-async def test_app_test_neither_claims_a_table_nor_takes_foreign_events(valkey: Server, engine: sa.Engine) -> None:
+async def test_app_test_neither_claims_a_table_nor_takes_foreign_events(
+    valkey: Server, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     service = Process(engine, valkey.url)
     async with service.app.test():
         service.add("unserved")
@@ -273,11 +392,12 @@ async def test_app_test_neither_claims_a_table_nor_takes_foreign_events(valkey: 
     await service.serve("a")
     owners = column(engine, "SELECT owner FROM redbroker_relay")
     service.add("of production")
-    ownership.ADDED_HERE.clear()  # as in another process
-    with pytest.raises(RuntimeError, match="database of their own"):
-        async with service.app.test() as t:
-            service.add("of the test")
-            await t.settle()
+    monkeypatch.setattr(marks, "PROCESS", secrets.token_hex(4))
+    async with service.app.test() as t:
+        service.add("of the test")
+        await t.settle()
+    assert service.arrived == {"unserved", "a", "of the test"}
+    assert "database of their own" in caplog.text
     assert column(engine, "SELECT value FROM redbroker_outbox") == [b"of production"]
     assert column(engine, "SELECT owner FROM redbroker_relay") == owners
 

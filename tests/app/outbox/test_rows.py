@@ -103,13 +103,17 @@ def test_move_gives_the_table_to_the_cluster_of_the_app(install: Install, valkey
 
     asyncio.run(reach_state(install(valkey.url), "sending"))
     previous_id = as_json("outbox", "list", APP)["cluster_id"]
+    other_relay = "INSERT INTO redbroker_relay VALUES ('relay', 'other', 9e15) RETURNING id"
+    column(engine, other_relay)
     install()
     assert "no storage address" in failure(2, "outbox", "move", APP, "--yes")
     app = install(valkey.url, key_prefix="next")
     assert previous_id in failure(2, "outbox", "move", APP)
     asyncio.run(reach_state(app, "refused"))
     assert as_json("outbox", "move", APP, "--yes")["previous_cluster_id"] == previous_id
+    column(engine, "DELETE FROM redbroker_relay WHERE id = 'relay' RETURNING id")
     asyncio.run(reach_state(app, "sending"))
+    column(engine, other_relay)
     asyncio.run(reach_state(install(valkey.url), "refused"))
 
 
