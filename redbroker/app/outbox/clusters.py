@@ -83,7 +83,7 @@ def decide(table: TableState, cluster: Cluster, *, has_address: bool, was_owner:
         return "own"
     if was_owner or table.is_locked:
         return "refuse"
-    if table.cluster.address == cluster.address:  # the marks of the rows cannot tell these two clusters apart
+    if table.cluster.address == cluster.address:  # the rows of both clusters have the same mark
         return "replace" if cluster.machine and cluster.id and not table.has_rows else "refuse"
     return "borrow" if has_address and not table.has_foreign_rows else "refuse"
 

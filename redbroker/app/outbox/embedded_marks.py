@@ -1,6 +1,6 @@
 """Finds out which rows are meant for the embedded storage of a process without a storage address.
 
-Such a process may be a service, or a script whose address was forgotten. The storage remembers what tells them apart,
+Such a process may be a service, or a script whose address was forgotten. The storage remembers the difference
 in the hash `MetaKeys.outbox_marks`:
 
 marks         a JSON list of the last marks with which it was used. A new host name or folder changes the mark

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.app.calls.threads import TEST_THREAD
 from redbroker.app.jobs.sent_job import REQUEST_TIMEOUT_S, LoadedJob, SentJob
+from redbroker.app.outbox.clusters import has_test_storage
 from redbroker.app.outbox.database import Database, Rows, Statements, describe_error
 from redbroker.app.outbox.job_rows import build_origin
 from redbroker.app.outbox.ownership import MOVE_FIX, load_cluster, load_owner
@@ -78,7 +79,7 @@ class UnsentJobs:
 
     async def check_cluster(self, job_id: str) -> None:
         """Raise KafkaError if the table belongs to another cluster, which would not learn of a cancellation here."""
-        if self._is_under_test:
+        if self._is_under_test or has_test_storage(self._sender.engine.settings):  # a test sends its own rows
             return
         async with self._reading(job_id) as sql:
             owner = await load_owner(sql)

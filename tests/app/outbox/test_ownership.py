@@ -347,6 +347,17 @@ async def test_a_test_sends_what_another_app_of_its_process_adds(in_test: Proces
     assert in_test.arrived == {"a", "b"}
 
 
+async def test_a_test_cancels_its_job_in_the_table_of_a_service(
+    in_test: Process, valkey: Server, engine: sa.Engine
+) -> None:
+    await Process(engine, valkey.url).serve("a")
+    mails = in_test.app.queue("mails", value=str)
+    with engine.begin() as db:
+        job_id = in_test.outbox.add(db, mails, "hello", result=True)
+    async with in_test.app.sending():
+        assert await in_test.app.job(job_id).cancel()
+
+
 async def test_a_row_that_a_test_has_left_does_not_stop_a_service_without_an_address(
     in_test: Process, engine: sa.Engine
 ) -> None:
