@@ -17,6 +17,7 @@ from redbroker.app.outbox.dialects import Rows as Rows
 from redbroker.app.outbox.dialects import check_dialect
 from redbroker.app.outbox.own_transactions import run_with_django, run_with_sqlalchemy
 from redbroker.app.outbox.table_schema import TableSchema
+from redbroker.app.outbox.tenant_tables import TenantTables
 from redbroker.app.outbox.user_transactions import (
     call_in_async_transaction,
     check_django_transaction,
@@ -49,16 +50,26 @@ class Database:
         self.is_django = isinstance(source, str)
         _check_source(source)
         self.schema = TableSchema(source)
+        self.tenant_tables = TenantTables(self.schema)
 
     def run_in_transaction(self, db: Any, make_result: Callable[[Rows], Any], sql: str, *arguments: Any) -> Any:
         """Run a statement in the transaction `db`. Return `make_result(rows)`, or an awaitable if `db` is async."""
+
+        def run(connection: Any) -> Any:
+            return make_result(self.tenant_tables.execute(connection, sql, arguments))
+
+        return self.call_in_transaction(db, run)
+
+    def call_in_transaction(self, db: Any, function: Callable[[Any], Any]) -> Any:
+        """Call a function with the synchronous connection of the transaction `db`. A session is flushed first.
+
+        Return its result, or an awaitable if `db` is async. Raises if `db` is no transaction of this database.
+        """
         db = unwrap_session(db)
         if hasattr(db, "run_sync"):  # async: this method is called again, with the synchronous counterpart
-            return call_in_async_transaction(db, self.run_in_transaction, make_result, sql, *arguments)
+            return call_in_async_transaction(db, self.call_in_transaction, function)
         check_transaction = check_django_transaction if self.is_django else check_sqlalchemy_transaction
-        connection = check_transaction(db, self.source)
-        rows = self.schema.execute_for_tenant(connection, sql, arguments)
-        return make_result(rows)
+        return function(check_transaction(db, self.source))
 
 
 class Statements:

@@ -10,8 +10,7 @@ import functools
 import itertools
 import json
 import re
-from collections.abc import Iterator, Sequence
-from contextvars import ContextVar
+from collections.abc import Sequence
 from typing import Any
 
 Rows = list[Any]
@@ -19,7 +18,6 @@ DIALECTS = {  # the SQL for `NOW_MS`, and for `IN ?`
     "postgresql": ("CAST(EXTRACT(EPOCH FROM statement_timestamp()) * 1000 AS BIGINT)", "= ANY(?)"),
     "sqlite": ("CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)", "IN (SELECT value FROM json_each(?))"),
 }
-_IS_HIDDEN = ContextVar("redbroker_hides_statements", default=False)
 
 
 def check_dialect(dialect: str) -> None:
@@ -39,20 +37,8 @@ def get_dialect(db: Any) -> str:
     return dialect
 
 
-@contextlib.contextmanager
-def hide_statements() -> Iterator[None]:
-    """Make `execute` behave as `execute_in_driver` within the block, only for the current thread or task."""
-    token = _IS_HIDDEN.set(True)
-    try:
-        yield
-    finally:
-        _IS_HIDDEN.reset(token)
-
-
 def execute(db: Any, sql: str, arguments: Sequence[Any] = ()) -> Rows:
     """Run a statement through Django or SQLAlchemy, and return its rows."""
-    if _IS_HIDDEN.get():
-        return execute_in_driver(db, sql, arguments)
     sql, arguments = _translate_for(db, sql, arguments)
     if is_of_django(db):
         with db.cursor() as cursor:
@@ -87,7 +73,7 @@ def _translate_for(db: Any, sql: str, arguments: Sequence[Any]) -> tuple[str, Se
     return _translate(sql, dialect, parameter_style), arguments
 
 
-@functools.cache
+@functools.lru_cache(maxsize=1_000)  # a statement can name the schema of any tenant
 def _translate(sql: str, dialect: str, parameter_style: str) -> str:
     """Replace `NOW_MS`, `IN ?` and `?` by what this database and driver use. Raises ValueError for other databases."""
     check_dialect(dialect)

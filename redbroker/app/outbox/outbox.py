@@ -16,6 +16,7 @@ from redbroker.app.outbox.events import Event, make_job_event, make_record_event
 from redbroker.app.outbox.marks import add_marks
 from redbroker.app.outbox.relay import OutboxUsage, Relay
 from redbroker.app.outbox.relay_watch import RelayWatch
+from redbroker.app.outbox.tenant_tables import Table
 from redbroker.app.outbox.unsent_jobs import UnsentJobs
 from redbroker.app.outbox.wakeups import WAKE_RELAY, can_notify
 from redbroker.base.durations import Duration, to_ms
@@ -57,8 +58,13 @@ class Outbox:
         self._database = Database(database)
         self._checks = EventChecks(declared.sender, strict=strict)
         self._usage = OutboxUsage()
-        self._relay_watch = RelayWatch(self._database)
-        declared.relay = lambda: Relay(declared, self._database, poll_ms, lock_ms, self._usage)
+        self._relay_watch = RelayWatch()
+
+        def create_relay() -> Relay:
+            self._database.schema.use_current_context()
+            return Relay(declared, self._database, poll_ms, lock_ms, self._usage)
+
+        declared.relay = create_relay
         declared.unsent_jobs = UnsentJobs(declared.sender, self._database, self._usage)
 
     @overload
@@ -111,16 +117,25 @@ class Outbox:
 
     def _store(self, db: Any, event: Event) -> Any:
         """Insert the row of an event in the transaction `db`. Return its id, or a coroutine if `db` is async."""
-
-        def check_relay(_: object) -> str:
-            if not self._usage.has_relay:  # the relay of this process reports its own problems
-                self._relay_watch.check(db)
-            return event.event_id
-
         self._usage.has_added = True
         row = add_marks(event, self._declared.sender.app.connection.settings)
         insert = f"{INSERT} {WAKE_RELAY}" if can_notify(self._database) else INSERT
-        return self._database.run_in_transaction(db, check_relay, insert, *row)
+
+        def insert_row(connection: Any) -> str:
+            table = self._database.tenant_tables.insert(connection, insert, row)
+            self._check_relay(connection, table)
+            return event.event_id
+
+        return self._database.call_in_transaction(db, insert_row)
+
+    def _check_relay(self, connection: Any, table: Table) -> None:
+        """Log a warning if no relay serves the table that has just got an event."""
+        if table.is_shared and self._usage.has_relay:
+            return  # the relay of this process reports its own problems
+        has_warned = self._relay_watch.check(connection, table)
+        schema = self._database.schema
+        if has_warned and schema.load_layout(connection).shared_schema is None:
+            schema.forget_layout()  # the user may react by creating the shared tables
 
     def _add_task(self, db: Any, task: DjangoTask, args: Any, kwargs: Any) -> str:
         """Store a task of `django.tasks` as its backend encodes it, and return the id of its `TaskResult`."""

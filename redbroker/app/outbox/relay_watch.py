@@ -1,71 +1,85 @@
-"""Lets a process that only adds events notice that no relay sends them."""
+"""Lets a process that adds events notice that no relay sends them."""
 
 from __future__ import annotations
 
 import logging
 import math
 import time
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from redbroker.app.outbox.dialects import hide_statements
+from redbroker.app.outbox.dialects import execute_in_driver
+from redbroker.app.outbox.table_schema import OUTBOX_TABLES, add_schema
 
 if TYPE_CHECKING:
-    from redbroker.app.outbox.database import Database
+    from redbroker.app.outbox.tenant_tables import Table
 
 log = logging.getLogger("redbroker.app.outbox.relay")
 
 CHECK_S = 60.0
+TABLES_MAX = 50_000
+"""How many checked tables are remembered. Further ones within the same `CHECK_S` are checked at each event."""
 SILENCE_MS = 60_000
 READ_LIVING = f"SELECT id FROM redbroker_relay WHERE id IN ('relay', 'cluster') AND until_ms > NOW_MS - {SILENCE_MS}"
 NO_RELAY = (
     "An event was added to the outbox, but no relay has served its table in the last minute, so the event waits."
     " Fix: run the app, for example with `redbroker run`, and call app.outbox(…) in a module that it imports."
 )
+NO_TENANT_RELAY = (
+    "An event was added to the outbox in the schema %s, but no relay has served that table in the last minute, so the"
+    " event waits. Fix: run the app with connections that find this schema, or move the tenant to a shared outbox."
+)
 
 
 class RelayWatch:
-    """Warns of a table without a relay. It asks the database at the first event, and then at most every `CHECK_S`."""
+    """Warns of tables without a relay. It asks the database about each table once in `CHECK_S`, at its first event."""
 
-    def __init__(self, database: Database) -> None:
-        self._database = database
-        self._checked_s = -math.inf
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._checked_tables: set[Table] = set()
+        self._cleared_s = -math.inf
 
-    def check(self, db: Any) -> None:
-        """Log a warning if no relay has been alive lately.
+    def check(self, db: Any, table: Table) -> bool:
+        """Log a warning if no relay has served this table lately, and return whether it did.
 
-        `db` is the transaction in which an event was just added. If it is async, call this within its `run_sync`.
-        The application sees neither the statements nor their errors: its tests may count the queries of `add`.
+        `db` is the synchronous connection on which an event was just added. The application sees neither the
+        statements nor their errors: its tests may count the queries of `add`.
         """
-        if time.monotonic() - self._checked_s < CHECK_S:
-            return
-        self._checked_s = time.monotonic()
+        if not self._begin_check(table):
+            return False
         try:
-            with hide_statements():
-                has_relay = self._has_relay(_get_synchronous(db))
+            if _has_relay(db, table):
+                return False
         except Exception as error:
             log.debug("Whether the outbox has a relay is unknown: %s", error)
-            return
-        if not has_relay:
+            return False
+        if table.is_shared:
             log.warning(NO_RELAY)
+        else:
+            log.warning(NO_TENANT_RELAY, table.schema)
+        return True
 
-    def _has_relay(self, db: Any) -> bool:
-        """Return whether a relay has been alive lately. After an error, the transaction is still usable."""
-        run = self._database.run_in_transaction
-        # The user of the database may lack the permission to read. Without a savepoint, that would end the transaction.
-        run(db, bool, "SAVEPOINT redbroker_watch")
-        try:
-            return bool(run(db, bool, READ_LIVING))
-        except Exception:
-            run(db, bool, "ROLLBACK TO SAVEPOINT redbroker_watch")
-            raise
-        finally:
-            run(db, bool, "RELEASE SAVEPOINT redbroker_watch")
+    def _begin_check(self, table: Table) -> bool:
+        """Return whether a check of this table is due, and remember it as checked."""
+        now_s = self._clock()
+        if now_s - self._cleared_s >= CHECK_S:
+            self._cleared_s = now_s
+            self._checked_tables.clear()
+        if table in self._checked_tables:
+            return False
+        if len(self._checked_tables) < TABLES_MAX:
+            self._checked_tables.add(table)
+        return True
 
 
-def _get_synchronous(db: Any) -> Any:
-    """Return the synchronous session or connection behind an async or scoped one, or else `db` itself."""
-    if hasattr(db, "session_factory"):
-        db = db()
-    if hasattr(db, "sync_session"):
-        return db.sync_session
-    return getattr(db, "sync_connection", db)
+def _has_relay(db: Any, table: Table) -> bool:
+    """Return whether a relay has served this table lately. After an error, the transaction is still usable."""
+    # The user of the database may lack the permission to read. Without a savepoint, that would end the transaction.
+    execute_in_driver(db, "SAVEPOINT redbroker_watch")
+    try:
+        return bool(execute_in_driver(db, add_schema(READ_LIVING, OUTBOX_TABLES, table.schema)))
+    except Exception:
+        execute_in_driver(db, "ROLLBACK TO SAVEPOINT redbroker_watch")
+        raise
+    finally:
+        execute_in_driver(db, "RELEASE SAVEPOINT redbroker_watch")

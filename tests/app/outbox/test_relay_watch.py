@@ -1,5 +1,6 @@
 """`add` warns of a table that no relay serves."""
 
+import contextlib
 import sqlite3
 
 import pytest
@@ -7,9 +8,12 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from redbroker import RedBroker
-from redbroker.app.outbox.relay_watch import NO_RELAY
+from redbroker.app.outbox import relay_watch
+from redbroker.app.outbox.relay_watch import CHECK_S, NO_RELAY, NO_TENANT_RELAY, RelayWatch
+from redbroker.app.outbox.tenant_tables import Table
 from tests.support.outbox_engines import run_django
 from tests.support.outbox_service import column
+from tests.support.outbox_tenants import create_tables, start_relay
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -105,3 +109,43 @@ async def test_a_process_with_a_relay_does_not_warn(engine: sa.Engine, caplog: p
         with engine.begin() as db:
             outbox.add(db, orders, b"")
     assert NO_RELAY not in caplog.messages
+
+
+@pytest.mark.parametrize("has_shared_relay", [True, False])
+async def test_it_warns_once_of_each_tenant_whose_relay_has_stopped(
+    engine: sa.Engine, caplog: pytest.LogCaptureFixture, has_shared_relay: bool
+) -> None:
+    tenants = ("served", "acme", "zenith")
+    create_tables(engine, "public", *tenants)
+    for tenant in tenants:
+        start_relay(engine, tenant)
+    column(engine, "UPDATE served.redbroker_relay SET until_ms = 9000000000000 RETURNING id")
+    app = RedBroker()
+    orders = app.topic("orders")
+    outbox = app.outbox(engine)
+    async with app.test() if has_shared_relay else contextlib.nullcontext():
+        for tenant in tenants * 2:
+            with engine.begin() as db:
+                db.exec_driver_sql(f"SET LOCAL search_path = {tenant}")
+                outbox.add(db, orders, b"")
+    assert caplog.messages == [NO_TENANT_RELAY % "acme", NO_TENANT_RELAY % "zenith"]
+
+
+def test_it_remembers_a_limited_number_of_tables_for_a_limited_time(
+    engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tenants = ("acme", "nadir", "zenith")
+    create_tables(engine, *tenants)
+    monkeypatch.setattr(relay_watch, "TABLES_MAX", 2)
+    now_s = 0.0
+    watch = RelayWatch(clock=lambda: now_s)
+
+    def list_warned_tenants() -> list[str]:
+        with engine.begin() as db:
+            return [tenant for tenant in tenants if watch.check(db, Table(tenant, is_shared=False))]
+
+    assert list_warned_tenants() == ["acme", "nadir", "zenith"]
+    now_s = CHECK_S - 1
+    assert list_warned_tenants() == ["zenith"]
+    now_s = CHECK_S
+    assert list_warned_tenants() == ["acme", "nadir", "zenith"]

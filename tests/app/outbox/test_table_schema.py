@@ -9,30 +9,12 @@ import sqlalchemy as sa
 
 from redbroker import Context, RedBroker
 from redbroker.app.outbox.database import Database, Statements
+from redbroker.app.outbox.relay_watch import NO_TENANT_RELAY
 from tests.support.outbox_engines import POSTGRES_DRIVERS, AnyEngine, run_django
 from tests.support.outbox_service import METADATA, column
+from tests.support.outbox_tenants import create_tables, start_relay, stop_relay
 
 TENANT = contextvars.ContextVar("tenant", default="Shared")
-
-
-def create_tables(engine: sa.Engine, *schemas: str) -> None:
-    """Leave the tables in exactly these schemas."""
-    METADATA.drop_all(engine)
-    for schema in schemas:
-        with engine.execution_options(schema_translate_map={None: schema}).begin() as db:
-            db.exec_driver_sql(f'CREATE SCHEMA IF NOT EXISTS "{schema}"')
-            METADATA.create_all(db)
-
-
-def start_relay(engine: sa.Engine, schema: str) -> None:
-    """Store the lock, which is all that a relay of 0.8 stores."""
-    column(engine, f"INSERT INTO {schema}.redbroker_relay VALUES ('relay', 'other', 0) RETURNING id")
-
-
-def stop_relay(engine: sa.Engine, schema: str) -> None:
-    with engine.begin() as db:
-        db.exec_driver_sql(f"DELETE FROM {schema}.redbroker_relay")
-        db.exec_driver_sql("SELECT pg_stat_force_next_flush()")
 
 
 @pytest.mark.parametrize("driver", POSTGRES_DRIVERS)
@@ -98,9 +80,11 @@ def test_the_events_of_a_tenant_of_django_go_to_the_shared_table(url: sa.URL, en
     assert [event_id] == column(engine, "SELECT event_id FROM public.redbroker_outbox")
 
 
-def test_without_a_shared_table_a_tenant_needs_a_relay_of_its_own(engine: sa.Engine) -> None:
+def test_without_a_shared_table_a_tenant_needs_a_relay_of_its_own(
+    engine: sa.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
     create_tables(engine, "acme", "zenith")
-    column(engine, "INSERT INTO zenith.redbroker_relay VALUES ('relay', 'other', 0) RETURNING id")
+    column(engine, "INSERT INTO zenith.redbroker_relay VALUES ('relay', 'other', 9000000000000) RETURNING id")
     app = RedBroker()
     orders = app.topic("orders")
     outbox = app.outbox(engine)
@@ -111,8 +95,8 @@ def test_without_a_shared_table_a_tenant_needs_a_relay_of_its_own(engine: sa.Eng
             return outbox.add(db, orders, b"")
 
     assert [add("zenith")] == column(engine, "SELECT event_id FROM zenith.redbroker_outbox")
-    with pytest.raises(RuntimeError, match="shared schema"):
-        add("acme")
+    assert [add("acme")] == column(engine, "SELECT event_id FROM acme.redbroker_outbox")
+    assert caplog.messages == [NO_TENANT_RELAY % "acme"]
     METADATA.create_all(engine)
     start_relay(engine, "public")
     assert [add("acme")] == column(engine, "SELECT event_id FROM public.redbroker_outbox")
