@@ -344,6 +344,10 @@ class SubscriptionCommits:
         for partition, owned in owned_before.items():
             owned.committed = changes[partition]
 
+    async def report_lost_commits(self, leaving: Collection[TopicPartition]) -> None:
+        """Log it if the group has lost commits of these partitions, or of those that were given up earlier."""
+        await self._lost_commits.check_given_up(leaving)
+
     def forget(self, partitions: Iterable[TopicPartition]) -> None:
         """Drop all state of these partitions, also their buffered results, because their owner has changed."""
         for partition in partitions:

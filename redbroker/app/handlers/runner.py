@@ -343,6 +343,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             with contextlib.suppress(KafkaError, TimeoutError):
                 async with timeout(LAST_COMMIT_MS / 1000):
                     await self._finished_retries.delete()
+        await self.commits.report_lost_commits(self.consumer.assignment())
         if self.buffer is not None:
             await self.buffer.close()
 
@@ -589,6 +590,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         lost = list(partitions)
         await self._stop_partitions(lost, drain_s=0)
         self.commits.forget(lost)
+        await self.commits.report_lost_commits(lost)
 
     async def _stop_partitions(self, partitions: list[TopicPartition], drain_s: float) -> dict[TopicPartition, int]:
         """Drop the records that wait, give running handlers `drain_s` to finish, and return the offsets to commit."""

@@ -1,7 +1,8 @@
 """Notices that a failover or a restart of the server has lost commits of a member. Handlers use it.
 
 The member compares what the group has stored with what it has committed: regularly, at each new leader epoch, and when
-it gets a partition again. Redis also rejects a commit that would hide a lost one.
+it gets a partition again. Redis also rejects a commit that would hide a lost one. A member with transactions also
+checks the partitions that it has given up: their next owner cannot know that it stores results twice.
 
 The results of those records may be lost, too. So the records are handled again. The exception is a member with
 transactions whose results are still committed, on other servers. It would store them twice, so it repeats the commit.
@@ -10,12 +11,14 @@ transactions whose results are still committed, on other servers. It would store
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.stored_results import StoredResults
 from redbroker.client.types import OffsetAndMetadata
@@ -36,6 +39,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("redbroker.client.consumer.commits")
 
 CHECK_S = 5.0
+GIVEN_UP_CHECK_S = 1.0
+"""A stop, or the next request to join, waits at most so long for the check of the partitions that are given up."""
 
 
 class Committer(Protocol):
@@ -95,13 +100,33 @@ class LostCommits:
             self._known[partition] = KnownCommit(topic.id, position)
 
     async def run(self) -> None:
-        """Check the commits of all assigned partitions every `CHECK_S`, until cancelled."""
+        """Check the commits of all assigned and given up partitions every `CHECK_S`, until cancelled."""
         while True:
             await asyncio.sleep(CHECK_S)
             try:
                 await self.check(list(self._partitions))
             except KafkaError as error:
                 log.debug("Group %r: its commits will be checked later: %s", self._group, error)
+            await self.check_given_up()
+
+    async def check_given_up(self, leaving: Collection[TopicPartition] = ()) -> None:
+        """Report the lost commits of the partitions that the member no longer has, or is `leaving`.
+
+        A loss shows only until the next owner has committed as far. If the server fails, nothing is reported.
+        """
+        kept = self._partitions.keys() - leaving
+        known_commits = {partition: known for partition, known in self._known.items() if partition not in kept}
+        if not self._has_transactions or not known_commits:
+            return
+        with contextlib.suppress(KafkaError, TimeoutError):
+            async with timeout(GIVEN_UP_CHECK_S):
+                # Not `stable`: the next owner has an open transaction most of the time.
+                stored = await self._engine().offsets.fetch(self._group, list(known_commits))
+                for partition, known in known_commits.items():
+                    is_lost = await self._is_lost(partition, known, stored[partition])
+                    if is_lost and self._known.get(partition) is known:
+                        self._report(partition, known.position.offset, self._describe_rerun())
+                        del self._known[partition]
 
     async def check(self, partitions: Collection[TopicPartition]) -> None:
         """Report each of these partitions whose last commit is lost, and repair that. Raises KafkaError."""
@@ -147,7 +172,7 @@ class LostCommits:
 
     async def _is_lost(self, partition: TopicPartition, known: KnownCommit, stored: Committed) -> bool:
         """Return whether `stored` is before `known`, although the log still has the records up to there."""
-        topic = self._commits.get_topic(partition)
+        topic = self._commits.get_topic(partition) or self._engine().topics.get(partition.topic)
         if stored.offset >= known.position.offset or topic is None or topic.id != known.topic_id:
             return False
         end_offset = await self._commits.find_truncation_offset(partition, known.position.leader_epoch)

@@ -1,0 +1,74 @@
+"""A process with `exactly_once` reports its lost commits, also if it will not handle their partition again."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from redbroker import RedBroker
+from redbroker.client.connection import Connection
+from redbroker.client.consumer import lost_commits
+from redbroker.engine.keys import GroupKeys
+from tests.client.conftest import connection as connection
+from tests.support.reading import append, committed, orders, reader
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.virtual_time, pytest.mark.parametrize("is_lost", [True, False])]
+
+KEYS = GroupKeys("rb", "billing")
+REPORT = "has lost the commit of offset 1. Its records are handled again"
+
+
+def billing(connection: Connection) -> RedBroker:
+    app = RedBroker(connection)
+    app.topic("invoices", value=str, partitions=1)
+
+    @app.topic("orders", value=str, partitions=2).subscribe(group="billing", to="invoices", exactly_once=True)
+    async def bill(order: str) -> str:
+        return order
+
+    return app
+
+
+async def bill_both_partitions(connection: Connection) -> None:
+    topic = connection.engine.topics.get("orders")
+    await append(connection, topic, b"first", partition=0)
+    await append(connection, topic, b"second", partition=1)
+
+    async def is_done() -> bool:
+        offsets = await committed(connection, "billing")
+        return list(offsets.values()) == [1, 1]
+
+    await until(is_done)
+    await asyncio.sleep(1)
+
+
+async def delete(connection: Connection, *keys: bytes) -> None:
+    await connection.engine.storage.call(keys[0], "DEL", *keys)
+
+
+async def test_a_stop_reports_them(connection: Connection, caplog: pytest.LogCaptureFixture, is_lost: bool) -> None:
+    await orders(connection, partitions=2)
+    async with billing(connection):
+        await bill_both_partitions(connection)
+        if is_lost:
+            await delete(connection, KEYS.offsets)
+    assert caplog.text.count(REPORT) == (2 if is_lost else 0)
+
+
+async def test_those_of_a_partition_that_another_member_has_now_are_reported(
+    connection: Connection, caplog: pytest.LogCaptureFixture, is_lost: bool
+) -> None:
+    await orders(connection, partitions=2)
+    async with billing(connection):
+        await bill_both_partitions(connection)
+        async with reader(connection, "orders", group_id="billing", enable_auto_commit=False) as other:
+            async with asyncio.timeout(60):
+                while not other.assignment():
+                    await other.getmany(timeout_ms=100)
+            [partition] = other.assignment()
+            if is_lost:
+                await delete(connection, KEYS.offsets)
+            await asyncio.sleep(3 * lost_commits.CHECK_S)
+            assert caplog.text.count(f"{partition}: Redis {REPORT}") == int(is_lost)
