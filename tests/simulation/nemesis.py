@@ -104,6 +104,7 @@ class Nemesis:
         if await self._at_some_await(client):
             self._begin("kill-member", client.place.name)
             self._world.kill(client)
+            self._history.add("killed", "info", process=client.place.name)
             await self._hold()
             self._world.replace(client)
 

@@ -34,6 +34,7 @@ from tests.simulation.setups import Layout, Setup
 from tests.simulation.world import URL, Client, Lines, World, function_of
 from tests.system.faults.drawn_options import name_service
 from tests.system.faults.drawn_service import describe_service
+from tests.system.faults.lost_records import describe_stored_reports
 from tests.system.faults.place import BURIED, COPIES, JOBS, ORDERS, PAYMENTS, RECEIPTS, TASKS
 from tests.system.faults.queue_clients import bounds_of
 from tests.system.faults.run import ALL, create, describe_jobs, epoch_ends, read_all
@@ -199,6 +200,7 @@ async def describe(world: World, load: Load, topic: str) -> None:
     final = Lines(world, "final")
     if load.is_service:
         await describe_service(topic, URL, final)
+        await describe_stored_reports(URL, final)
         return
     if topic == FUNCTIONS:
         await job_clients.describe_jobs(URL, final, world.jobs.ids())

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from random import Random
 
 from tests.simulation.nemesis import ClientFault, Nemesis, RedisFault
 from tests.simulation.redis import MASTER
 from tests.simulation.setups import GROUP_MASTER, LOG_MASTER, Layout
 from tests.simulation.world import Client, World
+from tests.system.faults.lost_records import find_lost_records, read_logs
 
 SAVE_CHANCE = 0.3
 """That a snapshot is taken before a round. So a master can return with the same one twice."""
@@ -66,11 +68,15 @@ class ServiceNemesis(Nemesis):
             victim.save()
             await asyncio.sleep(self._dice.uniform(0, self._dice.choice(UNSYNCED_S)))
         victim.is_down = True
+        down_s = time.monotonic()
         self._network.reset(victim)
         await self._hold()
+        earlier_logs = read_logs(victim.command)
         victim.restart()
         victim.is_down = False
-        self._history.add("went-back", "info", since=victim.saved_s, **self._layout.describe_contents(self._host))
+        contents = self._layout.describe_contents(self._host)
+        self._history.add("went-back", "info", since=victim.saved_s, down=down_s, **contents)
+        self._history.add("lost-records", "info", logs=find_lost_records(victim.command, earlier_logs))
 
     async def restart_while_stopped(self) -> None:
         """No process of the service sees the restart, and the writer fills the lost offsets before one starts."""

@@ -47,7 +47,39 @@ def called(value: str, call: str, outcome: str = "ok", kind: str = "record", at:
 
 
 def went_back(topics: list[str] | None, groups: list[str] | None, since: float = 40, at: float = 60) -> Ops:
-    return [op("went-back", "info", at, since=since, topics=topics, groups=groups)]
+    return [op("went-back", "info", at, since=since, down=at - 1, topics=topics, groups=groups)]
+
+
+def lost(topic: str, value: str, groups: list[str] | None = None) -> Ops:
+    """The log of a topic is cut at offset 5, and has lost a value at offset 7. These groups have gone back, too."""
+    truncation = {"offset": 5, "records": [[7, value]]}
+    return [*went_back([topic], groups or []), op("lost-records", "info", 60, logs={f"{topic}:0": truncation})]
+
+
+def lost_writes(log: str, first: int = 5, last: int = 7, at: float = 61) -> Ops:
+    text = f"{log} has lost records that this process has sent, although … removed the offsets {first} to {last}."
+    return logged(text, at)
+
+
+def lost_commit(log: str = "s:0", offset: int = 1, at: float = 69, then: str = "Its records are handled again") -> Ops:
+    return logged(f"{log}: Redis has lost the commit of offset {offset}. {then}.", at)
+
+
+def truncated(log: str, offset: int, end: int) -> Ops:
+    text = f"{log}: a restart or failover truncated the log to offset {offset}, but records before offset {end} were"
+    return logged(text, at=61)
+
+
+def stored_report(log: str, offset: int, count: int) -> Ops:
+    return [op("stored-report", "ok", 500, log=log, offset=offset, count=count)]
+
+
+def stopped(at: float, process: str = "runs") -> Ops:
+    return [op("close", "ok", at, by=process)]
+
+
+def killed(at: float, process: str = "runs") -> Ops:
+    return [op("killed", "info", at, by="nemesis", process=process)]
 
 
 def logged(text: str, at: float = 50) -> Ops:
@@ -126,83 +158,136 @@ def test_a_failed_call_has_no_result_and_with_exactly_once_sends_nothing() -> No
 
 
 @pytest.mark.parametrize(
-    ("loss", "is_excused"),
+    ("report", "is_excused"),
     [
-        (went_back(["s.results"], []), True),
-        (went_back(["s.results"], [], since=70, at=80), False),
-        (went_back(["s.results"], [], since=10, at=20), False),
-        (went_back(["s.results"], ["s"]), False),
-        (went_back(["s"], []), False),
-        (went_back(["s.s.retry-1"], []), False),
-        (went_back(None, None), False),
+        ([], False),
+        (lost_writes("s.results:0"), True),
+        (lost_writes("s.results:0", last=6), False),
+        (lost_writes("s.results:0", first=6), False),
+        (lost_writes("s.results:0", first=4), False),
+        (lost_writes("s.results:1"), False),
+        (lost_writes("s.sends:0"), False),
+        (lost_writes("s.results:0", at=30), False),
+        (lost_writes("s.results:0", at=200), False),
+        (truncated("s.results:0", 5, 8), True),
+        (truncated("s.results:0", 5, 7), False),
+        (logged("s.results:0: Redis has lost at least 3 records, from offset 5 on.", at=61), True),
+        (logged("s.results:0: Redis has lost at least 2 records, from offset 5 on.", at=61), False),
+        (stored_report("s.results:0", 5, 3), True),
+        (stored_report("s.results:0", 5, 2), False),
+        (stored_report("s.results:0", 2, 9), False),
+        (stored_report("s:0", 5, 3), False),
     ],
 )
-def test_a_loss_excuses_a_missing_result_only_if_it_leaves_the_commit(loss: Ops, is_excused: bool) -> None:
-    anomalies = find(sent(A) + called(A, "r#1") + loss, ONCE, records=[A])
+@pytest.mark.parametrize("groups", [[], ["s"]])
+def test_a_lost_result_needs_a_report_of_its_offset_and_cut(groups: list[str], report: Ops, is_excused: bool) -> None:
+    ops = sent(A) + called(A, "r#1") + lost("s.results", f"{A} r#1", groups) + report
+    assert find(ops, ONCE, records=[A]) == ({} if is_excused else {"effect-missing": 1})
+
+
+@pytest.mark.parametrize("loss", [[], went_back(None, None), lost("s.results", f"{B} r#2"), lost("s", A)])
+def test_a_report_excuses_no_result_that_the_storage_has_not_lost(loss: Ops) -> None:
+    ops = sent(A) + called(A, "r#1") + loss + lost_writes("s.results:0") + lost_writes("s:0") + stopped(55)
+    assert find(ops, ONCE, records=[A]) == {"effect-missing": 1}
+
+
+ENDS = [
+    (stopped(55), True),
+    (stopped(61), False),
+    (stopped(55, "other"), False),
+    (killed(55), True),
+    (killed(70), True),
+    (killed(80), False),
+    (killed(55, "other"), False),
+]
+
+
+@pytest.mark.parametrize(("end", "is_excused"), ENDS)
+def test_a_lost_result_needs_no_report_if_its_process_could_not_notice_it(end: Ops, is_excused: bool) -> None:
+    ops = sent(A) + called(A, "r#1") + end
+    anomalies = find(ops + lost("s.results", f"{A} r#1"), ONCE, records=[A])
     assert anomalies == ({} if is_excused else {"effect-missing": 1})
+    assert find(ops + lost("s.results", f"{A} r#1", ["s"]), ONCE, records=[A]) == {"effect-missing": 1}
 
 
-def test_a_lost_retry_excuses_only_the_record_that_has_failed() -> None:
-    ops = sent(A) + called(A, "r#1", "fail") + went_back(["s.s.retry-1"], [])
-    assert find(ops, records=[A]) == {}
-    assert find(ops + sent(B), records=[A, B]) == {"record-unhandled": 1}
-    assert find(ops, HandlerOptions(keeps_order=True), records=[A]) == {"record-unhandled": 1}
+@pytest.mark.parametrize("topic", ["s.s.retry-1", "s.dlq"])
+def test_a_lost_retry_or_dead_letter_needs_a_report_and_excuses_only_its_record(topic: str) -> None:
+    ops = sent(A) + called(A, "r#1", "fail") + lost(topic, A)
+    assert find(ops, records=[A]) == {"record-unhandled": 1}
+    assert find(ops + stopped(55), records=[A]) == {}
+    assert find(ops + lost_writes(f"{topic}:0"), records=[A]) == {}
+    assert find(ops + lost_writes(f"{topic}:0") + sent(B), records=[A, B]) == {"record-unhandled": 1}
+
+
+def test_a_lost_delayed_job_needs_a_report_unless_it_was_due_and_not_fetched() -> None:
+    handler = HandlerOptions(sends="delayed job")
+    loss = went_back(["s.jobs"], [])
+    report = logged("s.jobs:0: Redis has restarted or failed over. If …, delayed jobs that this process has", at=61)
+    not_due = sent(A) + called(A, "r#1", at=58.9) + loss
+    assert find(not_due, handler, records=[A]) == {"effect-missing": 1}
+    assert find(not_due + report, handler, records=[A]) == {}
+    assert find(not_due + stopped(59), handler, records=[A]) == {}
+    due = sent(A) + called(A, "r#1")
+    assert find(due + loss, handler, records=[A]) == {}
+    assert find(due + went_back(None, None), handler, records=[A]) == {"effect-missing": 1}
+    assert find(due + called(f"{A} r#1", "r#2", "fail", "job") + loss, handler, records=[A]) == {"effect-missing": 1}
+
+
+def find_with_second_result(between: Ops) -> Any:
+    ops = sent(A) + called(A, "r#1") + between + called(A, "r#2", at=70)
+    return find(ops, ONCE, records=[A], results=[f"{A} r#1", f"{A} r#2"])
 
 
 @pytest.mark.parametrize(
-    ("loss", "is_excused"),
+    ("report", "is_excused"),
     [
-        (went_back([], ["s"]), True),
-        (went_back([], ["s"], since=10, at=20), False),
-        (went_back([], ["other"]), False),
-        (went_back(["s"], []), False),
-        (went_back(None, None), False),
+        ([], False),
+        (lost_commit(), True),
+        (lost_commit(offset=0), False),
+        (lost_commit("s:1"), False),
+        (lost_commit(at=30), False),
+        (lost_commit(at=200), False),
+        (lost_commit(then="The results of its records are still committed, so it is repeated"), False),
+        *ENDS,
     ],
 )
-def test_a_loss_excuses_a_second_result_only_if_it_takes_just_the_commit(loss: Ops, is_excused: bool) -> None:
-    ops = sent(A) + called(A, "r#1") + loss + called(A, "r#2", at=70)
-    anomalies = find(ops, ONCE, records=[A], results=[f"{A} r#1", f"{A} r#2"])
-    assert anomalies == ({} if is_excused else {"effect-doubled": 1})
-
-
-def lost_writes(topic: str, at: float = 61, by: str = "runs") -> Ops:
-    return [op("log", "info", at, by=by, text=f"{topic}:0 has lost records that this process has sent, although")]
+def test_a_second_result_needs_a_report_of_its_lost_commit(report: Ops, is_excused: bool) -> None:
+    assert find_with_second_result(went_back([], ["s"]) + report) == ({} if is_excused else {"effect-doubled": 1})
 
 
 @pytest.mark.parametrize(
-    ("later", "is_excused"),
-    [
-        (went_back(None, None) + lost_writes("s.results"), True),
-        (went_back(None, None) + lost_writes("s.sends"), False),
-        (went_back(None, None) + lost_writes("s.s.retry-1"), False),
-        (went_back(None, None) + lost_writes("s.results", by="other"), False),
-        (went_back(None, None) + lost_writes("s.results", at=200), False),
-        (lost_writes("s.results", at=30) + went_back(None, None), False),
-        (went_back(None, None, since=70, at=80) + lost_writes("s.results", at=81), False),
-        (lost_writes("s.results"), False),
-    ],
+    "loss",
+    [[], went_back([], ["s"], since=10, at=20), went_back([], ["other"]), went_back(["s"], []), went_back(None, None)],
 )
-def test_a_report_of_lost_writes_excuses_only_that_process_topic_and_time(later: Ops, is_excused: bool) -> None:
-    anomalies = find(sent(A) + called(A, "r#1") + later, ONCE, records=[A])
-    assert anomalies == ({} if is_excused else {"effect-missing": 1})
+def test_a_report_excuses_no_second_result_unless_just_the_commit_is_lost(loss: Ops) -> None:
+    assert find_with_second_result(loss + lost_commit() + stopped(55)) == {"effect-doubled": 1}
 
 
-@pytest.mark.parametrize(
-    ("since", "log", "offset", "is_excused"),
-    [(51, "s:0", 1, True), (51, "s:0", 0, False), (51, "s:1", 1, False), (40, "s:0", 1, False), (65, "s:0", 1, False)],
-)
-def test_a_report_of_a_lost_commit_excuses_only_a_transaction_that_can_be_half_stored(
-    since: float, log: str, offset: int, is_excused: bool
+@pytest.mark.parametrize(("removed_at", "again_at", "is_excused"), [(65, 62, True), (61, 62, False), (90, 80, False)])
+def test_a_second_result_needs_no_report_if_another_process_was_faster_than_the_check(
+    removed_at: float, again_at: float, is_excused: bool
 ) -> None:
-    report = logged(f"{log}: Redis has lost the commit of offset {offset}. Its records are handled again.", at=69)
-    ops = sent(A) + called(A, "r#1") + went_back(None, None, since, at=68) + report + called(A, "r#2", at=70)
-    anomalies = find(ops, ONCE, records=[A], results=[f"{A} r#1", f"{A} r#2"])
+    removal = logged("Group 's': member m was removed and lost its partitions, so it joins again.", removed_at)
+    repetition = [line | {"by": "other"} for line in called(A, "o#1", at=again_at)]
+    ops = sent(A) + called(A, "r#1") + went_back([], ["s"]) + removal + repetition
+    anomalies = find(ops, ONCE, records=[A], results=[f"{A} r#1", f"{A} o#1"])
     assert anomalies == ({} if is_excused else {"effect-doubled": 1})
 
 
-def test_a_record_that_its_producer_sends_again_after_a_loss_is_a_second_record() -> None:
-    ops = sent(A, at=49, until=61) + called(A, "r#1") + went_back(["s"], []) + called(A, "r#2", at=70)
-    assert find(ops, ONCE, records=[A], results=[f"{A} r#1", f"{A} r#2"]) == {}
+def test_a_transaction_that_can_be_half_stored_needs_a_report() -> None:
+    loss = went_back(None, None, since=51, at=68)
+    assert find_with_second_result(loss + lost_commit()) == {}
+    assert find_with_second_result(loss + stopped(55)) == {"effect-doubled": 1}
+    assert find_with_second_result(went_back(None, None, since=65, at=68) + lost_commit()) == {"effect-doubled": 1}
+
+
+@pytest.mark.parametrize(
+    ("report", "is_excused"), [([], False), (truncated("s:0", 5, 8), True), (truncated("s:0", 5, 7), False)]
+)
+def test_a_record_that_its_producer_sends_again_needs_a_report_of_the_first(report: Ops, is_excused: bool) -> None:
+    ops = sent(A, at=49, until=61) + called(A, "r#1", offset=7) + lost("s", A) + report + called(A, "r#2", at=70)
+    anomalies = find(ops, ONCE, records=[A], results=[f"{A} r#1", f"{A} r#2"])
+    assert anomalies == ({} if is_excused else {"effect-doubled": 1})
 
 
 def test_a_stored_job_needs_a_success_or_a_dead_letter() -> None:
@@ -210,16 +295,18 @@ def test_a_stored_job_needs_a_success_or_a_dead_letter() -> None:
     assert find(failed, jobs=[A]) == {"job-unended": 1}
     assert find(failed, jobs=[A], job_letters=[A]) == {}
     assert find(failed + called(A, "r#2", kind="job"), jobs=[A]) == {}
-    assert find(failed + went_back(["s.jobs.dlq"], []), jobs=[A]) == {}
     assert find(failed + went_back(None, None), jobs=[A]) == {"job-unended": 1}
 
 
-def test_the_lost_dead_letter_of_a_job_needs_a_report_of_that_process_and_topic() -> None:
-    failed = sent(A, "job") + called(A, "r#1", "fail", "job") + went_back(None, None)
-    assert find(failed + lost_writes("s.jobs.dlq"), jobs=[A]) == {}
-    assert find(failed + lost_writes("s.dlq"), jobs=[A]) == {"job-unended": 1}
-    assert find(failed + lost_writes("s.jobs.dlq", by="other"), jobs=[A]) == {"job-unended": 1}
-    assert find(failed + lost_writes("s.jobs.dlq", at=200), jobs=[A]) == {"job-unended": 1}
+def test_the_lost_dead_letter_of_a_job_needs_a_report_of_its_offset() -> None:
+    failed = sent(A, "job") + called(A, "r#1", "fail", "job")
+    loss = lost("s.jobs.dlq", A)
+    assert find(failed + loss, jobs=[A]) == {"job-unended": 1}
+    assert find(failed + loss + lost_writes("s.jobs.dlq:0"), jobs=[A]) == {}
+    assert find(failed + loss + lost_writes("s.jobs.dlq:0", last=6), jobs=[A]) == {"job-unended": 1}
+    assert find(failed + lost("s.jobs.dlq", B) + lost_writes("s.jobs.dlq:0"), jobs=[A]) == {"job-unended": 1}
+    assert find(failed + loss + stopped(55), jobs=[A]) == {}
+    assert find(failed + lost("s.jobs.dlq", A, ["s.jobs"]) + stopped(55), jobs=[A]) == {"job-unended": 1}
 
 
 def test_a_job_is_stored_if_it_was_acknowledged_and_not_lost() -> None:

@@ -17,6 +17,8 @@ Surroundings = Literal["redbroker", "virtual", "kafka"]
 """Where a service runs. Virtual time has no threads, and Apache Kafka has fewer options for jobs."""
 KAFKA_LOCK_S = 15
 """The shortest lock that Apache Kafka accepts."""
+HANDLER_DELAY_S = 0.3
+"""The delay of a job that a handler sends."""
 
 
 @dataclass(frozen=True)

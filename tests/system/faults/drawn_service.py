@@ -18,7 +18,7 @@ from typing import Any
 from zlib import crc32
 
 from redbroker import Admin, BatchContext, Consumer, Context, Job, KafkaError, RedBroker, Retry, TopicPartition
-from tests.system.faults.drawn_options import draw_service
+from tests.system.faults.drawn_options import HANDLER_DELAY_S, draw_service
 from tests.system.faults.history import History
 from tests.system.faults.place import DELIVERY_S, IN_FLIGHT_MAX, KEYS, RETRY_S, Place
 
@@ -123,7 +123,7 @@ class DrawnService:
             return Sender(self._sends)
         if self.options.handler.sends == "job":
             return self.sender_of_jobs()
-        return self.sender_of_jobs(delay="300ms")
+        return self.sender_of_jobs(delay=HANDLER_DELAY_S)
 
     def _record_call(self, value: str, ctx: Context) -> contextlib.AbstractContextManager[str]:
         handler = self.options.handler

@@ -96,11 +96,12 @@ class LossyKafka:
         self._wait_for_partitions(lambda partition: partition.isrs == [current.node_id], "have one copy", self.topics)
         time.sleep(nemesis.random.uniform(*nemesis.held_s))
         with stopped_services(nemesis) if is_unseen else contextlib.nullcontext():
+            down_s = time.monotonic()
             current.kill()
             stale.start()
             stale.wait_ready()
             wait_until(lambda: self._try_election(stale), START_S, "the stale copies are elected")
-            nemesis.history.add("went-back", "info", since=since_s, topics=self.topics, groups=[])
+            nemesis.history.add("went-back", "info", since=since_s, down=down_s, topics=self.topics, groups=[])
         return Fault(stale.address, current.start)
 
     def _try_election(self, leader: Broker) -> bool:

@@ -15,12 +15,14 @@ import os
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from redbroker.engine.slots import key_slot
 from tests.support.clusters import SLOTS, Cluster, a_cluster
 from tests.support.servers import Server
 from tests.system.faults.drawn_options import ServiceOptions
+from tests.system.faults.lost_records import find_lost_records, read_logs
 from tests.system.faults.nemesis import Begin, Fault, Nemesis
 from tests.system.faults.services import stopped_services
 
@@ -29,6 +31,8 @@ APPEND_ONLY = ("--appendonly", "yes", "--appendfsync", "no", "--auto-aof-rewrite
 TORN_BYTES_MAX = 200
 """Up to so much is left of the commands after the cut. So the file usually ends within a command."""
 SAVE_S = 30.0
+PAUSE_MS = 600_000
+"""No client writes between the reading of the logs and the kill, which ends the pause."""
 NODE_TIMEOUT_MS = 15_000
 """The default of Redis. No replica could replace a master sooner."""
 
@@ -68,12 +72,17 @@ class LossyRedis:
             self.victim.command("SAVE", timeout_s=SAVE_S)
 
         def end() -> None:
+            self.victim.command("CLIENT", "PAUSE", PAUSE_MS, "WRITE")
+            earlier_logs = read_logs(partial(self.victim.command, timeout_s=SAVE_S))
+            down_s = time.monotonic()
             self.victim.kill()
             if self.has_aof:
                 aof = self._find_aof()
                 os.truncate(aof, min(kept_bytes, aof.stat().st_size))
             self.victim.start()
-            nemesis.history.add("went-back", "info", since=since_s, topics=self.topics, groups=self.groups)
+            nemesis.history.add("went-back", "info", since=since_s, down=down_s, topics=self.topics, groups=self.groups)
+            self.heal()
+            nemesis.history.add("lost-records", "info", logs=find_lost_records(self.victim.command, earlier_logs))
 
         return Fault(self.victim.address, end)
 

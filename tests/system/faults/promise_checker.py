@@ -19,27 +19,27 @@ call that has sent it.
     {"f": "service-send", "type": "invoke" | "ok" | "fail" | "info", "kind": "record" | "job", "value": v}
     {"f": "service-call", "type": "invoke" | "ok" | "fail", "kind": …, "value": v, "call": "runs-0#7", "attempt": 1}
     {"f": "log", "type": "info", "level": "error", "text": "…"}
-    {"f": "went-back", "type": "info", "since": 81.2, "topics": ["t", …] | null, "groups": ["g", …] | null}
     {"f": "service", "type": "ok", "name": …, "handler": {…}, "jobs": {…}}
     {"f": "service-log", "type": "ok", "service": …, "role": "records", "log": "t:0", "records": [[offset, v], …]}
 
-**A report** is one of these lines in the log. Other warnings and `health()` excuse nothing, because after the faults
-nothing keeps a service from working.
+A job without a dead-letter topic has also ended if the log says that it has failed for the last time.
 
-- A job has failed for the last time. It excuses this job, if its queue keeps no dead letters.
-- A topic has lost records that the process has sent. It excuses outputs that are missing there, if their call was in
-  this process and in the time of that loss.
-- A commit is lost. It excuses a second effect of an earlier record of this partition, if the storage went back to the
-  moment after its call. Its transaction can then be half stored.
+**A missing or doubled effect** is tolerated only if a loss of the storage has caused it, and a report covers it.
+`loss_reports.py` knows the losses and the reports. Other warnings and `health()` excuse nothing, because after the
+faults nothing keeps a service from working.
 
-**A loss of the storage** is a line `went-back`, which the nemesis writes when the storage is back: these topics and the
-state of these groups may lack what was written between `since` and `at`. null stands for all. If the storage loses only
-one of two things that belong together, no service can repair that. So a loss excuses a call in its time if it takes
+| the effect is | if the storage has lost | and a report covers |
+|---|---|---|
+| missing | the output, the retry or the dead letter | the offset of that record |
+| missing | a delayed job | the delayed jobs of its process |
+| doubled | the commit, and has kept an output | the commit of the record |
+| doubled | a record that was not acknowledged, so that its producer has sent it again | the offset of the first one |
 
-- an output, a retry or a dead letter, and leaves the commit: then an effect can be missing;
-- the commit, and leaves the outputs: then an effect can be doubled.
+Without a report, only the cases pass that `durability.md` lists as not reported, and only with their proof:
 
-Without a report, a loss of everything excuses no record. Neither does a loss of the topic that the handler reads.
+- The process that wrote what is lost has ended before it could notice that. The storage has kept the other half.
+- Another process has handled the record again before the one whose commit is lost could notice that.
+- A delayed job was due before the storage went down, and no call of it had begun.
 """
 
 from __future__ import annotations
@@ -51,16 +51,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from tests.system.faults.drawn_options import HandlerOptions, JobOptions, ServiceOptions
+from tests.system.faults.drawn_options import HANDLER_DELAY_S, HandlerOptions, JobOptions, ServiceOptions
+from tests.system.faults.loss_reports import Loss, LossReports, LostRecord
 from tests.system.faults.verdict import Verdict
 
 GIVEN_UP = re.compile(r"(?:^|\s)(\S+:\d+:\d+) failed for the last time\. To keep such jobs")
-LOST_WRITES = re.compile(r"(?:^|\s)(\S+):\d+ has lost records that this process has sent")
-LOST_COMMIT = re.compile(r"(?:^|\s)(\S+:\d+): .+ has lost the commit of offset (\d+)")
 STORED_WITHIN_S = 10.0
 """What a call has sent, and its commit, are stored so long after its end at the latest, unless the storage is down."""
-REPORTED_WITHIN_S = 80.0
-"""A process looks for losses every 10 s. Before that, it can be paused for a minute."""
 
 
 @dataclass
@@ -73,34 +70,13 @@ class Span:
     ended_s: float = math.inf
     outcome: str = "invoke"
 
+    @property
+    def log_and_offset(self) -> tuple[str, int]:
+        log, _, offset = self.position.rpartition(":")
+        return log, int(offset)
 
-@dataclass(frozen=True)
-class Loss:
-    """A line `went-back`."""
-
-    since_s: float
-    until_s: float
-    topics: list[str] | None
-    groups: list[str] | None
-
-    def takes_topic(self, topic: str) -> bool:
-        return self.topics is None or topic in self.topics
-
-    def takes_group(self, group: str) -> bool:
-        return self.groups is None or group in self.groups
-
-    def takes_retries(self, service: ServiceOptions) -> bool:
-        if service.handler.keeps_order:  # they wait in memory
-            return False
-        if self.topics is None:
-            return True
-        return any(is_retry_topic(topic, service) for topic in self.topics)
-
-    def explains(self, report_s: float) -> bool:
-        return self.until_s <= report_s <= self.until_s + REPORTED_WITHIN_S
-
-    def meets(self, span: Span, longer_by_s: float = 0) -> bool:
-        return span.began_s <= self.until_s and span.ended_s + longer_by_s >= self.since_s
+    def meets(self, loss: Loss, longer_by_s: float = 0) -> bool:
+        return self.began_s <= loss.until_s and self.ended_s + longer_by_s >= loss.since_s
 
 
 class PromiseChecker:
@@ -117,16 +93,13 @@ class PromiseChecker:
         self._given_up: set[str] = set()
         self._given_up_uncalled: dict[str, float] = {}
         """The positions of reports without an earlier call, and the time of the report."""
-        self._lost_writes: list[tuple[str, str, float]] = []
-        """The process, the topic and the time of each such report."""
-        self._lost_commits: list[tuple[str, int, float]] = []
-        """The partition, the offset and the time of each such report."""
-        self._losses: list[Loss] = []
+        self._reports = LossReports()
         self._logs: dict[tuple[str, str], list[tuple[str, str]]] = defaultdict(list)
         """The position and the value of each final record, by service and role."""
 
     def add(self, op: dict[str, Any]) -> None:
         """Remember an operation."""
+        self._reports.add(op)
         match op["f"]:
             case "service-send":
                 note_span(self._sends[op["kind"]], op["value"], op)
@@ -136,12 +109,6 @@ class PromiseChecker:
                     self._last_called[op["position"]] = op["value"]
             case "log" if report := GIVEN_UP.search(op["text"]):
                 self._note_report(report[1], op["at"])
-            case "log" if report := LOST_WRITES.search(op["text"]):
-                self._lost_writes.append((op["by"], report[1], op["at"]))
-            case "log" if report := LOST_COMMIT.search(op["text"]):
-                self._lost_commits.append((report[1], int(report[2]), op["at"]))
-            case "went-back":
-                self._losses.append(Loss(op["since"], op["at"], op["topics"], op["groups"]))
             case "service":
                 options = ServiceOptions(op["name"], HandlerOptions(**op["handler"]), JobOptions(**op["jobs"]))
                 self._services.append(options)
@@ -164,10 +131,10 @@ class PromiseChecker:
 
     def _check_sends(self, service: ServiceOptions) -> None:
         stored = {value for _, value in self._logs[service.name, "records"]}
-        losses = [loss for loss in self._losses if loss.takes_topic(service.name)]
+        losses = [loss for loss in self._reports.losses if loss.takes_topic(service.name)]
         for value, send in self._sends["record"].items():
             if value.startswith(f"{service.name}/") and send.outcome == "ok" and value not in stored:
-                is_excused = any(loss.meets(send) for loss in losses)
+                is_excused = any(map(send.meets, losses))
                 self._verdict.add("record-lost", not is_excused, f"{value}, acknowledged at {send.ended_s:.2f}")
 
     def _check_records(self, service: ServiceOptions) -> None:
@@ -181,20 +148,20 @@ class PromiseChecker:
             successes = [name for name, call in calls.items() if call.outcome == "ok"]
             story = f"{value} at {position}: {describe_calls(calls)}, {letters[value]} dead letters"
             if not successes and not letters[value]:
-                is_excused = self._has_lost_output(service, f"{service.name}.dlq", calls.values())
+                is_excused = self._is_missing_excused(service, value, f"{service.name}.dlq")
                 self._verdict.add("record-unhandled", not is_excused, story)
                 continue
             senders = {topic: outputs[value] for topic, outputs in effects.items()}
             for topic, names in senders.items():
                 if not names and not letters[value]:
-                    is_excused = self._has_lost_output(service, topic, calls.values())
+                    is_excused = self._is_missing_excused(service, value, topic)
                     self._verdict.add("effect-missing", not is_excused, f"{story}, nothing in {topic}")
                 must_succeed = service.handler.exactly_once or topic.endswith(".results")
                 if must_succeed and not set(names) <= set(successes):
                     self._verdict.add("effect-of-failure", True, f"{story}, {names} in {topic}")
             ends = letters[value] + max(map(len, senders.values()), default=0)
             if service.handler.exactly_once and ends > copies[value]:
-                is_excused = self._has_lost_commit(service, calls.values()) or self._was_sent_again(service, value)
+                is_excused = self._is_lost_commit_excused(service, value) or self._is_resend_excused(service, value)
                 self._verdict.add("effect-doubled", not is_excused, f"{story}, {senders}")
 
     def _find_effects(self, service: ServiceOptions) -> dict[str, dict[str, list[str]]]:
@@ -214,50 +181,84 @@ class PromiseChecker:
                 effects[topic][value].append(call)
         return effects
 
-    def _has_lost_output(self, service: ServiceOptions, topic: str, calls: Iterable[Span]) -> bool:
-        """Return whether the storage may have lost what a call wrote to `topic`, or its retry, and kept its commit."""
-        for call in calls:
-            for loss in self._losses:
-                has_lost_retry = call.outcome != "ok" and loss.takes_retries(service)
-                if not (loss.takes_topic(topic) or has_lost_retry) or not loss.meets(call, STORED_WITHIN_S):
+    def _is_missing_excused(self, service: ServiceOptions, value: str, topic: str) -> bool:
+        """Return whether a loss has taken a value's output in `topic`, its retry or its dead letter, and may do so."""
+        calls = self._calls["record"][value]
+        for loss in self._reports.losses:
+            for record in loss.records.get(value, ()):
+                is_copy = record.topic == f"{service.name}.dlq" or is_retry_topic(record.topic, service)
+                if is_copy:
+                    writers = list_failed_calls(calls.values(), loss)
+                elif record.topic == topic:
+                    writers = [calls[record.value.partition(" ")[2]]]
+                else:
                     continue
-                reported = self._list_reported_topics(call.process, loss)
-                is_retry_reported = has_lost_retry and any(is_retry_topic(name, service) for name in reported)
-                if not loss.takes_group(service.name) or topic in reported or is_retry_reported:
+                if self._is_lost_record_excused(record, loss, writers, group=service.name):
                     return True
-        return False
-
-    def _list_reported_topics(self, process: str, loss: Loss) -> list[str]:
-        """Return the topics of which a process has said, soon after a loss, that they lack records that it has sent."""
-        return [topic for reporter, topic, at_s in self._lost_writes if reporter == process and loss.explains(at_s)]
-
-    def _is_lost_commit_reported(self, call: Span, loss: Loss) -> bool:
-        """Return whether a report soon after a loss names a commit that had covered the record of a call."""
-        log, _, offset = call.position.rpartition(":")
-        for reported_log, end_offset, at_s in self._lost_commits:
-            if reported_log == log and int(offset) < end_offset and loss.explains(at_s):
+            is_delayed = topic == service.queue and service.handler.sends == "delayed job"
+            if is_delayed and loss.takes_topic(topic) and self._is_lost_delayed_job_excused(service, value, loss):
                 return True
         return False
 
-    def _has_lost_commit(self, service: ServiceOptions, calls: Iterable[Span]) -> bool:
-        """Return whether the storage may have lost the commit of a call, and kept what the call has sent."""
+    def _is_lost_record_excused(self, record: LostRecord, loss: Loss, writers: list[Span], group: str) -> bool:
+        """Return whether a report covers a record, or the process of one of the calls `writers` could not give one."""
+        if self._reports.covers_record(loss, record.log, record.offset):
+            return True
+        if loss.takes_group(group):  # the work is then done again
+            return False
+        return any(self._reports.has_ended_unaware(call.process, loss) for call in writers)
+
+    def _is_lost_delayed_job_excused(self, service: ServiceOptions, value: str, loss: Loss) -> bool:
+        """Return whether a loss can have taken the delayed job of a call, and it is reported or need not be."""
+        for name, call in self._calls["record"][value].items():
+            if call.outcome != "ok" or not call.meets(loss, STORED_WITHIN_S):
+                continue
+            if self._reports.covers_delayed_jobs(loss, call.process, service.queue):
+                return True
+            if loss.takes_group(service.name):  # the record is then handled again
+                continue
+            was_due = call.began_s + HANDLER_DELAY_S <= loss.down_s
+            was_fetched = bool(self._calls["job"].get(f"{value} {name}"))
+            if (was_due and not was_fetched) or self._reports.has_ended_unaware(call.process, loss):
+                return True
+        return False
+
+    def _is_lost_commit_excused(self, service: ServiceOptions, value: str) -> bool:
+        """Return whether a loss can have taken the commit of a call and kept its output, and may do so."""
         outputs = [topic for topic, role in service.topics.items() if role in ("results", "sends", "letters")]
+        calls = self._calls["record"][value].values()
         for call in calls:
-            for loss in self._losses:
-                has_kept_output = not all(map(loss.takes_topic, [*outputs, service.queue]))
-                if not loss.takes_group(service.name) or not loss.meets(call, STORED_WITHIN_S):
+            for loss in self._reports.losses:
+                if not loss.takes_group(service.name) or not call.meets(loss, STORED_WITHIN_S):
                     continue
-                if has_kept_output or (call.ended_s <= loss.since_s and self._is_lost_commit_reported(call, loss)):
+                has_kept_output = not all(map(loss.takes_topic, [*outputs, service.queue]))
+                can_be_half_stored = call.ended_s <= loss.since_s
+                is_reported = self._reports.covers_commit(loss, *call.log_and_offset)
+                if is_reported and (has_kept_output or can_be_half_stored):
+                    return True
+                if not has_kept_output:
+                    continue
+                has_ended = self._reports.has_ended_unaware(call.process, loss)
+                if has_ended or self._was_overtaken(service, call, calls, loss):
                     return True
         return False
 
-    def _was_sent_again(self, service: ServiceOptions, value: str) -> bool:
-        """Return whether only the log lost a record that was not acknowledged yet. Its producer then sends another."""
+    def _was_overtaken(self, service: ServiceOptions, call: Span, calls: Iterable[Span], loss: Loss) -> bool:
+        """Return whether another process has repeated a call after a loss, before the first has checked its commits."""
+        check_s = self._reports.find_next_check_s(call.process, service.name, loss)
+        repetitions = [other for other in calls if other.process != call.process and other.position == call.position]
+        return any(loss.down_s <= other.began_s and other.ended_s < check_s for other in repetitions)
+
+    def _is_resend_excused(self, service: ServiceOptions, value: str) -> bool:
+        """Return whether only the log lost a handled record that was not acknowledged yet, and a report covers it."""
         send = self._sends["record"][value]
-        for loss in self._losses:
+        for loss in self._reports.losses:
             is_partial = loss.takes_topic(service.name) and not loss.takes_group(service.name)
-            if is_partial and send.began_s <= loss.until_s <= send.ended_s:
-                return True
+            if not is_partial or not (send.began_s <= loss.until_s and loss.down_s <= send.ended_s):
+                continue
+            for call in self._calls["record"][value].values():
+                if call.meets(loss) and self._reports.covers_record(loss, *call.log_and_offset):
+                    return True
         return False
 
     # --- jobs ----------------------------------------------------------------------------------------------------
@@ -278,17 +279,17 @@ class PromiseChecker:
             if not service.jobs.has_dlq and self._is_reported(value, position):
                 self._verdict.counts["service jobs reported"] += 1
                 continue
-            is_excused = self._has_lost_job_letter(service, calls.values())
+            is_excused = self._is_lost_job_letter_excused(service, value)
             self._verdict.add("job-unended", not is_excused, f"{value} at {position}: {describe_calls(calls)}")
 
     def _find_stored_jobs(self, service: ServiceOptions) -> dict[str, str | None]:
         """Return the jobs in the final logs with their positions, and others that were acknowledged and not lost."""
         topics = [topic for topic, role in service.topics.items() if role == "jobs"]
-        losses = [loss for loss in self._losses if any(map(loss.takes_topic, topics))]
+        losses = [loss for loss in self._reports.losses if any(map(loss.takes_topic, topics))]
         jobs: dict[str, str | None] = {}
         for value, send in self._sends["job"].items():
             is_acknowledged = value.startswith(f"{service.name}/") and send.outcome == "ok"
-            if is_acknowledged and not any(loss.meets(send) for loss in losses):
+            if is_acknowledged and not any(map(send.meets, losses)):
                 jobs[value] = None
         return jobs | {value: position for position, value in self._logs[service.name, "jobs"]}
 
@@ -300,16 +301,22 @@ class PromiseChecker:
         send = self._sends["job"].get(origin) or self._sends["record"][origin]
         return position in self._given_up_uncalled and send.began_s < self._given_up_uncalled[position]
 
-    def _has_lost_job_letter(self, service: ServiceOptions, calls: Iterable[Span]) -> bool:
-        """Return whether the storage may have lost the dead letter of a job, and kept that the job has ended."""
-        topic = f"{service.queue}.dlq"
-        for call in calls:
-            for loss in self._losses:
-                if not (service.jobs.has_dlq and loss.takes_topic(topic) and loss.meets(call, STORED_WITHIN_S)):
+    def _is_lost_job_letter_excused(self, service: ServiceOptions, value: str) -> bool:
+        """Return whether a loss has taken the dead letter of a job, and may do so."""
+        origin = value.partition(" ")[0]
+        for loss in self._reports.losses:
+            for record in loss.records.get(origin, ()):
+                if record.topic != f"{service.queue}.dlq" or record.value != value:
                     continue
-                if not loss.takes_group(service.queue) or topic in self._list_reported_topics(call.process, loss):
+                writers = list_failed_calls(self._calls["job"][value].values(), loss)
+                if self._is_lost_record_excused(record, loss, writers, group=service.queue):
                     return True
         return False
+
+
+def list_failed_calls(calls: Iterable[Span], loss: Loss) -> list[Span]:
+    """Return the calls that can have written a retry or a dead letter which a loss has taken."""
+    return [call for call in calls if call.outcome == "fail" and call.meets(loss, STORED_WITHIN_S)]
 
 
 def is_retry_topic(topic: str, service: ServiceOptions) -> bool:

@@ -12,6 +12,7 @@ from pathlib import Path
 from tests.system.faults.drawn_options import ServiceOptions, Surroundings, draw_service, name_service
 from tests.system.faults.drawn_service import describe_service
 from tests.system.faults.history import History, read_new_lines
+from tests.system.faults.lost_records import describe_stored_reports
 from tests.system.faults.nemesis import Begin, Fault, Nemesis, Skipped
 from tests.system.faults.place import REMOTE
 from tests.system.faults.versions import Version
@@ -78,10 +79,12 @@ def list_running(world: World) -> list[str]:
 
 
 def describe_services(url: str, history: Path, services: list[ServiceOptions]) -> None:
-    """Write to the history what the topics of the services have at the end."""
+    """Write to the history what the topics of the services have at the end, and the losses that Redis has stored."""
     log = History(history, "final")
     for service in services:
         asyncio.run(describe_service(service.name, url, log))
+    if not url.startswith("kafka://"):
+        asyncio.run(describe_stored_reports(url, log))
     log.close()
 
 
@@ -125,6 +128,7 @@ def kill_service(nemesis: Nemesis) -> Fault:
     name = nemesis.random.choice(running)
     world.clients[name].kill()
     world.clients[name].wait()
+    nemesis.history.add("killed", "info", process=name)
     return Fault(name, partial(world.replace_client, name, world.versions[name]))
 
 
