@@ -120,7 +120,7 @@ class BatchContext(SendingContext):
     - `parallel_by_key` is rejected. Health and metrics count records, not calls.
     - Records that cannot be decoded are left out, and `undecodable` applies to each.
     - With `to`, return a list with one result or None for each value. A result gets the key of its record. Those of
-      failed records are not sent.
+      failed records are not sent. If the handler returns None, the batch is done without results, with a warning.
     - If a failure stops the app, no record of the batch is committed. At a stop or rebalance, running batches may
       finish.
     - If the process dies twice, the records of its batches run alone. Only then does `delivery_limit` count.

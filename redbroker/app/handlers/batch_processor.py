@@ -27,6 +27,10 @@ from redbroker.client.tracing import record_error
 from redbroker.client.types import ConsumerRecord
 
 SENDS_AT_ONCE = 500
+RETURNED_NONE = (
+    "%s returned None, so its batch is done without results for %s. Fix: return a list with one result or None for each"
+    " record."
+)
 
 Decoded = tuple[ConsumerRecord, ConsumerRecord]
 """A record as it is stored, and with the types of its topic."""
@@ -129,6 +133,8 @@ class BatchProcessor(RecordProcessor):
                     results.close()
             if result_topic is not None and returned is not None:
                 await self._send_results(result_topic, records, returned, results)
+            elif result_topic is not None and any(record.error is None for record in records):
+                self._reminders.warn(RETURNED_NONE, self._handler.name, result_topic)
         except Exception as error:
             batch_error = error
         failures = _collect_failures(records, batch_error)

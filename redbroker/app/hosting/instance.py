@@ -172,6 +172,7 @@ class Instance:
             stack.push_async_callback(cancel_and_wait, asyncio.create_task(self._sending_watch.run()))
             queues = [queue.options for queue in declared.queues.values()]
             self.topics = AppTopics(self.connection.engine, declared.topics, declared.subscriptions, queues)
+            self.producer._state.find_or_create_topic = self.topics.find_or_create
             sender.instance = self
             await wait_for_storage(settings, self._create_topics)
             if not only_sends:

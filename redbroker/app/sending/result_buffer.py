@@ -7,8 +7,9 @@ Results wait in memory until all earlier records of their partition are done. So
 open, and an aborted one is repeated without calling a handler again. If the process dies, neither results nor offsets
 are stored, and the next member handles the records again.
 
-A login that may not see the configs of a topic cannot check results in advance. If a broker then rejects one, the
-transaction is aborted, the record of that result fails after all, and the transaction is repeated.
+Each result is checked against the configs of its topic. But these can change before the commit, and a login may not see
+them. If the topic then rejects a result, the transaction is aborted, the record of that result fails after all, and the
+transaction is repeated.
 """
 
 from __future__ import annotations
@@ -97,11 +98,8 @@ class Results:
         self._closed_reason = ""
 
     def keep_source(self, source: Source) -> None:
-        """Keep the handled records until the commit, if a broker may still reject one of these results.
-
-        On Redis it cannot, because each result was checked against the configs of its topic.
-        """
-        if self.records and self.engine.is_remote:
+        """Keep the handled records until the commit, because a topic may still reject one of these results."""
+        if self.records:
             self.source = source
             self._source_bytes = sum(len(record.key or b"") + len(record.value or b"") for record in source.records)
 

@@ -121,7 +121,20 @@ class AppTopics:
                 await add_missing_work_configs(topics, topic)
 
     async def create_again(self, name: str) -> None:
-        """Create a topic of this app that was deleted, as declared. The producer would create it with the defaults."""
+        """Create a topic of this app that was deleted, as declared. Errors are ignored."""
+        with contextlib.suppress(KafkaError):  # the producer tries it again and reports the error
+            await self._create_if_missing(name)
+
+    async def find_or_create(self, name: str) -> Topic | None:
+        """Return a topic for the app's producer. Create a missing one, or return None if that is forbidden.
+
+        A topic of this app is created as declared. If that fails, the error is raised, so it never gets the defaults.
+        """
+        await self._create_if_missing(name)
+        return await self._engine.topics.auto_create(name)
+
+    async def _create_if_missing(self, name: str) -> None:
+        """Create a topic as declared if it is one of this app, is missing, and may be created. Raises KafkaError."""
         topics = self._engine.topics
         belongs_to_app = name in self._declared or any(
             name in (reader.dlq, reader.topic.name, *reader.retry_topics, *self._fallback_names.values())
@@ -130,9 +143,17 @@ class AppTopics:
         if not belongs_to_app or topics.forbids_creation:
             return
         async with self._creation_lock:
-            if topics.get(name) is None:
-                with contextlib.suppress(KafkaError):  # the producer tries it again and reports the error
-                    await self.create()
+            if topics.get(name) is not None:
+                return
+            try:
+                await self._create_all()
+            except KafkaError:  # the error may be that of another topic
+                if topics.get(name) is not None:
+                    return
+                declared = self._declared.get(name)
+                if declared is None or any(name == reader.dlq for reader in self._readers):
+                    raise
+                await topics.ensure(name, declared.new_partitions, declared.configs)
 
     async def _create_for_readers(self, readers: list[TopicReader]) -> None:
         """Create the topics of subscriptions and queues, with their retry and dead-letter topics.

@@ -9,24 +9,23 @@ from redbroker.base.errors import RECORD_ERRORS, KafkaError
 
 if TYPE_CHECKING:
     from redbroker.client.errors import DeliveryError
-    from redbroker.client.producer.delivery import Delivery
     from redbroker.client.producer.transactions import EncodedRecord
 
 
 class RejectedRecords(KafkaError):
-    """A transaction was aborted, because brokers have rejected some of its records. Without those, it may succeed.
+    """A transaction was aborted, because topics have rejected some of its records. Without those, it may succeed.
 
-    It has the code and message of `first_error`. `deliveries` has the ended delivery of each of `records`.
+    It has the code and message of `first_error`. `errors` has the error of each of `records`, or None.
     """
 
     def __init__(
-        self, first_error: KafkaError, records: Sequence[EncodedRecord], deliveries: Sequence[Delivery]
+        self, first_error: KafkaError, records: Sequence[EncodedRecord], errors: Sequence[DeliveryError | None]
     ) -> None:
         super().__init__(first_error.code, first_error.message)
+        self.first_error = first_error
         self._records = records  # keeps them alive, so that no other object gets one of their ids
         self._errors_by_id: dict[int, DeliveryError] = {}
-        for record, delivery in zip(records, deliveries, strict=True):
-            error = delivery.exception()
+        for record, error in zip(records, errors, strict=True):
             if error is not None and error.code in RECORD_ERRORS:
                 self._errors_by_id[id(record)] = error
 

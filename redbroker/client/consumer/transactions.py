@@ -21,7 +21,7 @@ from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.commits import NO_MEMBER_EPOCH, NO_MEMBER_ID
 from redbroker.client.consumer.rejected_records import RejectedRecords
 from redbroker.client.consumer.transaction_basis import TransactionBasis
-from redbroker.client.errors import Aborted, BufferFullError
+from redbroker.client.errors import Aborted, BufferFullError, DeliveryError
 from redbroker.client.producer.transactional_queue import NO_PRODUCER
 from redbroker.client.producer.transactions import EncodedRecord, GroupOffsets, TransactionalSession
 from redbroker.client.types import OffsetAndMetadata
@@ -160,14 +160,24 @@ class MemberTransactions:
     ) -> None:
         """Make one attempt: begin a transaction, send the records as space allows, and commit with the offsets."""
         deliveries = []
+        rejections: dict[int, DeliveryError] = {}  # by the index of the record
         await session.begin(offsets.group)
         self._last_producer = session.state.producer
         try:
             with session.state.flushing():
-                for record in records:
-                    while (delivery := _try_send(session, record)) is None:
-                        await self._producer.ready()
-                    deliveries.append(delivery)
+                for index, record in enumerate(records):
+                    try:
+                        while (delivery := _try_send(session, record)) is None:
+                            await self._producer.ready()
+                    except DeliveryError as error:
+                        if error.code not in RECORD_ERRORS:
+                            raise
+                        rejections[index] = error  # go on, so that one attempt finds all such records
+                    else:
+                        deliveries.append(delivery)
+            if rejections:
+                errors = [rejections.get(index) for index in range(len(records))]
+                raise RejectedRecords(rejections[min(rejections)], records, errors)
         except BaseException:
             await session.abort()
             raise
@@ -175,7 +185,8 @@ class MemberTransactions:
             await session.commit(offsets)
         except KafkaError as error:
             if error.code in RECORD_ERRORS:
-                raise RejectedRecords(error, records, deliveries) from None
+                errors = [delivery.exception() for delivery in deliveries]
+                raise RejectedRecords(error, records, errors) from None
             raise
 
 

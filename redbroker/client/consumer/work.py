@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redbroker.base.background import await_shielded
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
+from redbroker.client.consumer.rejected_records import RejectedRecords
 from redbroker.client.consumer.transactions import PARTITION_LOST_ERRORS, MemberTransactions
 from redbroker.client.producer.transactions import Encode, EncodedRecord
 from redbroker.client.types import ConsumerRecord, Headers, OffsetAndMetadata
@@ -182,6 +183,9 @@ class WorkSource:
                     self._commits.in_transaction = False
                     return
             reason = "Partitions were revoked before its end."
+        except RejectedRecords as rejected:
+            self._rewind()
+            raise rejected.first_error from None  # a `DeliveryError` has the record
         except KafkaError as error:
             if error.code not in PARTITION_LOST_ERRORS:
                 self._rewind()

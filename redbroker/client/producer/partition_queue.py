@@ -31,7 +31,7 @@ import contextlib
 import logging
 import time
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
@@ -107,6 +107,8 @@ class ProducerState:
         self.config = config
         self.pool = pool
         self.clock = clock
+        self.find_or_create_topic: Callable[[str], Awaitable[Topic | None]] | None = None
+        """If set, it replaces the engine's `auto_create`. An app sets it to create its topics as it declares them."""
         self.gathering: dict[str, bool] = {}  # by topic: whether `gather` was called in the last iteration
         self.idempotent = config.enable_idempotence and config.acks != 0
         self.partitioner = None if isinstance(config.partitioner, str) else config.partitioner  # None: murmur2
@@ -609,7 +611,14 @@ class PartitionQueue:
         count = len(batch)
         self._state.failed[name] += count
         self._may_have_sequence_gap |= batch.sequence >= 0  # if it had a sequence, the log may now see a gap
-        log.error("%d records for %s:%d were not delivered: %s", count, name, self.partition, error, exc_info=error)
+        log.error(
+            "An attempt to send %d records to %s:%d has failed. They may be missing unless they are sent again: %s",
+            count,
+            name,
+            self.partition,
+            error,
+            exc_info=error,
+        )
         self._drop(batch, error)
 
     def _drop(self, batch: Batch, error: KafkaError) -> None:

@@ -189,6 +189,7 @@ class KnownTopics:
         Raises UNKNOWN_TOPIC_OR_PARTITION if it does not exist, and REQUEST_TIMED_OUT after the time limit.
         """
         failure = KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"{self._state.engine.server} has not replied yet.")
+        find_or_create = self._state.find_or_create_topic or self._topics.auto_create
 
         def should_retry(error: KafkaError) -> bool:
             nonlocal failure
@@ -197,7 +198,7 @@ class KnownTopics:
 
         try:
             async with timeout(self._timeout_s):
-                topic = await Backoff(RETRY_DELAY_S).retry(lambda: self._topics.auto_create(name), should_retry)
+                topic = await Backoff(RETRY_DELAY_S).retry(lambda: find_or_create(name), should_retry)
         except TimeoutError:
             message = f"Topic {name} was not found within {self._timeout_s:g} s (max_block_ms, delivery_timeout_ms)"
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"{message}; last error: {failure}") from None

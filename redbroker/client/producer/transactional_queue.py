@@ -49,6 +49,7 @@ class TransactionState(ProducerState):
     def __init__(self, producer_state: ProducerState, name: str) -> None:
         config = producer_state.config.model_copy(update={"acks": -1, "enable_idempotence": True})
         super().__init__(producer_state.engine, config, producer_state.pool, producer_state.clock)
+        self.find_or_create_topic = producer_state.find_or_create_topic
         self.sent = producer_state.sent
         self.failed = producer_state.failed
         self.name = name

@@ -348,3 +348,17 @@ async def test_a_record_that_kills_its_process_is_the_only_dead_letter(
                 each.kill()
                 each.wait()
     assert (tmp_path / "sizes").read_text().split() == ["100", "100", "1", "1"]
+
+
+@pytest.mark.parametrize(("returned", "warnings"), [(None, 1), ([None, None], 0)])
+async def test_a_missing_return_is_logged(caplog: pytest.LogCaptureFixture, returned: Any, warnings: int) -> None:
+    app = RedBroker(NOWHERE)
+
+    @numbers_of(app).subscribe(group="g", batch=2, batch_wait="1s", to="results")
+    async def handle(numbers: list[int]) -> Any:
+        return returned
+
+    async with app.test() as t:
+        await send_all(t, 4)
+        assert app.health()["subscriptions"][0]["handled"] == 4
+    assert caplog.text.count("returned None, so its batch is done without results for results. Fix") == warnings

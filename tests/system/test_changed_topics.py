@@ -1,0 +1,72 @@
+"""The topics of a running service are deleted, or get other configs."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from redbroker import Admin, BatchContext, RedBroker
+from tests.support.reading import reader, values
+from tests.support.remote_engines import redirect
+from tests.support.servers import Server
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.virtual_time
+
+
+@pytest.fixture(params=["redis", "kafka"])
+def url(request: pytest.FixtureRequest, valkey: Server, monkeypatch: pytest.MonkeyPatch) -> str:
+    if request.param == "kafka":
+        redirect(monkeypatch, valkey, kafka=None)
+    return valkey.url
+
+
+async def test_a_transaction_creates_a_deleted_topic_as_declared(url: str) -> None:
+    app = RedBroker(url)
+    orders = app.topic("orders", key=str, value=str, partitions=1)
+    app.topic("results", key=str, value=str, partitions=7, configs={"cleanup.policy": "compact"})
+
+    @orders.subscribe(group="g", exactly_once=True)
+    async def handle(order: str) -> None:
+        await app.topics["results"].send(order, key="k")
+        await admin.delete_topic("results")  # after the check of the result, before its transaction
+        await app.connection.engine.topics.reload()
+        deleted.set()
+
+    deleted = asyncio.Event()
+    async with app, Admin(url) as admin:
+        await orders.send("tea")
+        await deleted.wait()
+        await until(lambda: app.connection.engine.topics.get("results"))
+        assert (await admin.list_topics())["results"] == 7
+        assert (await admin.configs("results"))["cleanup.policy"] == "compact"
+
+
+@pytest.mark.parametrize("batch", [None, 3])
+async def test_a_result_above_a_lowered_limit_fails_only_its_record(url: str, batch: int | None) -> None:
+    app = RedBroker(url)
+    orders = app.topic("orders", value=str, partitions=1)
+    results = app.topic("results", value=str, partitions=1)
+
+    async def handle_one(order: str) -> None:
+        await results.send(order * 2_000 if order == "b" else order)
+        if order == "b":
+            await admin.alter_configs("results", {"max.message.bytes": "500"})
+            await app.connection.engine.topics.reload()
+
+    async def handle_batch(batch_orders: list[str], ctx: BatchContext) -> None:
+        for order, record in zip(batch_orders, ctx.records, strict=True):
+            with record:
+                await handle_one(order)
+
+    options: dict[str, Any] = {"batch": batch, "batch_wait": "10s"} if batch else {}
+    orders.subscribe(group="g", exactly_once=True, dlq="dead", **options)(handle_batch if batch else handle_one)
+    async with app, Admin(url) as admin:
+        for order in "abc":
+            await orders.send(order)
+        async with reader(app.connection, "results") as stored, reader(app.connection, "dead") as dead:
+            assert await values(stored, 2) == [b"a", b"c"]
+            assert await values(dead, 1) == [b"b"]
+        assert app.health()["subscriptions"][0]["reruns"]["restart"] == 0
