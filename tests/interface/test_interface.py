@@ -53,14 +53,14 @@ def test_each_way_to_define_an_attribute_is_found() -> None:
 
 
 def test_what_a_constructor_sets_on_other_objects_is_not_a_field() -> None:
-    class Example:
+    class Meddler:
         def __init__(self, other: Any) -> None:
             self.own = Exception()
             self.own.nested = 1
             other.own = ValueError()
             other.foreign = 1
 
-    assert _assigned(Example.__init__) == {"own": "Exception"}
+    assert _assigned(Meddler.__init__) == {"own": "Exception"}
 
 
 def test_a_later_version_needs_no_more() -> None:
