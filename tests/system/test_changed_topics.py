@@ -7,7 +7,9 @@ from typing import Any
 
 import pytest
 
-from redbroker import Admin, BatchContext, RedBroker
+from redbroker import Admin, BatchContext, RedBroker, Retry
+from redbroker.remote.topics import SPREAD_S
+from tests.support.apps import instance_of
 from tests.support.reading import reader, values
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
@@ -70,3 +72,45 @@ async def test_a_result_above_a_lowered_limit_fails_only_its_record(url: str, ba
             assert await values(stored, 2) == [b"a", b"c"]
             assert await values(dead, 1) == [b"b"]
         assert app.health()["subscriptions"][0]["reruns"]["restart"] == 0
+
+
+async def test_a_deleted_retry_topic_is_an_error_with_its_records(url: str, caplog: pytest.LogCaptureFixture) -> None:
+    app = RedBroker(url)
+    orders = app.topic("orders", value=str, partitions=1)
+
+    @orders.subscribe(group="g", retry=Retry(attempts=2, backoff_s=300), dlq="dead")
+    async def handle(order: str) -> None:
+        raise ValueError(order)
+
+    async with app, Admin(url) as admin:
+        await orders.send("tea")
+        await until(lambda: instance_of(app).handlers[0].postponed)
+        await asyncio.sleep(SPREAD_S)  # until then, a client of several brokers does not believe a topic is gone
+        await admin.delete_topic("orders.g.retry-1")
+        await until(lambda: "the topic orders.g.retry-1 was deleted" in caplog.text, timeout_s=120)
+    [error] = [record.message for record in caplog.records if record.levelname == "ERROR"]
+    assert "about 1 records that are not handled" in error
+
+
+async def test_a_missing_source_is_logged_and_stalls_until_it_is_back(
+    url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = RedBroker(url)
+    orders = app.topic("orders", value=str, partitions=1)
+    handled = []
+
+    @orders.subscribe(group="g")
+    async def handle(order: str) -> None:
+        handled.append(order)
+
+    async with app, Admin(url) as admin:
+        await orders.send("tea")
+        await until(lambda: handled)
+        await admin.delete_topic("orders")
+        await until(lambda: not app.health()["progressing"], timeout_s=120)
+        [stall] = app.health()["subscriptions"][0]["stalls"]
+        assert stall["step"] == "read"
+        assert "orders does not exist" in stall["reason"]
+        await orders.send("milk")
+        await until(lambda: handled == ["tea", "milk"] and app.health()["progressing"], timeout_s=120)
+    assert [record.levelname for record in caplog.records if "the topic orders was" in record.message] == ["WARNING"]

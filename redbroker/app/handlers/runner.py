@@ -27,6 +27,7 @@ from redbroker.app.calls.runner import Runner
 from redbroker.app.handlers.batch_executor import BatchExecutor
 from redbroker.app.handlers.batch_processor import BatchProcessor
 from redbroker.app.handlers.commits import NO_OFFSET, SubscriptionCommits
+from redbroker.app.handlers.deleted_topics import DeletedTopics
 from redbroker.app.handlers.finished_retries import FinishedRetries
 from redbroker.app.handlers.keyed_executor import KeyedExecutor
 from redbroker.app.handlers.ordered_executor import AHEAD_RECORDS_MAX, OrderedExecutor
@@ -137,6 +138,9 @@ class SubscriptionRunner(Runner, RebalanceListener):
         self.threads = self._chain.threads
         self._polled_records: list[ConsumerRecord] = []
         self._finished_retries = FinishedRetries(self._connection.engine, self.consumer, subscription)
+        self._deleted_topics = DeletedTopics(
+            self.name, topic, self._connection.engine.topics, self.consumer, self._find_unfinished_offset
+        )
         self._run_task: asyncio.Task[Any] | None = None
         self._schema_waits = SchemaWaits()
         self._polling = False  # during a poll, all records of earlier polls have reached the executor
@@ -244,7 +248,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         """Return the due steps of the consumer, the commits of finished records, and the records that are not done."""
         consumer = self.consumer
         done_offsets = self.executor.committable()
-        due_steps = consumer._list_due_steps()
+        due_steps = consumer._list_due_steps() + self._deleted_topics.list_due_steps()
         for due in consumer.commits.list_due_steps(done_offsets):
             due_steps.append(due._replace(reason=self._transactions.find_delay_reason() or due.reason))
         if self.executor.is_idle and not self.executor.held_back:
@@ -256,6 +260,16 @@ class SubscriptionRunner(Runner, RebalanceListener):
                 reason = f"the record at offset {done_offset} is not done"
                 due_steps.append(DueStep("handle", str(partition), done_offset, reason, limit_s))
         return due_steps
+
+    def _find_unfinished_offset(self, partition: TopicPartition) -> int:
+        """Return the offset of the first record of an assigned partition that is not done."""
+        owned = self.commits.partitions.get(partition)
+        done_offsets = self.executor.committable()
+        if owned is None or partition in self._idle_partitions:
+            return self.consumer.polled_to(partition)
+        if partition in done_offsets and self.executor.all_done(partition):
+            return self.consumer.polled_to(partition)
+        return max(owned.offset, done_offsets.get(partition, 0))
 
     def count_reruns(self) -> Counter[RerunCause]:
         """Return how often records may be handled twice, by cause."""
@@ -310,7 +324,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         await super().run()
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:
-        """Subscribe, and start the tasks that read, commit, watch for a failure, and delete finished retries."""
+        """Subscribe, and start the tasks that read, commit, delete finished retries, and watch for problems."""
         topic = self.subscription.topic.name
         group = self.subscription.group
         self.consumer.subscribe([topic], pattern=build_retry_pattern(topic, group), listener=self)
@@ -319,6 +333,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             self._commit_regularly(),
             self.executor.wait_for_failure(),
             self._finished_retries.run(),
+            self._deleted_topics.run(),
         )
         return [self._supervisor.start(loop) for loop in loops]
 
@@ -564,6 +579,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         """
         self.commits.forget(partitions)
         self._idle_partitions.update(partitions)
+        self._deleted_topics.add({partition.topic for partition in partitions})
         if self.consumer.config.auto_offset_reset != "earliest":
             for partition in self._restart_positions.keys() & partitions:
                 start = self._restart_positions[partition]
@@ -582,6 +598,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
             if error.code not in PARTITION_LOST_ERRORS:
                 raise
             log.warning("%s: the last commit has failed, so records may be handled again: %s", self.name, error)
+        else:
+            await self._deleted_topics.check_revoked(revoked)
         finally:
             self.commits.forget(revoked)
 
