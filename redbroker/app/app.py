@@ -503,7 +503,7 @@ class RedBroker(StreamSources, EarlierAttributes):
     def health(self) -> dict[str, Any]:
         """Return the state of the app for a probe, as a dictionary. It sends no request.
 
-        healthy        whether the app runs, and no part of it has failed, is stuck, or has its commits rejected
+        healthy        whether the app runs, no part has failed or is stuck, and no stream has its commits rejected
         progressing    whether the app runs, and no part of it has failed or has `stalls`. A restart may not help
         failure        the message of the error that has stopped a part of the app, or None
         sending        the `stalls` of the records that the app sends

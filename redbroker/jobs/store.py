@@ -39,6 +39,10 @@ Wait = Callable[[], Coroutine[Any, Any, object]]
 Partitions = Sequence[tuple[Topic, int]]
 
 
+class ResultDroppedError(Exception):
+    """A worker has not stored the result of a job, and the job should end without it. The message says why."""
+
+
 class Calls(Protocol):
     """The calls for one queue that an app makes in Redis, or sends to a worker.
 
@@ -150,6 +154,7 @@ class Calls(Protocol):
         """Store `data` as the result of a job for `keep_ms`. Empty `data` means that the job was cancelled.
 
         `level` is the name of a topic: this waits until as many Redis servers have the result as a write to it needs.
+        Raises ResultDroppedError if a worker has not stored it.
         """
 
     async def acknowledge(

@@ -41,6 +41,7 @@ class Counts:
     unhandled: int = 0
     inbox_skipped: int = 0
     interrupted: int = 0
+    results_dropped: int = 0
 
 
 class Chain:

@@ -87,6 +87,15 @@ class BatchExecutor(Generic[R]):
         """Whether no batch runs or is due."""
         return not self._running_sizes and all(self._ms_until_due(partition) > 0 for partition in self._timers)
 
+    def list_first_waiting(self) -> list[R]:
+        """Return the first record of each batch that waits for its handler, and of those that are in no batch yet."""
+        records = [batch[0] for batch in self._batches.list_first_waiting()]
+        for waiting in self._waiting.values():
+            if waiting:
+                _, _, record = waiting[0]
+                records.append(record)
+        return records
+
     def submit(self, partition: TopicPartition, offset: int, key: Hashable, record: R) -> None:
         """Queue a record, and begin a batch if it is full. Raises the exception that has stopped the executor.
 

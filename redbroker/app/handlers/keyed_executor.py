@@ -187,6 +187,10 @@ class KeyedExecutor(Generic[R]):
         """Return the task and the record of each handler that has not ended, the oldest first."""
         return [(task, record) for task, (_, _, _, record) in self._running.items()]
 
+    def list_first_waiting(self) -> list[R]:
+        """Return the first record of each key that waits for its handler."""
+        return [items[0].record for queue in self._queues.values() for items in queue.items_by_key.values() if items]
+
     def has_cancelled(self, task: asyncio.Task[Any]) -> bool:
         """Return whether `remove` has cancelled this handler's task."""
         return task in self._cancelled

@@ -45,6 +45,7 @@ from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.config import RebalanceListener
 from redbroker.client.consumer.consumer import Consumer
+from redbroker.client.consumer.health import measure_oldest_s
 from redbroker.client.consumer.transactions import PARTITION_LOST_ERRORS, MemberTransactions
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
@@ -226,12 +227,13 @@ class SubscriptionRunner(Runner, RebalanceListener):
         # A handler that waits for the schema registry is not stuck: a restart would not help.
         busy_s = min(self.executor.oldest_s, self._schema_waits.seconds_since_long_wait)
         is_stuck = busy_s > self.subscription.stuck_after_s
+        waiting_s = measure_oldest_s(self.executor.list_first_waiting(), self._clock.now_ms())
         return {
             "topic": self.subscription.topic.name,
             "group": self.subscription.group,
             "state": "stuck" if is_stuck else consumer_health.state,
             "lag_records": consumer_health.lag_records,
-            "lag_s": consumer_health.lag_s,
+            "lag_s": max(consumer_health.lag_s, waiting_s),
             "partitions": len(consumer_health.assignment),
             "in_flight": self.executor.in_flight,
             "held_back": self.executor.held_back,

@@ -45,14 +45,14 @@ SUBSCRIPTION_LABELS = ("topic", "group")
 COUNTERS = {
     "handled": "Records whose handler returned.",
     "retried": "Failed attempts at records after which a retry follows.",
-    "dead": "Records sent to the dead-letter topic.",
+    "dead": "Records given up as dead letters. With exactly_once, they count before their transaction is committed.",
     "skipped": "Records skipped because they could not be decoded, or by the option inbox of their handler.",
     "unhandled": "Records of a type for which the group has no handler.",
     "inbox_skipped": "Records and jobs that an inbox has recognised as handled before.",
 }
 GAUGES = {
     "lag_records": ("lag_records", "Records after the last one that this member has polled, up to the high watermark."),
-    "lag_s": ("lag_seconds", "Age of the oldest record that is fetched and not yet polled."),
+    "lag_s": ("lag_seconds", "Age of the oldest record that is fetched, and waits for its handler."),
     "partitions": ("partitions", "Partitions assigned to this member."),
     "in_flight": ("in_flight_records", "Records whose handler runs or waits to start."),
     "held_back": ("held_back_records", "Records in flight whose key is delayed by a retry with keep_order."),
@@ -120,7 +120,9 @@ class AppMetrics(Collector):
         """Return all metrics of the app. Without a snapshot, only `redbroker_client_up` has a value."""
         up = GaugeMetricFamily("redbroker_client_up", "1 if the app runs and its event loop responds.")
         up.add_metric((), float(snapshot is not None))
-        healthy = GaugeMetricFamily("redbroker_client_healthy", "1 if nothing has failed, is stuck, or cannot commit.")
+        healthy = GaugeMetricFamily(
+            "redbroker_client_healthy", "1 if nothing has failed or is stuck, and no stream has its commits rejected."
+        )
         losses = CounterMetricFamily("redbroker_client_redis_losses", "How often Redis has lost all topics.")
         write_losses = CounterMetricFamily(
             "redbroker_client_write_losses",
@@ -161,6 +163,7 @@ class AppMetrics(Collector):
             *build_progress_metrics("redbroker_client", SUBSCRIPTION_LABELS, subscriptions),
             *build_progress_metrics("redbroker_streams", ("application",), streams),
             *build_function_metrics(health["queues"]),
+            build_dropped_results_metric(health["queues"]),
             *build_stream_metrics(health["streams"]),
             *build_outbox_metrics(health.get("outbox")),
         ]
@@ -211,6 +214,18 @@ def build_function_metrics(queues: Iterable[Mapping[str, Any]]) -> list[Metric]:
             failed.add_metric((queue["queue"], function["function"]), function["failed"])
             seconds.add_metric((queue["queue"], function["function"]), buckets, function["total_s"])
     return [failed, seconds]
+
+
+def build_dropped_results_metric(queues: Iterable[Mapping[str, Any]]) -> Metric:
+    """Return the counter of the results that workers have not stored, by queue."""
+    dropped = CounterMetricFamily(
+        "redbroker_client_job_results_dropped",
+        "Results of jobs that a worker has not stored, for example because Redis was full.",
+        labels=("queue",),
+    )
+    for queue in queues:
+        dropped.add_metric((queue["queue"],), queue["results_dropped"])
+    return dropped
 
 
 def as_subscription(queue: Mapping[str, Any]) -> dict[str, Any]:

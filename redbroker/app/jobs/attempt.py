@@ -134,7 +134,10 @@ class Attempt:
         return await call_with_retries(lambda: self._store.note(self._state_id, lock_ms, delay_ms, error, progress))
 
     async def store_result(self, result: bytes | None) -> None:
-        """Store the last progress and the encoded result of the job. A result of None says that it was cancelled."""
+        """Store the last progress and the encoded result of the job. A result of None says that it was cancelled.
+
+        Raises ResultDroppedError if a worker has not stored the result.
+        """
         if progress := self._unstored_progress:
             await call_with_retries(lambda: self._store.note(self._state_id, data=progress))
         await call_with_retries(lambda: self._store.end(self._state_id, self._topic, self._keep_ms, result or b""))

@@ -30,11 +30,12 @@ from redbroker.app.retries import Retry, parse_origin
 from redbroker.app.sending.copies import send_to_dlq
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import format_error, format_error_location
-from redbroker.base.folded_log import Reminders
+from redbroker.base.folded_log import RateLimitedLog, Reminders
 from redbroker.base.types import format_record_position
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.tracing import record_error
 from redbroker.jobs.records import parse_function_name, wants_result
+from redbroker.jobs.store import ResultDroppedError
 
 if TYPE_CHECKING:
     from redbroker.app.calls.chain import Chain
@@ -136,6 +137,7 @@ class JobProcessor:
         self._unknown_since_ms = dict[str, int]()  # for each reason why a call was unknown, when it first occurred
         self._unknown_job_count = 0
         self._reminders = Reminders(log)
+        self._dropped_results_log = RateLimitedLog(log)
         self._last_unknown_job_ms = 0
         self.running_attempts = set[Attempt]()
         """The attempts at jobs with `result=` that run now."""
@@ -211,9 +213,23 @@ class JobProcessor:
         if job.attempt > 1:
             self._reporter.note_error(job, NO_ERROR)  # delete the error of the previous attempt
         if attempt is not None:
-            await attempt.store_result(callee.encode_result(result))
+            await self._store_result(attempt, record, callee.encode_result(result))
         self._counts.handled += 1
         job.finish()
+
+    async def _store_result(self, attempt: Attempt, record: ConsumerRecord, result: bytes | None) -> None:
+        """Store the result of a job. If a worker drops it, count and log that: the job ends nevertheless."""
+        try:
+            await attempt.store_result(result)
+        except ResultDroppedError as reason:
+            self._counts.results_dropped += 1
+            self._dropped_results_log.add(
+                "dropped result",
+                logging.ERROR,
+                "%s has ended, but its result was not stored, so its status says that it has failed. Reason: %s",
+                format_record_position(record.topic, record.partition, record.offset),
+                reason,
+            )
 
     def _decode(self, record: ConsumerRecord) -> tuple[Callee, Any]:
         """Return the function of a job, and its value or its arguments.
@@ -300,7 +316,7 @@ class JobProcessor:
             is_cancelled = await attempt.store_failure(format_error(error), delay_ms)
             if is_cancelled:
                 log.info("%s was cancelled while it ran.", job.name)
-                await attempt.store_result(result=None)
+                await self._store_result(attempt, record, result=None)
                 job.finish()
                 return
         if delay_ms is None:
@@ -350,7 +366,7 @@ class JobProcessor:
                 exc_info=error,
             )
         if wants_result(record):
-            await Attempt(self._store, self._queue, record).store_result(encode_error(error))
+            await self._store_result(Attempt(self._store, self._queue, record), record, encode_error(error))
         self._counts.dead += 1
 
 

@@ -73,10 +73,18 @@ class ShareMembership:
         return self._epoch != JOIN
 
     def list_due_steps(self) -> list[DueStep]:
-        """Return the step `join` from the beginning of a heartbeat until one has succeeded."""
-        if not self._is_heartbeat_due:
-            return []
-        return [DueStep("join", partition=None, marker=self._heartbeat_count, reason=self._last_error)]
+        """Return the step `join` from the beginning of a heartbeat until one has succeeded.
+
+        Also return the step `read` for each topic that is missing: it has no partitions whose reads could fail.
+        """
+        due_steps = []
+        if self._is_heartbeat_due:
+            due_steps.append(DueStep("join", partition=None, marker=self._heartbeat_count, reason=self._last_error))
+        if self._heartbeat_count:  # before the first heartbeat, no partitions are known
+            existing_names = {topic.name for topic, _ in self.partitions}
+            missing_names = [name for name in self._topics if name not in existing_names]
+            due_steps += [DueStep("read", f"{name}:0", reason="its topic does not exist") for name in missing_names]
+        return due_steps
 
     async def run(self) -> None:
         """Join the group and send heartbeats, until cancelled. If the group removes this member, join again.

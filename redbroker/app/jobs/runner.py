@@ -168,14 +168,17 @@ class QueueRunner(Runner):
             "retried": counts.retried,
             "inbox_skipped": counts.inbox_skipped,
             "dead": counts.dead,
+            "results_dropped": counts.results_dropped,
             "functions": self.reporter.describe_functions(),
         }
 
     def list_due_steps(self) -> list[DueStep]:
-        """Return the heartbeats, reads and acknowledgements that should succeed now."""
+        """Return the heartbeats, reads, acknowledgements and scheduled sends that should succeed now."""
         due_steps = self._membership.list_due_steps() + self._fetcher.list_due_steps()
         for locked_partition in self._locks.partitions:
             due_steps += locked_partition.list_due_steps()
+        for scheduler in self._schedulers:
+            due_steps += scheduler.list_due_steps()
         return due_steps
 
     def count_reruns(self) -> Counter[RerunCause]:

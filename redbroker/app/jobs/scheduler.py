@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.base.background import run_until_first_ends
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.base.progress import NO_RESPONSE, DueStep
 from redbroker.jobs.store import SENT_MAX
 
 if TYPE_CHECKING:
@@ -38,6 +39,16 @@ class Scheduler:
         self._clock = clock
         self._find_topic = find_topic
         self._topic_changed = asyncio.Event()
+        self._due_topic: Topic | None = None  # set from the beginning of a look at its schedules until one succeeds
+        self._call_count = 0  # of those that have succeeded
+        self._last_error: KafkaError | None = None
+
+    def list_due_steps(self) -> list[DueStep]:
+        """Return the step `send` while the schedules have to be looked up, or their jobs to be sent."""
+        if self._due_topic is None:
+            return []
+        reason = f"scheduled jobs cannot be looked up or sent: {self._last_error or NO_RESPONSE}"
+        return [DueStep("send", f"{self._due_topic.name}:0", self._call_count, reason)]
 
     def notify_topic_changed(self) -> None:
         """Wake `run`, so that it looks up the topic again: it may be another one now."""
@@ -45,10 +56,16 @@ class Scheduler:
 
     async def run(self) -> None:
         """Send the jobs of schedules whenever they are due, until cancelled. After a KafkaError, try again."""
-        has_failed = False
+        try:
+            await self._send_whenever_due()
+        finally:
+            self._due_topic = None  # the queue may drain for a long time
+
+    async def _send_whenever_due(self) -> None:
         while True:
             self._topic_changed.clear()
             topic = self._find_topic()
+            self._due_topic = topic
             if topic is None:
                 await self._topic_changed.wait()
                 continue
@@ -56,12 +73,13 @@ class Scheduler:
             try:
                 wait_ms = await self._send_due(topic)
             except KafkaError as error:
-                if not has_failed:
+                if self._last_error is None:
                     log.info("%s: looking for scheduled jobs failed, and is repeated: %s", topic.name, error)
-                has_failed = True
+                self._last_error = error
                 await asyncio.sleep(RETRY_S)
                 continue
-            has_failed = False
+            self._due_topic = None
+            self._last_error = None
             waits: list[Coroutine[Any, Any, Any]] = [self._topic_changed.wait(), wait_for_change()]
             if wait_ms is not None:
                 waits.append(self._clock.sleep_until(self._clock.now_ms() + wait_ms))
@@ -77,6 +95,7 @@ class Scheduler:
         sent_names = list[str]()
         while True:
             due_names, wait_ms = await self._store.send_due(topic, sent_names)
+            self._call_count += 1
             if not due_names:
                 return wait_ms
             if set(due_names) <= set(sent_names):

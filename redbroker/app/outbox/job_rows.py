@@ -11,6 +11,7 @@ from redbroker.app.jobs.stores import get_queue_store, get_store_timeout_s
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.jobs.origin import Origin
 from redbroker.jobs.repeated import call_with_retries
+from redbroker.jobs.store import ResultDroppedError
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
@@ -60,6 +61,9 @@ async def store_duplicate(sender: Sender, topic: str, job_id: str, job: dict[str
 
     try:
         await call_with_retries(store_first_id, get_store_timeout_s(sender))
+    except ResultDroppedError as reason:
+        message = "Queue %s: job %s has the unique key of job %s, but its id does not lead there: %s"
+        log.warning(message, job["queue"], job_id, first_id, reason)
     except KafkaError as error:
         if error.code not in DENIED_CODES:
             raise

@@ -12,7 +12,7 @@ OPERATION_COUNTERS = {
     "records": "Records that an operation has processed.",
     "late": "Records that were too late for a window.",
     "skipped": "Records that were skipped: without a key, or wrong.",
-    "dead": "Records sent to the dead-letter topic.",
+    "dead": "Records given up as dead letters. They count before their task commits.",
 }
 APPLICATION_GAUGES = {
     "tasks": "Tasks of this process.",

@@ -32,6 +32,7 @@ from redbroker.client.clock import Clock
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.config import RebalanceListener
 from redbroker.client.consumer.consumer import Consumer
+from redbroker.client.consumer.health import measure_oldest_s
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.tracing import load_opentelemetry
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
@@ -162,6 +163,7 @@ class StreamRunner(Runner, RebalanceListener):
             if task.time.seen_ms >= 0:  # otherwise, the task has no stream time yet
                 name = task.subtopology.name
                 times_ms[name] = min(task.time.seen_ms, times_ms.get(name, task.time.seen_ms))
+        waiting_records = [record for task in tasks for record in task.inputs.list_first_records()]
         operations = {}
         for subtopology in set(self._subtopologies.values()):
             for node in subtopology.nodes:
@@ -174,7 +176,7 @@ class StreamRunner(Runner, RebalanceListener):
             "problem": self._problem,
             "tasks": len(tasks),
             "lag_records": health.lag_records + sum(len(task.inputs) for task in tasks),
-            "lag_s": health.lag_s,
+            "lag_s": max(health.lag_s, measure_oldest_s(waiting_records, self._clock.now_ms())),
             "undelivered": sum(task.commits.undelivered for task in tasks),
             "commits": self._counts[COMMITS],
             "stream_time_ms": times_ms,

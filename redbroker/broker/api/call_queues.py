@@ -3,6 +3,7 @@
 * `Calls` in `redbroker/jobs/store.py` lists the calls, with their arguments and limits. Another one is
   UNSUPPORTED_VERSION. `broker/requests/queue_permissions.py` has the permissions of each.
 * The calls of a request run at the same time. Each has its own error, and none waits for an event.
+* If `end` has not stored the result, as in a full Redis, it has an `error_message` without an error code.
 * Those that can read much take turns. When they have used the bytes or the time of a request, the others do not begin.
   They are THROTTLING_QUOTA_EXCEEDED, and the client sends them again.
 * Calls that store count for the client's quota to produce, those that read or cancel for its quota to consume.
@@ -26,6 +27,7 @@ from redbroker.broker.requests.admin import format_error_message
 from redbroker.broker.requests.queue_calls import LOADING_CALLS, run_call
 from redbroker.engine.log.log import gather_results
 from redbroker.jobs.call_format import CALLS_MAX, CONSUMING_CALLS, JSON_BYTES_MAX
+from redbroker.jobs.store import ResultDroppedError
 from redbroker.security.permissions import ERRORS, Permission
 from redbroker.security.quotas import CONSUMER_BYTES, REQUEST_TIME
 
@@ -107,6 +109,9 @@ async def call_queues(request: Any, ctx: RequestContext) -> Any:
             timed_call = Timed(running_call)
             try:
                 json = await (timed_call if quotas.active else running_call)
+            except ResultDroppedError as dropped:
+                # No error code: SDKs up to 0.8 would repeat the call or fail, and the job could not end.
+                return Result(error_message=str(dropped), json=b"null")
             except KafkaError as error:
                 if error.code in ERRORS.values():  # the client lacks a permission
                     ctx.slow_down()

@@ -26,7 +26,7 @@ from redbroker.engine.metadata.topic import Topic
 from redbroker.jobs.call_format import CALLS_MAX, CONSUMING_CALLS, get_call_format
 from redbroker.jobs.records import list_priority_topics, to_state_id
 from redbroker.jobs.redis_store import RedisStore
-from redbroker.jobs.store import Ending
+from redbroker.jobs.store import Ending, ResultDroppedError
 from redbroker.security.permissions import Permission
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES
 
@@ -82,14 +82,15 @@ async def execute_call(call: Any, topics: Sequence[Topic], ctx: RequestContext) 
     """Call the method of `RedisStore` that a call names, and return its result as JSON.
 
     The caller has checked the permissions of the call and the quota. Invalid arguments raise INVALID_REQUEST.
+    Raise ResultDroppedError if `end` has stored nothing.
     """
     call_name = call.call
     queue = call.queue
     # `QueueResults` has the methods of `Results`, but only gives access to the jobs of this queue.
-    results = cast("Results", QueueResults(ctx, queue))
+    results = QueueResults(ctx, queue)
     try:
         arguments = await parse_arguments(call, topics, ctx)
-        store = RedisStore(ctx.engine, queue, ctx.settings.storage_timeout_ms / 1000, results)
+        store = RedisStore(ctx.engine, queue, ctx.settings.storage_timeout_ms / 1000, cast("Results", results))
         if call_name == "create" and await ctx.engine.groups.get(queue) is None:
             # Only a new queue needs more permissions, and has a line in the audit log.
             ctx.require(Permission.ALTER_CONFIGS_GROUP, queue)
@@ -100,6 +101,8 @@ async def execute_call(call: Any, topics: Sequence[Topic], ctx: RequestContext) 
                 await store.create(**arguments)
         method = getattr(store, call_name)
         result = await method(**arguments)
+        if call_name == "end" and results.skip_reason is not None:
+            raise ResultDroppedError(results.skip_reason)
         return get_call_format(call_name).result.dump_json(result)
     except ValidationError as error:
         raise KafkaError(ErrorCode.INVALID_REQUEST, format_validation_error(error)) from None

@@ -44,6 +44,8 @@ class QueueResults:
         self._ctx = ctx
         self._queue = queue
         self._results = ctx.engine.results
+        self.skip_reason: str | None = None
+        """Why a change was skipped, if one was."""
 
     async def read(self, job_id: str, *, brief: bool = False, queue: str = "") -> StoredJob | None:
         """Return what is stored of a job of this queue, or None. With `brief`, its value and progress are not loaded.
@@ -121,10 +123,12 @@ class QueueResults:
             if ctx.engine.pressure.get_used_share(redis_key) > MEMORY_SHARE_MAX and not ends_cancellation:
                 if method_name == "cancel":
                     raise rejection
+                self.skip_reason = str(rejection)
                 return get_skipped_result(method_name, is_cancelled=is_cancelled)
 
         if job is None:  # the call would create a new state
             if rejection or method_name == "cancel" or not await may_store(self._queue, ctx):
+                self.skip_reason = str(rejection or "The job has no status, and this call may not create one.")
                 return get_skipped_result(method_name, is_cancelled=False)
             if stored_id != job_id:  # a job of another queue uses `job_id`
                 await self._remember_queue(job_id)

@@ -35,6 +35,7 @@ from redbroker.client.consumer.fetch_buffer import DECODED_BYTES_MAX, FetchBuffe
 from redbroker.client.consumer.fetcher import Fetcher
 from redbroker.client.consumer.freed_memory import keep_freed_memory
 from redbroker.client.consumer.health import Health, compute_health
+from redbroker.client.consumer.log_ends import LogEnds
 from redbroker.client.consumer.membership import Membership
 from redbroker.client.consumer.partition_state import DEFAULT, EARLIEST, LATEST, PartitionState, get_end_offset
 from redbroker.client.consumer.transactions import MemberTransactions
@@ -161,6 +162,7 @@ class Consumer:
         if self.config.group_id is not None and self.config._reset_skips_records:
             self._open_fetcher.check_group_is_new = self.commits.check_group_is_new
         self._start_task("fetch", self._open_fetcher.run())
+        self._start_task("log ends", LogEnds(engine.log, self.config, self._partitions).run())
         if self.config.enable_auto_commit and self.config.group_id:
             self._start_task("commit", self.commits.commit_regularly())
         try:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import KafkaError
@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from redbroker.client.consumer.fetch_buffer import FetchBuffer
     from redbroker.client.consumer.membership import Membership
     from redbroker.client.consumer.partition_state import PartitionState
+    from redbroker.client.types import ConsumerRecord
 
 
 FIRST_TIMESTAMP = slice(27, 35)
@@ -22,8 +23,8 @@ FIRST_TIMESTAMP = slice(27, 35)
 class Health(NamedTuple):
     """The state and lag of a consumer, as `Consumer.health()` returns them.
 
-    `lag_records` counts the records that were readable at the last read and are not polled. `lag_s` is the age of the
-    oldest record that is fetched and not polled.
+    `lag_records` counts the records that are readable and not polled, also in paused partitions. It can be a few
+    seconds old. `lag_s` is the age of the oldest record that is fetched and not polled.
 
     `state`:
 
@@ -72,11 +73,17 @@ def compute_health(
     read_error = next(filter(None, read_errors), None)
     return Health(
         state=status,
-        lag_records=sum(state.lag for state in partitions),
+        lag_records=sum(state.latest_lag for state in partitions),
         lag_s=compute_lag_s(partitions, buffer, now_ms=int(time.time() * 1000)),
         assignment=frozenset(state.partition for state in partitions),
         last_error=group_error or fetch_error or read_error,
     )
+
+
+def measure_oldest_s(records: Iterable[ConsumerRecord], now_ms: int) -> float:
+    """Return the age in seconds of the oldest of these records; 0 if none has a timestamp."""
+    timestamps_ms = [record.timestamp_ms for record in records if record.timestamp_ms >= 0]
+    return max(0, now_ms - min(timestamps_ms, default=now_ms)) / 1000
 
 
 def compute_lag_s(partitions: Collection[PartitionState], buffer: FetchBuffer, now_ms: int) -> float:

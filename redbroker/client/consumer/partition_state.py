@@ -84,6 +84,7 @@ class PartitionState:
         "fetch_offset",
         "finished_offset",
         "from_beginning",
+        "latest_end_offset",
         "leader_epoch",
         "log_start_offset",
         "partition",
@@ -104,6 +105,7 @@ class PartitionState:
         "topic",
         "version",
         "was_polled",
+        "was_read_lately",
     )
 
     def __init__(self, partition: TopicPartition, topic: Topic | None) -> None:
@@ -120,6 +122,8 @@ class PartitionState:
         self.leader_epoch = -1  # leader epoch of the log at the last read; the next read sends it
         self.log_start_offset = -1  # where readable records begin, at the last read
         self.end_offset = -1  # where they end
+        self.latest_end_offset = -1  # the same, or a newer one from `LogEnds`; only for reports of the lag
+        self.was_read_lately = False  # since `LogEnds` has last reset it
         self.batches: deque[StoredBatch] = deque()
         self.buffered_bytes = 0  # of `batches`
         self.set_aside: SetAsideRecords | None = None  # kept during a pause or a transaction
@@ -172,10 +176,17 @@ class PartitionState:
         """Records between the position and the end at the last read."""
         return max(0, self.end_offset - self.position) if self.has_position and self.end_offset >= 0 else 0
 
+    @property
+    def latest_lag(self) -> int:
+        """Records between the position and the latest known end. Unlike `lag`, it also grows without reads."""
+        return max(0, self.latest_end_offset - self.position) if self.has_position else 0
+
     def update_log(self, log: Bounds | ReadResult, *, committed: bool) -> None:
         """Store the log's offsets and leader epoch. With `committed`, the log ends at its last stable offset."""
         self.log_start_offset = log.log_start_offset
         self.end_offset = get_end_offset(log, committed=committed)
+        self.latest_end_offset = self.end_offset
+        self.was_read_lately = True
         self.leader_epoch = log.leader_epoch
         self.read_version = self.version
 

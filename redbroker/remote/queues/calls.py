@@ -11,6 +11,7 @@ from pydantic_core import to_json
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.jobs.call_format import CALLS_MAX, CONSUMING_CALLS, get_call_format
+from redbroker.jobs.store import ResultDroppedError
 from redbroker.remote.brokers import is_lost, raise_if_error
 
 if TYPE_CHECKING:
@@ -89,6 +90,8 @@ class QueueCalls:
         future = asyncio.get_running_loop().create_future()
         self._queued_calls[connection_name].append((call, future))
         result = self._check_result(await future)
+        if name == "end" and result.error_message:
+            raise ResultDroppedError(result.error_message)
         return get_call_format(name).result.validate_json(bytes(result.json))
 
     def _check_result(self, result: Any) -> Any:

@@ -157,6 +157,10 @@ class Input:
         """Return the time by which the next record is ordered among those of other topics. A record must be waiting."""
         return next(self.turn_times(self._records))
 
+    def get_first_record(self) -> ConsumerRecord:
+        """Return the next record without taking it. A record must be waiting."""
+        return self._records[0]
+
     def iter_times_ms(self) -> Iterator[int]:
         """Iterate over the times by which the waiting records are ordered among those of other topics."""
         return self.turn_times(self._records)
@@ -268,6 +272,10 @@ class Inputs:
     def latest_ms(self) -> int:
         """The latest time of the waiting records, which is an estimate for unsorted topics; -1 if there is none."""
         return max((task_input.get_latest_ms() for task_input in self._get_non_empty()), default=-1)
+
+    def list_first_records(self) -> list[ConsumerRecord]:
+        """Return the next record of each topic that has waiting records."""
+        return [task_input.get_first_record() for task_input in self._get_non_empty()]
 
     def _get_non_empty(self) -> list[Input]:
         """Return the inputs that have waiting records."""

@@ -156,6 +156,10 @@ class SortedInput(Input):
         """Return the time by which the earliest waiting record is sorted. A record must be waiting."""
         return self._entries[0][0]
 
+    def get_first_record(self) -> ConsumerRecord:
+        """Return the earliest waiting record without taking it. A record must be waiting."""
+        return self._entries[0][2]
+
     def iter_times_ms(self) -> Iterator[int]:
         """Iterate over the times by which the waiting records are sorted, earliest first."""
         return map(itemgetter(0), self._entries)

@@ -15,13 +15,14 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
-from redbroker import RedBroker, TopicPartition
+from redbroker import Admin, RedBroker, TopicPartition
 from redbroker.app.handlers.runner import SubscriptionRunner
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.groups.groups import Groups
 from redbroker.engine.groups.offsets import Offsets
 from redbroker.engine.log.log import Log
+from redbroker.engine.shares.schedules import Schedules
 from redbroker.engine.shares.shares import SharePartition
 from redbroker.engine.streams.stored_task import StoredTask
 from redbroker.engine.transactions.transactions import Transactions
@@ -262,6 +263,48 @@ async def test_records_that_cannot_be_sent_are_a_stall(valkey: Server, monkeypat
             assert app.health()["healthy"] and not app.health()["progressing"]
         await sending
         await until(lambda: app.health()["progressing"])
+
+
+@pytest.mark.parametrize("storage", ["redis", "kafka"])
+async def test_a_schedule_that_cannot_send_is_a_stall(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, storage: str
+) -> None:
+    if storage == "kafka":
+        redirect(monkeypatch, valkey, kafka=None)
+    fault = Fault(monkeypatch, hangs=False)
+    fault.break_method(Schedules, "fire")
+    app = RedBroker(valkey.url)
+    ticks = app.queue("ticks", value=int)
+    ticks.every("2s", 1, unique="tick")
+
+    @ticks.worker
+    async def work(number: int) -> None:
+        pass
+
+    async with app:
+        async with fault.on():
+            await asyncio.sleep(REPORTED_WITHIN_S)
+            [stall] = app.health()["queues"][0]["stalls"]
+            assert (stall["step"], stall["partition"]) == ("send", "ticks:0") and "scheduled jobs" in stall["reason"]
+            assert app.health()["healthy"] and not app.health()["progressing"]
+        await until(lambda: app.health()["progressing"], 30)
+
+
+@pytest.mark.parametrize("storage", ["redis", "kafka"])
+async def test_a_queue_whose_topic_is_deleted_is_stalled_until_it_is_back(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, storage: str
+) -> None:
+    if storage == "kafka":
+        redirect(monkeypatch, valkey, kafka=None)
+    service = Service(valkey.url, "queue")
+    async with service.app, Admin(valkey.url) as admin:
+        await service.run_for(2)
+        await admin.delete_topic("orders")
+        await asyncio.sleep(2 * REPORTED_WITHIN_S)
+        assert ("read", "orders:0") in [(stall["step"], stall["partition"]) for stall in service.health["stalls"]]
+        assert not service.app.health()["progressing"]
+        await admin.create_topic("orders", 2)
+        await until(lambda: service.app.health()["progressing"], 60)
 
 
 @pytest.mark.parametrize("method", ["_commit_regularly", "_read_records"])

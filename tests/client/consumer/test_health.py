@@ -33,6 +33,7 @@ def partition(*, lag: int = 0, idle_s: float = 0.0, number: int = 0) -> Partitio
     state = PartitionState(TopicPartition("orders", number), None)
     state.seek(5)
     state.end_offset = 5 + lag
+    state.latest_end_offset = state.end_offset
     state.progress_s = time.monotonic() - idle_s
     return state
 
