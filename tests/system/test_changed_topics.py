@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from redbroker import Admin, BatchContext, RedBroker, Retry
+from redbroker import Admin, BatchContext, Consumer, OffsetAndMetadata, Producer, RedBroker, Retry
 from redbroker.remote.topics import SPREAD_S
 from tests.support.apps import instance_of
-from tests.support.reading import reader, values
+from tests.support.reading import FIRST, reader, values
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -114,3 +114,25 @@ async def test_a_missing_source_is_logged_and_stalls_until_it_is_back(
         await orders.send("milk")
         await until(lambda: handled == ["tea", "milk"] and app.health()["progressing"], timeout_s=120)
     assert [record.levelname for record in caplog.records if "the topic orders was" in record.message] == ["WARNING"]
+
+
+async def test_a_late_commit_for_a_deleted_topic_is_no_truncation(url: str, caplog: pytest.LogCaptureFixture) -> None:
+    async with Admin(url) as admin, Producer(url) as producer:
+        await admin.create_topic("orders", partitions=1)
+        await producer.send("orders", b"old")
+        async with Consumer(storage=url, group_id="g", auto_offset_reset="earliest", enable_auto_commit=False) as late:
+            late.assign([FIRST])
+            await values(late, 1)
+            old_commit = OffsetAndMetadata(1, leader_epoch=late.commits.get_leader_epoch(FIRST))
+            late.assign([])
+            await admin.delete_topic("orders")
+            await admin.create_topic("orders", partitions=1)
+            await late._engine.topics.reload()
+            await producer.send("orders", b"new")
+            late.assign([FIRST])
+            await late.commit({FIRST: old_commit})
+            late.assign([])
+            late.assign([FIRST])
+            assert await values(late, 1) == [b"new"]
+            assert not late.commits.reruns["truncation"]
+    assert "truncated the log" not in caplog.text

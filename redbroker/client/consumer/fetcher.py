@@ -84,6 +84,7 @@ class Fetcher:
         self._discard = discard
         self._count_truncation = count_truncation
         self._fetches = engine.log.create_fetches()
+        self._first_topic_ids = {name: topic.id for name, topic in engine.topics.all().items()}
         self.in_group = False
         self.reassign: Callable[[TopicPartition], None] | None = None
         """If set, it is called for a partition whose log has lost polled records, and the fetcher does not go back."""
@@ -507,19 +508,46 @@ class Fetcher:
             state.leader_epoch = -1
             return
         version = state.version
-        query = (state.topic, state.partition.partition, state.record_epoch)
+        topic = state.topic
+        query = (topic, state.partition.partition, state.record_epoch)
         [end] = await self._engine.log.epoch_end([query], fail_fast=True)
         if isinstance(end, KafkaError):
             raise end
         is_truncated = end.end_offset < state.position
+        if is_truncated and self._engine.is_remote:
+            # The request has only the name of the topic, so the response may be about a new topic with that name.
+            await self._engine.topics.reload()
+            if self._engine.topics.by_id(topic.id) is None:
+                await self._handle_deleted_topic(state)
+                return
         if not is_truncated and state.was_polled and self.check_commits is not None:
             await self.check_commits([state.partition])
         if state.version != version:
             return
         state.leader_epoch = end.leader_epoch
-        if is_truncated:
-            self._count_truncation(state.partition, state.record_epoch, end.end_offset)
-            await self._handle_truncation(state, end)
+        if not is_truncated:
+            return
+        if end.end_offset <= 0 and self._is_at_commit_in_new_topic(state):
+            log.warning(
+                "%s: the topic was created again, and lacks the committed offset %d. It is read from its start.",
+                state.partition,
+                state.position,
+            )
+            state.seek(0, end.leader_epoch)
+            state.note_reset()  # its commit replaces the wrong one
+            state.confirmed_offset = 0
+            return
+        self._count_truncation(state.partition, state.record_epoch, end.end_offset)
+        await self._handle_truncation(state, end)
+
+    def _is_at_commit_in_new_topic(self, state: PartitionState) -> bool:
+        """Return whether a partition is still at its committed offset, in a topic that has replaced another one.
+
+        That offset may be one of the deleted topic, whose last commit was on its way during the deletion.
+        """
+        assert state.topic is not None
+        is_at_commit = state.polled_end_offset < 0 and not state.was_polled and state.position == state.confirmed_offset
+        return is_at_commit and self._first_topic_ids.get(state.topic.name, state.topic.id) != state.topic.id
 
     async def _handle_truncation(self, state: PartitionState, end: EpochEnd) -> None:
         """React to a failover that has truncated the log to `end.end_offset` (-1: unknown), before the position.
