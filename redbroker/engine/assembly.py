@@ -250,7 +250,6 @@ async def assemble(
     lifetime.at_end(groups.close)
     offsets = Offsets(groups, settings, topics)
     offsets.on_fetched = partial(_show_commits_to_loss_watch, log, topics)
-    topics.on_vanished = lambda topic: log.loss_watch.note_vanished(log.partitions.list_used(topic))
     pending_offsets = PendingOffsets(groups, offsets, settings)
     producer_ids = ProducerIds()
     markers = Markers(storage, log, pending_offsets, topics, settings)
@@ -337,6 +336,7 @@ async def assemble(
     lifetime.at_end(tier.close)
     lost_writes = LostWrites(topics, log, log.get_master, asks_masters=True)
     log.loss_watch.is_own_loss = lost_writes.is_own_loss
+    topics.on_vanished = partial(_report_vanished_topic, log, lost_writes)
     lifetime.run(lost_writes.run())
     for part in (topics, workers, group_maintenance, transaction_maintenance, held_up, pressure, janitor, expiry):
         lifetime.run(part.run())
@@ -380,6 +380,12 @@ async def assemble(
         own_rules=OwnRules(storage, keys, topics.configs, lifetime),
         cluster_id=cluster_id,
     )
+
+
+def _report_vanished_topic(log: Log, lost_writes: LostWrites, topic: Topic) -> None:
+    """Report the records of a topic that Redis has lost: to operators, and to this process if it has sent some."""
+    log.loss_watch.note_vanished(log.partitions.list_used(topic))
+    lost_writes.note_vanished(topic)
 
 
 def _show_commits_to_loss_watch(log: Log, topics: Topics, commits: Mapping[TopicPartition, Committed]) -> None:

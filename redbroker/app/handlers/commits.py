@@ -138,7 +138,8 @@ class SubscriptionCommits:
         if previous_member_died:
             count_below_offset = offset + self._counted_offsets
             log.info(
-                "%s: its previous member died or lost its connection. Deliveries of the next %d records are counted.",
+                "%s: its previous member died or lost its connection, or its log was truncated. Deliveries of the next"
+                " %d records are counted.",
                 partition,
                 self._counted_offsets,
             )

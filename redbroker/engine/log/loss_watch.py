@@ -18,15 +18,16 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Protocol
 
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
-from redbroker.base.types import split_into_chunks
+from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.base.units import format_count
-from redbroker.engine.health.losses import Loss, Losses
+from redbroker.engine.health.losses import ENTRIES_MAX, Loss, Losses
 from redbroker.engine.log.partition import PARTITIONS_CACHED_MAX, Partition, Sighting
 
 if TYPE_CHECKING:
@@ -76,6 +77,7 @@ class LossWatch:
         self._now_s = now_s
         self._unchecked: dict[Suspicion, None] = {}  # an ordered set, so that a simulation can be repeated
         self._unstored: list[Loss] = []
+        self._stored: deque[Loss] = deque(maxlen=ENTRIES_MAX)
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
         self.is_own_loss: Callable[[UUID, int, int, int], bool] = lambda topic_id, partition, epoch, offset: False
@@ -149,6 +151,7 @@ class LossWatch:
     async def _check_and_store(self) -> bool:
         """Check all suspicions once, and log and store the losses. Return False if a request must be repeated."""
         has_succeeded = True
+        self._store_again({partition.name for partition, _ in self._unchecked})
         for chunk in split_into_chunks(list(self._unchecked), AT_ONCE):
             results = await asyncio.gather(*(self._check(suspicion) for suspicion in chunk))
             has_succeeded &= all(results)
@@ -156,8 +159,19 @@ class LossWatch:
             await self._losses.add(self._unstored)
         except KafkaError:
             return False
+        self._stored.extend(self._unstored)
         self._unstored = []
         return has_succeeded
+
+    def _store_again(self, names: set[TopicPartition]) -> None:
+        """Queue the earlier losses of these partitions again: if Redis has gone back, it has lost their entries."""
+        stored = list(self._stored)
+        self._stored.clear()
+        for loss in stored:
+            if (loss.topic, loss.partition) in names:
+                self._unstored.append(loss)
+            else:
+                self._stored.append(loss)
 
     async def _check(self, suspicion: Suspicion) -> bool:
         """Check one suspicion, and log its loss. Return False if Redis has failed, and it must be checked again."""

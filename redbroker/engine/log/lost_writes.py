@@ -7,7 +7,8 @@ This is for the sender, who can send the records again: losses go to its log and
 needs only Kafka's protocol. loss_watch.py reports to operators instead, about anyone's records.
 
 Kafka's response to Produce has no leader epoch. There, records get the epoch that the partition has at the next check.
-Until then, a loss shows if the log is too short, or if a later batch gets the offset of an earlier one.
+Until then, a loss shows if the log is too short. With any storage, it shows at once if a later batch gets the offset of
+an earlier one.
 
 A partition that is no longer written is checked only if its leader epoch may have changed. With `kafka://`, the
 metadata shows that. On Redis, all partitions of a master get a new epoch together, so one is asked for all of them.
@@ -113,6 +114,16 @@ class LostWrites:
                 written.leader_epoch = result.leader_epoch
         return written
 
+    def note_vanished(self, topic: Topic) -> None:
+        """Log and count the records of a topic that is gone, because Redis has gone back to before its creation."""
+        for partition in range(topic.partitions):
+            written = self._partitions.pop((topic.id, partition), None)
+            if written is None:
+                continue
+            self._report_losses(topic, partition, written)
+            if written.end_offset:
+                self._report(topic, partition, range(written.end_offset))
+
     async def run(self) -> None:
         """Every `CHECK_S`, check the partitions that may have lost records, until cancelled."""
         checked_count = 0
@@ -167,14 +178,14 @@ class LostWrites:
         """Report the losses of these partitions, and return whether all have responded."""
         try:
             have_responded = await self._compare(targets)
-            if any(target.written.lost_offsets for target in targets):
+            if any(target.written.lost_ranges for target in targets):
                 await self._topics.reload()  # the offsets also begin again if a topic was deleted and created again
         except KafkaError as error:
             log.debug("The records that were sent will be checked later: %s", error)
             return False
         for target in targets:
-            if target.written.lost_offsets and self._topics.by_id(target.topic.id) is not None:
-                self._report(target, target.written.lost_offsets)
+            if self._topics.by_id(target.topic.id) is not None:
+                self._report_losses(target.topic, target.partition, target.written)
         return have_responded
 
     async def _compare(self, targets: list[Target]) -> bool:
@@ -184,21 +195,23 @@ class LostWrites:
         """
         began_s = asyncio.get_running_loop().time()
         queries: list[tuple[Topic, int, int]] = []
-        expectations: list[tuple[Target, Check, dict[int, int]]] = []
+        expectations: list[tuple[Target, Check, dict[int, int], int]] = []
         for target in targets:
             ends = dict(target.written.end_by_epoch) or {target.written.leader_epoch: 0}  # it has only delayed jobs
             queries += [(target.topic, target.partition, epoch) for epoch in ends]
-            expectations.append((target, Check(began_s, target.written.write_count, target.leader), ends))
+            check = Check(began_s, target.written.write_count, target.leader)
+            expectations.append((target, check, ends, target.written.rewind_count))
         results = iter(await self._find_ends(queries))
         have_responded = True
-        for target, check, ends in expectations:
-            must_repeat = False
+        for target, check, ends, rewind_count in expectations:
+            is_outdated = target.written.rewind_count != rewind_count  # other records may have these offsets now
+            must_repeat = is_outdated
             for epoch, end in ends.items():
                 result = next(results)
                 if isinstance(result, KafkaError):
                     must_repeat |= result.retriable
                     continue
-                if end:
+                if end and not is_outdated:
                     target.written.compare(epoch, end, result)
                 self._note_epoch(target, result.leader_epoch, began_s)
             if must_repeat:
@@ -241,17 +254,22 @@ class LostWrites:
                 results[index] = result
         return results
 
-    def _report(self, target: Target, offsets: range) -> None:
+    def _report_losses(self, topic: Topic, partition: int, written: WrittenPartition) -> None:
+        """Log and count each loss of a partition that waits for its report."""
+        for offsets in written.lost_ranges:
+            written.losses.append(offsets.start)
+            self._report(topic, partition, offsets)
+        written.lost_ranges.clear()
+
+    def _report(self, topic: Topic, partition: int, offsets: range) -> None:
         """Log and count that a partition has lost these offsets."""
-        self.counts[target.topic.name] += 1
-        target.written.losses.append(offsets.start)
-        target.written.lost_offsets = None
+        self.counts[topic.name] += 1
         log.error(
             "%s:%d has lost records that this process has sent, although they were acknowledged: a failover or a"
             " restart removed the offsets %d to %d. Handlers and streams make their results again if their commits are"
             " lost, too. Fix: send other records again. `redbroker doctor` shows how to prevent such losses.",
-            target.topic.name,
-            target.partition,
+            topic.name,
+            partition,
             offsets.start,
             offsets.stop - 1,
         )

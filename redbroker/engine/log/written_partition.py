@@ -12,7 +12,8 @@ if TYPE_CHECKING:
 UNKNOWN_EPOCH = -1
 EPOCHS_MAX = 100
 """The most epochs of a partition that wait for a check."""
-LOSSES_MAX = 10
+LOSSES_MAX = 100
+"""The most losses of a partition that wait for their report, and that are remembered after it."""
 
 
 class Check(NamedTuple):
@@ -33,29 +34,46 @@ class DelayedJobs(NamedTuple):
 class WrittenPartition:
     """Where the acknowledged records of this process end in one partition."""
 
-    __slots__ = ("delayed_jobs", "end_by_epoch", "last_check", "leader_epoch", "losses", "lost_offsets", "write_count")
+    __slots__ = (
+        "delayed_jobs",
+        "end_by_epoch",
+        "last_check",
+        "leader_epoch",
+        "losses",
+        "lost_ranges",
+        "rewind_count",
+        "write_count",
+    )
 
     def __init__(self) -> None:
         self.end_by_epoch: dict[int, int] = {}
-        self.lost_offsets: range | None = None  # until they are reported
+        self.lost_ranges: list[range] = []  # the offsets of each loss, until it is reported
         self.losses: deque[int] = deque(maxlen=LOSSES_MAX)  # the first offset of each reported loss
         self.write_count = 0
+        self.rewind_count = 0  # how often the offset of a batch has proved a loss
         self.last_check = Check(began_s=-math.inf, write_count=0, leader=None)
         self.leader_epoch = UNKNOWN_EPOCH  # at the last check
         self.delayed_jobs: DelayedJobs | None = None
 
+    @property
+    def end_offset(self) -> int:
+        """Where the records end that are not known to be lost."""
+        return max(self.end_by_epoch.values(), default=0)
+
     def note_stored(self, appended: Appended, count: int, earlier_end: int = 0) -> None:
-        """Remember a batch of `count` records. `earlier_end` is where a batch ends that the log has before it."""
+        """Remember a batch of `count` records. `earlier_end` is where a batch ends that was stored before it.
+
+        Offsets only grow. So a batch that begins before `earlier_end` proves a loss, whatever the leader epochs are.
+        """
         ends = self.end_by_epoch
         epoch = appended.leader_epoch
         end = appended.base_offset + count
         if appended.base_offset < 0:  # Kafka does not name the offset of an old duplicate
             return
         self.write_count += 1
-        if appended.base_offset < earlier_end <= ends.get(UNKNOWN_EPOCH, 0):
-            self.lost_offsets = range(appended.base_offset, earlier_end)
-            ends[epoch] = end
-        elif end > ends.get(epoch, 0):
+        if appended.base_offset < earlier_end <= self.end_offset:  # with a lower `end_offset`, a check has found it
+            self._rewind(appended.base_offset)
+        if end > ends.get(epoch, 0):
             ends[epoch] = end
             if len(ends) > EPOCHS_MAX:
                 del ends[min(ends)]
@@ -63,10 +81,10 @@ class WrittenPartition:
     def compare(self, epoch: int, end: int, log_end: EpochEnd) -> None:
         """Note a loss if an epoch ends in the log before `end`, which was its entry when the log was asked."""
         ends = self.end_by_epoch
-        if ends.get(epoch, 0) < end:  # `note_stored` has found a loss meanwhile
+        if ends.get(epoch, 0) < end:  # it was removed meanwhile, because of `EPOCHS_MAX`
             return
         if 0 <= log_end.end_offset < end:
-            self.lost_offsets = range(log_end.end_offset, end)
+            self._note_truncation(range(log_end.end_offset, end))
         if ends[epoch] == end:  # otherwise more was written meanwhile
             del ends[epoch]
         if log_end.end_offset >= 0:
@@ -81,13 +99,38 @@ class WrittenPartition:
 
     def needs_check(self, leader: object, now_s: float) -> bool:
         """Return whether it was written or got another leader since its last check, or has something to report."""
-        if self.lost_offsets:
+        if self.lost_ranges:
             return True
         are_jobs_due = self.delayed_jobs is not None and self.delayed_jobs.due_s < now_s
         return are_jobs_due or self.last_check.write_count != self.write_count or self.last_check.leader != leader
 
     def is_affected(self, epoch: int, offset: int) -> bool:
         """Return whether the end of `epoch` at `offset` takes records of this process, or has taken them."""
-        if self.lost_offsets is not None and self.lost_offsets.start == offset:
+        if any(offsets.start == offset for offsets in self.lost_ranges):
             return True
         return self.end_by_epoch.get(epoch, 0) > offset or offset in self.losses
+
+    def _rewind(self, offset: int) -> None:
+        """Note that all records from `offset` on are lost, and stop watching them."""
+        self.rewind_count += 1
+        self._note_loss(range(offset, self.end_offset))
+        for epoch, end in self.end_by_epoch.items():
+            self.end_by_epoch[epoch] = min(end, offset)
+
+    def _note_truncation(self, offsets: range) -> None:
+        """Note a loss that a check has found, or add it to the loss that begins where it ends.
+
+        If others have written first after a truncation, `_rewind` has seen only the later part of it.
+        """
+        for index, known in enumerate(self.lost_ranges):
+            if known.start == offsets.stop:
+                self.lost_ranges[index] = range(offsets.start, known.stop)
+                return
+        self._note_loss(offsets)
+
+    def _note_loss(self, offsets: range) -> None:
+        """Keep a loss for its report. If too many wait, the last one grows to include it."""
+        if len(self.lost_ranges) >= LOSSES_MAX:
+            last = self.lost_ranges.pop()
+            offsets = range(min(last.start, offsets.start), max(last.stop, offsets.stop))
+        self.lost_ranges.append(offsets)
