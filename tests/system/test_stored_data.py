@@ -11,6 +11,7 @@ import anyio
 import hiredis
 import pytest
 
+from redbroker.app.outbox.marks import UNMARKED, make_storage_mark
 from redbroker.broker.api.describe_client_quotas import API as DESCRIBE_QUOTAS
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import parse_partition_field
@@ -22,7 +23,7 @@ from tests.support.command import command
 from tests.support.repetitions import in_long
 from tests.support.servers import Server, redis_binary
 from tests.support.worker import response_of
-from tests.system.stored import losses, streams_group
+from tests.system.stored import losses, outbox_marks, streams_group
 from tests.system.stored.cluster import GROUPS, TOPICS, YEAR_2020_MS, a_worker, read_audit, until_forgotten
 from tests.system.stored.fixture import FIXTURES, a_folder, commands_of, finish, make, read, unpack
 
@@ -111,6 +112,17 @@ def test_the_reports_of_lost_records_are_there(archive: Path, server: Server) ->
     assert anyio.run(losses.read, server.url) == facts.get("losses", [])
 
 
+@each_release
+def test_the_storage_knows_which_rows_of_an_outbox_are_its_own(archive: Path, server: Server) -> None:
+    with a_folder() as folder:
+        facts = unpack(archive, folder)
+        load(folder, server)
+    marks = set(anyio.run(outbox_marks.read, server.url))
+    marks.remove(make_storage_mark(Settings(storage_url=server.url)))
+    marks_without_key = {UNMARKED} if "mailing" in facts["apps"] else set()  # only a relay of 0.8 has sent events
+    assert marks == set(facts.get("outbox_marks", marks_without_key))
+
+
 @pytest.mark.long
 def test_the_fixture_of_the_next_release_can_be_written_and_opens(server: Server, tmp_path: Path) -> None:
     """After a release, it is too late to correct what its fixture lacks."""
@@ -120,6 +132,10 @@ def test_the_fixture_of_the_next_release_can_be_written_and_opens(server: Server
         facts = unpack(archive, folder)
     assert facts["losses"] == [["a.b_c-D", 0, 20, 12, YEAR_2020_MS + 1000]]
     assert facts["apps"]["mailing"]["states"]["duplicate"] == "delayed"
+    [mark] = facts["outbox_marks"]
+    assert mark != UNMARKED
+    test_the_storage_knows_which_rows_of_an_outbox_are_its_own(archive, server)
+    server.flush()
     test_the_reports_of_lost_records_are_there(archive, server)
     server.flush()
     test_everything_is_there_and_continues(archive, server)

@@ -26,7 +26,7 @@ from typing import Any
 from examples.processes import Process
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
-from tests.system.stored import apps, cluster, depot, losses, mailing
+from tests.system.stored import apps, cluster, depot, losses, mailing, outbox_marks
 
 FIXTURES = Path(__file__).parent / "fixtures"
 REWRITTEN_BYTES = 200
@@ -70,11 +70,14 @@ def make(archive: Path) -> None:
                 packed.add(part, part.name)
             audit = {"audit": cluster.read_audit(storage)} if cluster.HAS_AUDIT else {}
             reports = {"losses": asyncio.run(losses.read(storage))} if losses.HAS_LOSSES else {}
+            marks = {"outbox_marks": asyncio.run(outbox_marks.read(storage))} if outbox_marks.HAS_MARKS else {}
             with cluster.a_worker(storage, bucket) as worker:
                 facts = (
                     audit | reports | read(worker, has_all=has_all) | finish(worker, storage, folder, has_all=has_all)
                 )
-            (folder / "facts.json").write_text(json.dumps({"folder": str(folder), "has_all": has_all, **facts}))
+            (folder / "facts.json").write_text(
+                json.dumps({"folder": str(folder), "has_all": has_all, **marks, **facts})
+            )
             packed.add(folder / "facts.json", "facts.json")
 
 
@@ -83,6 +86,8 @@ async def begin_apps(storage: str, folder: Path) -> None:
     async with Engine.open(Settings(storage_url=storage)) as engine:
         if losses.HAS_LOSSES:
             await losses.fill(engine)
+        if outbox_marks.HAS_MARKS:
+            await outbox_marks.fill(engine)
         await depot.begin(storage, engine)
         await mailing.begin(storage, engine, folder)
     await apps.begin(storage)
