@@ -47,6 +47,7 @@ READ_STATE = f"""SELECT ({READ_OWNER}),
     EXISTS (SELECT 1 FROM redbroker_outbox),
     {HAS_FOREIGN_ROWS}"""
 IS_UNSERVED = "NOT EXISTS (SELECT 1 FROM redbroker_relay WHERE id IN ('relay', 'cluster'))"
+HAS_LIVING_RELAY = "EXISTS (SELECT 1 FROM redbroker_relay WHERE id = 'relay' AND until_ms >= NOW_MS)"
 INSERT_OWNER = "INSERT INTO redbroker_relay (id, owner, until_ms)"
 CLAIM = f"{INSERT_OWNER} VALUES ('cluster', ?, NOW_MS) ON CONFLICT (id) DO NOTHING RETURNING id"
 MOVE = f"{INSERT_OWNER} VALUES ('cluster', ?, 0) ON CONFLICT (id) DO UPDATE SET owner = excluded.owner"
@@ -59,6 +60,14 @@ MOVE_FIX = (
 FOREIGN_ROWS_IN_TEST = (
     "The outbox has events that were not added by this test. They stay in the table, and only the test's events are"
     " sent. Fix: give the tests a database of their own, or discard the events: see `redbroker outbox list MODULE:APP`."
+)
+SERVICE_BESIDE_TEST = (
+    "The relay of a running service uses the database of this test. It can take the events of the test, and send them"
+    " to its real cluster. Fix: stop the service, or give the tests a database of their own."
+)
+SENDS_ROWS_OF_TEST = (
+    "The outbox has events that a test has added, and this process sends them to its cluster. Fix: give the tests a"
+    " database of their own."
 )
 
 
@@ -142,19 +151,26 @@ class Ownership:
     def check_event(self, event: Event) -> None:
         """Raise RuntimeError if an event may be meant for another storage. It was added after the last `check_table`.
 
-        Skipping it instead would let later events of its key overtake it.
+        Skipping it instead would let later events of its key overtake it. The event of a test only logs a warning.
         """
-        if self._allowed_marks is not None and parse_storage_mark(event) not in self._allowed_marks:
+        mark = parse_storage_mark(event)
+        if self._allowed_marks is not None and mark not in self._allowed_marks:
             raise RuntimeError(f"The event was not added with the storage of the relay. {MOVE_FIX}")
+        if mark == TESTS and self._test_rows is None:
+            warn_once(SENDS_ROWS_OF_TEST)
 
     async def warn_of_foreign_rows(self) -> None:
-        """In a test, log a warning if the table has rows that it leaves alone. Only the first call reads the table."""
+        """In a test, warn of the rows of others, and of a service's relay. Only the first call reads the table."""
         if self._has_searched_foreign_rows:
             return
-        [(has_foreign_rows,)] = await self._sql.run(f"SELECT {HAS_FOREIGN_ROWS.format(own_rows=self._test_rows)}")
+        query = f"SELECT {HAS_FOREIGN_ROWS.format(own_rows=self._test_rows)}, {HAS_LIVING_RELAY}, EXISTS ({READ_OWNER})"
+        [(has_foreign_rows, has_relay, has_cluster)] = await self._sql.run(query)
         self._has_searched_foreign_rows = True
         if has_foreign_rows:
             warn_once(FOREIGN_ROWS_IN_TEST)
+        # With the fixture, the relay may be another app of the same test. But only a service stores its cluster.
+        if has_relay and (has_cluster or not has_test_storage(self._sender.engine.settings)):
+            log.warning("%s", SERVICE_BESIDE_TEST)
 
     async def _load_own_marks(self) -> set[str]:
         """Return the marks of the rows that this relay may send without owning the table.

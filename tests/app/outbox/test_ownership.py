@@ -422,3 +422,30 @@ async def test_two_apps_of_one_cluster_share_a_table(valkey: Server, engine: sa.
             shop.add("a")
             stock.add("b")
             await until(lambda: (shop.arrived, stock.arrived) == ({"a"}, {"b"}))
+
+
+async def test_a_test_warns_of_a_running_service(
+    valkey: Server, engine: sa.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    service = Process(engine, valkey.url)
+    tested = Process(engine, None)
+
+    async def count_warnings_of_test() -> int:
+        caplog.clear()
+        async with tested.app.test() as t:
+            tested.add("of the test")
+            await t.settle()
+        return caplog.text.count(ownership.SERVICE_BESIDE_TEST)
+
+    await service.serve("a")
+    assert await count_warnings_of_test() == 0
+    column(engine, f"INSERT INTO redbroker_relay VALUES ('relay', 'service', {10**13}) RETURNING id")
+    assert await count_warnings_of_test() == 1
+
+
+async def test_a_service_warns_if_it_sends_the_event_of_a_test(
+    in_test: Process, valkey: Server, engine: sa.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    in_test.add("left over")
+    await Process(engine, valkey.url).serve("a")
+    assert ownership.SENDS_ROWS_OF_TEST in caplog.text
