@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from redbroker.app.calls.handler import Handler, is_unstarted_work
 from redbroker.app.handlers.handler_inbox import SKIPPED
 from redbroker.app.outbox.dialects import is_of_django
-from redbroker.app.outbox.open_transaction import get_connection, open_async_transaction, open_transaction
+from redbroker.app.outbox.open_transaction import end_session, get_connection, open_async_transaction, open_transaction
 from redbroker.app.outbox.session_turns import SessionTurns
 from redbroker.app.outbox.transaction_guard import mark_prevents_commit, remove_mark, set_mark, watch_transaction
 from redbroker.app.outbox.transaction_sends import TransactionSends
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 class InboxRows(Protocol):
     """The part of `Inbox` that writes its rows. Here, `db` is always synchronous."""
 
-    def _record_event(self, db: Any, event: Context) -> Any: ...
+    def _record_event(self, db: Any, event: Context, *, is_shared: bool) -> Any: ...
     def _forget_event(self, db: Any, event: Context) -> None: ...
 
 
@@ -79,7 +79,7 @@ class TransactionalHandler:
 
     def _run_sync(self, value: Any, context: Any) -> object:
         outer_call = CURRENT_CALL.get()
-        with open_transaction(self._database) as db:
+        with open_transaction(self._database, self._handler.name) as db:
             if not self._begin(db, context):
                 return SKIPPED
             with watch_transaction(get_connection(db), self._handler.name):
@@ -99,7 +99,7 @@ class TransactionalHandler:
 
     def _begin(self, db: Any, context: Context) -> bool:
         """Return whether the event is new. If it is, mark the synchronous transaction `db`."""
-        if not self._inbox._record_event(db, context):
+        if not self._inbox._record_event(db, context, is_shared=True):
             return False
         connection = get_connection(db)
         if not mark_prevents_commit(connection):
@@ -110,11 +110,11 @@ class TransactionalHandler:
     def _prepare_commit(self, db: Any, context: Context) -> None:
         """Complete the synchronous transaction `db`. Raises if it has failed, or is not the one with the mark."""
         if not is_of_django(db):
-            db.commit()  # this ends only the session's part: see `JOIN_MODE`
+            end_session(db)
         connection = get_connection(db)
         remove_mark(connection)
         if not mark_prevents_commit(connection):
-            self._inbox._record_event(connection, context)
+            self._inbox._record_event(connection, context, is_shared=True)
 
     def _call_sync(self, db: Any, value: Any, context: Any) -> None:
         """Call a synchronous function, and insert all that it sends."""

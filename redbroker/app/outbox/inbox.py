@@ -16,6 +16,7 @@ from redbroker.app.jobs.job import Job
 from redbroker.app.outbox.database import AsyncTransaction, Database, Statements, describe_error
 from redbroker.app.outbox.events import HEADER
 from redbroker.app.outbox.handler_transaction import TransactionalHandler
+from redbroker.app.outbox.table_schema import ON_SHARED_INBOX
 from redbroker.app.outbox.transaction_sends import check_outbox
 from redbroker.app.retries import parse_origin
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
@@ -78,7 +79,7 @@ class Inbox:
         """
         if isinstance(of, Context) and of._db is not None:
             raise RuntimeError("The option inbox= has recorded this event already. Fix: remove the call of is_new.")
-        result = self._record_event(db, of)
+        result = self._record_event(db, of, is_shared=False)
         self._warn_of_lost_sends(of)
         return result if isinstance(result, bool) else PendingResult(result)
 
@@ -94,8 +95,12 @@ class Inbox:
         handler = TransactionalHandler(function, self._declared, self._database, inbox=self, to=to)
         return handler.build_function()
 
-    def _record_event(self, db: Any, event: Context | BatchRecord | Job) -> Any:
-        """Insert the row of an event. Return whether it is new, or a coroutine with that if `db` is async."""
+    def _record_event(self, db: Any, event: Context | BatchRecord | Job, *, is_shared: bool) -> Any:
+        """Insert the row of an event. Return whether it is new, or a coroutine with that if `db` is async.
+
+        Without `is_shared`, `search_path` chooses the table. That is right only after the user has chosen a tenant:
+        until then, a connection from the pool has the tenant of its last transaction.
+        """
         identity = _identify(event, self._declared)
         row_id = self._make_row_id(identity)
         sql = INSERT
@@ -104,6 +109,8 @@ class Inbox:
             # The usual row is stored as well, so that the event stays known when `replay` is removed.
             sql = INSERT_FOR_REPLAY
             arguments = [_hash(identity), self._keep_ms, *arguments]
+        if is_shared:
+            sql += ON_SHARED_INBOX
         call = CURRENT_CALL.get()
 
         def is_inserted(rows: list[Any]) -> bool:
@@ -117,7 +124,7 @@ class Inbox:
     def _forget_event(self, db: Any, event: Context) -> None:
         """Delete the row that makes an event known, in the synchronous transaction that has just recorded it."""
         row_id = self._make_row_id(_identify(event, self._declared))
-        self._database.run_in_transaction(db, bool, FORGET, row_id)
+        self._database.run_in_transaction(db, bool, FORGET + ON_SHARED_INBOX, row_id)
 
     def _make_row_id(self, identity: bytes) -> str:
         """Return the id of the row that decides whether an event is new. A replay has rows of its own."""
@@ -166,8 +173,8 @@ class Inbox:
             while True:
                 await asyncio.sleep(min(EXPIRE_S, self._keep_ms / 1000))
                 try:
-                    while len(await statements.run(EXPIRE)) == ROWS_MAX:
-                        pass  # there may be more
+                    await _delete_in_chunks(statements, EXPIRE + ON_SHARED_INBOX)
+                    await _delete_in_chunks(statements, EXPIRE)
                 except Exception as error:
                     log.warning("The inbox cannot delete its old rows, and tries again: %s", describe_error(error))
         finally:
@@ -189,6 +196,11 @@ class PendingResult:
     def __bool__(self) -> bool:
         self._coroutine.close()
         raise TypeError("The transaction is async. Fix: `if await inbox.is_new(…)`.")
+
+
+async def _delete_in_chunks(statements: Statements, delete: str) -> None:
+    while len(await statements.run(delete)) == ROWS_MAX:
+        pass  # there may be more
 
 
 def _hash(identity: bytes) -> str:

@@ -6,6 +6,7 @@ Each context manager commits when its block ends, and rolls back if the block ra
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import AsyncIterator, Iterator
 from importlib import import_module
 from typing import Any
@@ -13,8 +14,10 @@ from typing import Any
 from redbroker.app.outbox.database import Database
 from redbroker.app.outbox.dialects import is_of_django
 
+log = logging.getLogger(__name__)
+
 JOIN_MODE = "rollback_only"
-"""With it, the session's `commit` only flushes. A real commit would store the inbox's row without the later events."""
+"""With it, the session never commits its connection. That would store the inbox's row without the later events."""
 COMMITS_EARLY = (
     "With inbox=, the transaction commits when the handler returns, and not before. Fix: remove the commit of the"
     " connection. To write your changes, call ctx.db.flush()."
@@ -23,16 +26,17 @@ NEVER_COMMITS = (
     "Django's autocommit is off, so atomic() would never commit the transaction of inbox=. Fix: remove AUTOCOMMIT from"
     " DATABASES, or give the inbox and the outbox an alias without it."
 )
+CALLBACK_FAILED = (
+    "An on_commit callback has raised. The work of the handler is committed, so the record counts as handled. Later"
+    " callbacks did not run, and none is repeated. Fix: pass robust=True to on_commit, or send a job instead."
+)
 
 
 @contextlib.contextmanager
-def open_transaction(database: Database) -> Iterator[Any]:
+def open_transaction(database: Database, handler_name: str) -> Iterator[Any]:
     """Yield a `Session` of SQLAlchemy, or Django's connection, in a new transaction."""
     if database.is_django:
-        connection = import_module("django.db").connections[database.source]
-        if not connection.in_atomic_block and not connection.get_autocommit():
-            raise RuntimeError(NEVER_COMMITS)
-        with import_module("django.db.transaction").atomic(using=database.source):
+        with _open_django_transaction(database.source, handler_name) as connection:
             yield connection
         return
     session_class = import_module("sqlalchemy.orm").Session
@@ -61,19 +65,51 @@ def get_connection(db: Any) -> Any:
     return db if is_of_django(db) else db.bind
 
 
+def end_session(session: Any) -> None:
+    """Commit the part of a synchronous session: its changes, savepoints and events. The connection does not commit."""
+    type(session).commit(session)  # `_keep_open` has replaced the method of the instance
+
+
+@contextlib.contextmanager
+def _open_django_transaction(alias: str, handler_name: str) -> Iterator[Any]:
+    """Yield Django's connection within `atomic()`. Errors after the commit are only logged: no retry would run."""
+    connection = import_module("django.db").connections[alias]
+    is_outermost = not connection.in_atomic_block
+    if is_outermost and not connection.get_autocommit():
+        raise RuntimeError(NEVER_COMMITS)
+    is_committed = False
+
+    def note_commit() -> None:
+        nonlocal is_committed
+        is_committed = True
+
+    try:
+        with import_module("django.db.transaction").atomic(using=alias):
+            if is_outermost:  # a test with a transaction of its own may count the callbacks
+                connection.on_commit(note_commit)
+            yield connection
+    except Exception:
+        if not is_committed:
+            raise
+        log.exception("%s: %s", handler_name, CALLBACK_FAILED)
+
+
 @contextlib.contextmanager
 def _keep_open(session: Any) -> Iterator[None]:
-    """Within the block, a commit of the session's connection raises, and closing the session only flushes it.
+    """Within the block, a commit of the session's connection raises, and the session's `commit` and `close` only flush.
 
-    A closed session would forget the changes that it has not flushed, while all others commit.
+    Its `commit` would release the open savepoints. A closed session would forget the changes that it has not flushed,
+    while all others commit.
     """
     events = import_module("sqlalchemy.event")
     events.listen(session.bind, "commit", _refuse_commit)
+    session.commit = session.flush
     session.close = session.flush
     session.reset = session.flush
     try:
         yield
     finally:
+        del session.commit
         del session.close
         del session.reset
         events.remove(session.bind, "commit", _refuse_commit)

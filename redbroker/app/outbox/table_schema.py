@@ -22,6 +22,8 @@ LIST_SCHEMAS = """SELECT nspname, pg_table_is_visible(pg_class.oid) FROM pg_clas
     JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE relname = 'redbroker_outbox'"""
 """Returns each schema that has an outbox, and whether it is the one that `search_path` finds."""
 OUTBOX_TABLES = "outbox|relay"
+ON_SHARED_INBOX = " /* shared */"
+"""A statement that ends with this uses the inbox beside the shared outbox, whatever `search_path` finds."""
 
 
 class Layout(NamedTuple):
@@ -62,11 +64,12 @@ class TableSchema:
 
     def execute(self, db: Any, sql: str, arguments: Sequence[Any]) -> Rows:
         """Run a statement in the open transaction of a connection, and return its rows."""
-        if not names_table(sql, self._tables):
+        tables = "inbox" if sql.endswith(ON_SHARED_INBOX) else self._tables
+        if not names_table(sql, tables):
             return execute(db, sql, arguments)
         schema = self.load_layout(db).shared_schema
         try:
-            return execute(db, add_schema(sql, self._tables, schema), arguments)
+            return execute(db, add_schema(sql, tables, schema), arguments)
         except Exception:
             self.forget_layout()  # a migration may have created or moved the tables
             raise

@@ -92,6 +92,8 @@ async def test_a_savepoint_takes_back_what_was_sent_in_it(database: Any, engine:
                 with ctx.db.begin_nested():
                     ctx.db.execute(BILL, {"number": number})
                     sent.blocking.send(number, key="ann")
+                    if number > 1:
+                        ctx.db.commit()
                 if number % 2:
                     raise ValueError
 
@@ -102,6 +104,8 @@ async def test_a_savepoint_takes_back_what_was_sent_in_it(database: Any, engine:
                     async with ctx.db.begin_nested():
                         await sent.send(number, key="ann")
                         await ctx.db.execute(BILL, {"number": number})
+                        if number > 1:
+                            await ctx.db.commit()
                     if number % 2:
                         raise ValueError
 
@@ -264,6 +268,7 @@ def bill(number: int, ctx: Context) -> int:
     transaction.savepoint_rollback(savepoint)
     if ctx.attempt == 1:
         transaction.set_rollback(True)
+    transaction.on_commit(lambda: 1 / 0)
     return 4
 
 with app.test() as t:
@@ -280,6 +285,7 @@ def test_with_django(url: sa.URL, engine: sa.Engine) -> None:
     command = [sys.executable, "-c", DJANGO_SERVICE, json.dumps(django_database(url))]
     process = subprocess.run(command, capture_output=True, text=True, check=False)
     assert process.stdout == "[2, 4] 1 1 1\n", process.stderr
+    assert process.stderr.count("bill: An on_commit callback has raised") == 1
     assert column(engine, INVOICES) == [1]
 
 

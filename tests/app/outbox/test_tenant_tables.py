@@ -9,7 +9,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session, sessionmaker
 from sqlalchemy.util import greenlet_spawn
 
-from redbroker import RedBroker
+from redbroker import Context, RedBroker
 from redbroker.app.outbox.database import Database, Statements
 from tests.support.outbox_engines import POSTGRES_DRIVERS, AnyEngine, run_django
 from tests.support.outbox_service import column
@@ -156,3 +156,29 @@ def test_a_backend_of_django_chooses_the_tenant_for_each_cursor(url: sa.URL, eng
     event_ids = [line.split()[1] for line in output.splitlines() if line.startswith("added")]
     assert find_events(engine, event_ids) == ["acme", "public", "acme", "public"]
     assert output.count("in the schema acme") == 1
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+@pytest.mark.parametrize("schemas", [SCHEMAS, ("public",)])
+async def test_the_inbox_of_a_handler_does_not_follow_the_last_tenant(
+    database: Any, engine: sa.Engine, schemas: tuple[str, ...]
+) -> None:
+    create_tables(engine, *schemas)
+    app = RedBroker()
+    orders = app.topic("orders", value=str, partitions=1)
+    handled: list[str] = []
+
+    def bill(tenant: str, ctx: Context) -> None:
+        ctx.db.execute(sa.text(f"SET search_path = {tenant}"))
+        handled.append(tenant)
+
+    async def bill_async(tenant: str, ctx: Context) -> None:
+        await ctx.db.execute(sa.text(f"SET search_path = {tenant}"))
+        handled.append(tenant)
+
+    orders.subscribe(group="g", inbox=app.inbox(database))(bill if database is engine else bill_async)
+    async with app.test() as t:
+        for tenant in ("acme", "zenith", "acme", "zenith"):
+            await t.send(orders, tenant, headers={"outbox-id": f"orders/{tenant}"})
+    assert handled == ["acme", "zenith"]
+    assert len(column(engine, "SELECT id FROM public.redbroker_inbox")) == 2
