@@ -14,7 +14,7 @@ from typing import Any
 from redbroker.app.outbox.database import Database
 from redbroker.app.outbox.dialects import is_of_django
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("redbroker.app.outbox.inbox")
 
 JOIN_MODE = "rollback_only"
 """With it, the session never commits its connection. That would store the inbox's row without the later events."""

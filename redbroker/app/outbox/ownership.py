@@ -220,7 +220,7 @@ def _match_test_rows(sender: Sender) -> str | None:
     own_rows = f"{match_this_process()} OR {match_storages([TESTS])}"
     if sender.instance is not None and sender.instance.under_test:
         return f"{own_rows} OR {IS_UNSERVED}"  # a process that the test starts cannot know that it belongs to a test
-    if has_test_storage(sender.engine.settings):
+    if has_test_storage(sender.app.connection.settings):
         return own_rows
     return None
 

@@ -17,7 +17,7 @@ from typing import Any
 from redbroker.app.outbox.database import describe_error
 from redbroker.app.outbox.dialects import execute, get_dialect, is_of_django
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("redbroker.app.outbox.inbox")
 
 MARK = "redbroker_handler"
 MUST_NOT_COMMIT = "A handler with inbox= must not commit, so its transaction is rolled back. Fix: remove the commit."

@@ -59,7 +59,9 @@ async def test_sends_that_hang_delay_no_other_topic_and_fill_no_memory(
         await until(lambda: watch.stored == ["ann:1"] and service["waiting"] == len(audits))
         assert count_held_rows(service) <= reader.ROWS_MAX
         is_writable.set()
-        await until(lambda: len(watch.stored) > len(audits))
+        # One key needs a round trip for each event. On a busy machine, all of them take longer than one wait allows.
+        for stored_count in range(100, len(audits) + 1, 100):
+            await until(lambda count=stored_count: len(watch.stored) > count)
     assert group_by_key(watch.stored[1:]) == group_by_key(audits)
     assert not column(engine, "SELECT id FROM redbroker_outbox")
 
