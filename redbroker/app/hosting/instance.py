@@ -89,6 +89,7 @@ class Instance:
         self.supervisor = Supervisor()
         self._restartable_runners: list[RestartableRunner] = []
         self._sending_watch = StallWatch("The app", lambda: self.producer._list_due_steps())
+        self.stream_defaults: dict[str, Any] = {}  # for the consumer of the streams, unless the app has these settings
         self.restarts_failed_runners = False  # otherwise the caller watches the supervisor
         self.on_prepared: Callable[[], object] = lambda: None  # topics and groups exist, and no hook has run
         self.on_work: Callable[[], object] = lambda: None  # hooks have run, and no runner has begun
@@ -188,6 +189,36 @@ class Instance:
         if stack is not None:
             await stack.aclose()
 
+    def start_runners(self) -> None:
+        """Check the types of the topics that the app reads. Then start all runners and background tasks."""
+        declared = self._declared
+        if any(subscription.options["exactly_once"] for subscription in declared.subscriptions):
+            install_context_executor(asyncio.get_running_loop())
+        for subscription in declared.subscriptions:
+            skips = subscription.undecodable_policy == "skip"
+            declared.topics[subscription.topic.name].check_types(drops_undecodable=skips)
+        for options, _ in self._workers:
+            declared.topics[options.topic.name].check_types(drops_undecodable=options.dlq is None)
+        self._restartable_runners = [RestartableRunner(make_runner) for make_runner in self._list_runner_factories()]
+        for restartable in self._restartable_runners:
+            work = restartable.run() if self.restarts_failed_runners else restartable.runner.run()
+            self._supervise(work, f"{restartable.runner.failure_message} until the app restarts")
+            self._supervise(restartable.watch.run(), "Stalls are not reported until the app restarts")
+        for queue in declared.queues.values():
+            if queue.schedules:
+                self._supervise(queue.keep_schedules(), f"{queue.options.failure_message} until the app restarts")
+        if not self.under_test:
+            for clean_inbox in declared.inbox_cleaners:
+                self._supervise(clean_inbox(), "The inbox deletes no rows until the app restarts")
+        if self._processes.template is not None:
+            self._supervise(self._processes.template.watch(), "The app stops")
+
+    async def stop_runners(self) -> None:
+        """Stop all runners. The supervisor keeps their failure, so `failure` still has it afterwards."""
+        await self.supervisor.stop()
+        self.supervisor.failure = self.failure
+        self._restartable_runners = []
+
     def health(self) -> dict[str, Any]:
         """Return the result of `app.health()`: whether all is well, and the state of each runner."""
         states: dict[Runner, dict[str, Any]] = {}
@@ -247,9 +278,9 @@ class Instance:
             self._sender.calls.mark_started()  # synchronous hooks can send
             await stack.enter_async_context(declared.hooks.around_process())
         stack.push_async_callback(self._processes.end_children)
-        stack.push_async_callback(self._stop_runners)
+        stack.push_async_callback(self.stop_runners)
         self.on_work()
-        self._start_runners()
+        self.start_runners()
         stack.push_async_callback(wait_for_positions, self._restartable_runners)
 
     def _check_result_keys(self) -> None:
@@ -281,30 +312,6 @@ class Instance:
             await queue.create()
         if declared.topology.nodes:
             await prepare(require_redis(engine), declared.application_id, declared.topology)
-
-    def _start_runners(self) -> None:
-        """Check the types of the topics that the app reads. Then start all runners and background tasks."""
-        declared = self._declared
-        if any(subscription.options["exactly_once"] for subscription in declared.subscriptions):
-            install_context_executor(asyncio.get_running_loop())
-        for subscription in declared.subscriptions:
-            skips = subscription.undecodable_policy == "skip"
-            declared.topics[subscription.topic.name].check_types(drops_undecodable=skips)
-        for options, _ in self._workers:
-            declared.topics[options.topic.name].check_types(drops_undecodable=options.dlq is None)
-        self._restartable_runners = [RestartableRunner(make_runner) for make_runner in self._list_runner_factories()]
-        for restartable in self._restartable_runners:
-            work = restartable.run() if self.restarts_failed_runners else restartable.runner.run()
-            self._supervise(work, f"{restartable.runner.failure_message} until the app restarts")
-            self._supervise(restartable.watch.run(), "Stalls are not reported until the app restarts")
-        for queue in declared.queues.values():
-            if queue.schedules:
-                self._supervise(queue.keep_schedules(), f"{queue.options.failure_message} until the app restarts")
-        if not self.under_test:
-            for clean_inbox in declared.inbox_cleaners:
-                self._supervise(clean_inbox(), "The inbox deletes no rows until the app restarts")
-        if self._processes.template is not None:
-            self._supervise(self._processes.template.watch(), "The app stops")
 
     def _list_runner_factories(self) -> list[Callable[[], Runner]]:
         """Return a function for each runner that creates it, at the start and for each restart. Streams come last."""
@@ -348,7 +355,7 @@ class Instance:
                     connection=self.connection,
                     clock=sender.clock,
                     config=declared.config,
-                    settings=consumer_settings,
+                    settings=self.stream_defaults | consumer_settings,
                     create_topics=self._create_topics,
                 )
             )
@@ -369,12 +376,6 @@ class Instance:
         if groups and not only_sends:
             work += f"; groups: {', '.join(groups)}"
         log.info("Storage: %s%s", format_storage_name(self.connection.settings.storage_url), work)
-
-    async def _stop_runners(self) -> None:
-        """Stop all runners. The supervisor keeps their failure, so `failure` still has it afterwards."""
-        await self.supervisor.stop()
-        self.supervisor.failure = self.failure
-        self._restartable_runners = []
 
     async def _finish_sending(self) -> None:
         """Let calls of other threads and unsent records finish within the longest `drain_s`, and close the producer."""

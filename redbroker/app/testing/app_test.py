@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import re
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -55,6 +55,10 @@ STEP_S = 1.0
 """Real time that `advance` waits for handlers before it moves the clock to the next retry or time limit."""
 HANGING_STEP_S = 0.02
 """Real time that `advance` waits for handlers, instead of `STEP_S`, after a step in which they did not finish."""
+BACKLOG_BATCH_S = 0.05
+"""Real time that the end of a backlog may take for each of its batches, on top of `SETTLE_S`."""
+BACKLOG_FETCH_BYTES = 300
+"""A fetch has only a few records. So a backlog of a test needs many fetches, as a real one does."""
 CHECKS_MIN = 25
 POLL_S = 0.002
 ALL_BYTES = 1 << 30
@@ -131,6 +135,7 @@ class AppTest:
         self.clock = ManualClock() if start is None else ManualClock(round(start.timestamp() * 1000))
         self.failures: list[tuple[ConsumerRecord, Exception]] = []
         self._stack = contextlib.AsyncExitStack()
+        self._is_in_backlog = False
 
     @property
     def engine(self) -> Engine:
@@ -148,6 +153,7 @@ class AppTest:
             stack.enter_context(keep_loop_clock_running())
             await stack.enter_async_context(connection)
             self._server = connection.server
+            self._first_jobs = connection.first_jobs
             for host in self._hosts:
                 await self._start_app(host, connection, stack)
             self._stack = stack.pop_all()
@@ -278,6 +284,38 @@ class AppTest:
         """Wait until every record that is due is done. Raises what stopped the app, or TimeoutError after 10 s."""
         await self._wait_until(self._all_done)
 
+    @contextlib.asynccontextmanager
+    async def backlog(self) -> AsyncIterator[None]:
+        """Stop all handlers, jobs and streams during the block. At its end, start them, and wait until they catch up.
+
+            async with t.backlog():
+                await t.send("orders", Order(id=1), key="42")  # is only stored
+                await t.send("orders", None, key="42")
+
+        The app then finds all records at once, as after a deploy. Streams read them in many small fetches, unless the
+        app sets `max_partition_fetch_bytes`. Within the block, `advance` only moves the clock.
+
+        Raises the error that has stopped the app, TimeoutError if it does not catch up, and RuntimeError within another
+        backlog.
+        """
+        if self._is_in_backlog:
+            raise RuntimeError("The test is in a backlog already. Fix: end that block first.")
+        await self.settle()
+        for host in self._hosts:
+            await host.instance.stop_runners()
+        self._is_in_backlog = True
+        appended_before = self._server.appended_count
+        try:
+            yield
+        finally:
+            self._is_in_backlog = False
+            for host in self._hosts:
+                host.instance.stream_defaults = {"max_partition_fetch_bytes": BACKLOG_FETCH_BYTES}
+                host.instance.start_runners()
+                self._defer_queues(host.instance)
+        batch_count = self._server.appended_count - appended_before
+        await self._wait_until(self._all_done, timeout_s=SETTLE_S + batch_count * BACKLOG_BATCH_S)
+
     # --- inside --------------------------------------------------------------------------------------------------
 
     async def _start_app(self, host: Host, connection: MemoryConnection, stack: contextlib.AsyncExitStack) -> None:
@@ -294,8 +332,12 @@ class AppTest:
         sender.schemas.registry_owner = self._sender.schemas
         await host.start(instance)
         stack.push_async_callback(lambda: host.instance.stop())  # a fork may replace the instance until then
-        for runner in instance.jobs:  # their tasks have not begun yet
-            runner.first_job = connection.first_jobs[runner.queue.name]
+        self._defer_queues(instance)
+
+    def _defer_queues(self, instance: Instance) -> None:
+        """Let the runner of each queue begin only when the queue has a job. Call it before their tasks have begun."""
+        for runner in instance.jobs:
+            runner.first_job = self._first_jobs[runner.queue.name]
 
     def _runners(self) -> list[Runner]:
         """Return the runners of all apps in the test."""
@@ -393,7 +435,7 @@ class AppTest:
         except TimeoutError:
             health = ", ".join(str(host.instance.health()) for host in self._hosts)
             raise TimeoutError(
-                f"Handlers still run after {timeout_s} s: {health}. To test a handler that hangs,"
+                f"Handlers still run after {round(timeout_s, 2)} s: {health}. To test a handler that hangs,"
                 " send with `app.send`, then move the clock with `advance`."
             ) from None
 

@@ -15,7 +15,7 @@ import contextlib
 import contextvars
 import functools
 import queue
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -51,6 +51,7 @@ class AsyncTest(Protocol):
     async def send(self, topic: Any, value: Any, *, key: Any, headers: Any, timestamp_ms: int | None) -> Sent: ...
     async def advance(self, seconds: Duration) -> None: ...
     async def settle(self) -> None: ...
+    def backlog(self) -> contextlib.AbstractAsyncContextManager[None]: ...
     async def records(self, topic: Any) -> list[ConsumerRecord]: ...
     async def sent(self, topic: Any) -> list[Any]: ...
     async def jobs(self, function: JobFunction[..., Any, Any]) -> list[dict[str, Any]]: ...
@@ -59,7 +60,8 @@ class AsyncTest(Protocol):
 class BlockingAppTest:
     """Runs an app in memory for a test without async. It is the `t` of `with app.test() as t`.
 
-    Jobs run only during `send`, `settle` and `advance`. `t.failures` lists each failed record with its exception.
+    Jobs run only during `send`, `settle` and `advance`, and at both ends of a `backlog`. `t.failures` lists each failed
+    record with its exception.
     """
 
     def __init__(self, test: AsyncTest, runners: Callable[[], Sequence[Runner]]) -> None:
@@ -119,6 +121,25 @@ class BlockingAppTest:
         Raises the error that has stopped the app, or TimeoutError if handlers still run 10 s after the last step.
         """
         self._run_with_jobs(lambda: self._test.advance(seconds))
+
+    @contextlib.contextmanager
+    def backlog(self) -> Iterator[None]:
+        """Stop all handlers, jobs and streams during the block. At its end, start them, and wait until they catch up.
+
+            with t.backlog():
+                t.send("orders", Order(id=1), key="42")  # is only stored
+
+        The app then finds all records at once, as after a deploy. Raises the error that has stopped the app,
+        TimeoutError if it does not catch up, and RuntimeError within another backlog.
+        """
+        backlog = self._test.backlog()
+        self._run_with_jobs(backlog.__aenter__)
+        try:
+            yield
+        except BaseException as error:
+            self._run_with_jobs(functools.partial(backlog.__aexit__, type(error), error, error.__traceback__))
+            raise
+        self._run_with_jobs(functools.partial(backlog.__aexit__, None, None, None))
 
     def records(self, topic: str | TopicOf[Any, Any]) -> list[ConsumerRecord]:
         """Return all records of a topic, partition by partition, with the declared types."""

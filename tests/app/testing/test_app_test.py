@@ -430,3 +430,63 @@ async def test_a_machine_that_stalls_skips_no_retry(monkeypatch: pytest.MonkeyPa
         await t.send("work", 1)
         await t.advance(10)
     assert [each - times[0] for each in times] == [0, 1000, 3000]
+
+
+async def test_a_backlog_waits_until_its_block_ends() -> None:
+    app = RedBroker(application_id="shop")
+    batches = []
+    jobs = []
+    app.stream("orders", partitions=1).group_by_key().count(store="counts")
+
+    @app.topic("clicks", value=int, partitions=1).subscribe(group="audit", batch=100)
+    async def audit(clicks: list[int]) -> None:
+        batches.append(clicks)
+
+    @app.queue("mails").function
+    async def mail(number: int) -> None:
+        jobs.append(number)
+
+    async with app.test() as t:
+        await t.send("orders", 0, key="ann")
+        async with t.backlog():
+            for number in range(20):
+                await t.send("orders", number, key="ann")
+                await t.send("clicks", number)
+            await mail.send(7)
+            await t.advance(60)
+            assert (await app.query("counts").get("ann"), batches, jobs) == (1, [], [])
+        assert (await app.query("counts").get("ann"), batches, jobs) == (21, [list(range(20))], [7])
+        await t.send("orders", 0, key="ann")
+        assert await app.query("counts").get("ann") == 22
+
+
+@pytest.mark.parametrize(("settings", "is_one_fetch"), [({}, False), ({"max_partition_fetch_bytes": 1 << 20}, True)])
+async def test_streams_read_a_backlog_in_small_fetches(settings: dict[str, Any], is_one_fetch: bool) -> None:
+    app = RedBroker(application_id="shop", **settings)
+    lags = []
+    app.stream("orders", partitions=1).peek(lambda order: lags.append(count_unread(app))).to("copies")
+    async with app.test() as t:
+        async with t.backlog():
+            for number in range(100):
+                await t.send("orders", number)
+        assert len(await t.sent("copies")) == 100
+    assert (max(lags) == 0) == is_one_fetch
+
+
+def count_unread(app: RedBroker) -> int:
+    """Return how many records of their topics the streams have not received yet."""
+    return app._host.instance.streams.consumer.health().lag_records
+
+
+async def test_a_backlog_raises_what_stops_the_app_and_survives_errors_of_its_block() -> None:
+    app = RedBroker(application_id="shop")
+    app.stream("numbers", partitions=1).map(lambda number: 6 // number).to("results")
+    async with app.test() as t:
+        with pytest.raises(RuntimeError, match="in a backlog already"):
+            async with t.backlog(), t.backlog():
+                pass
+        await t.send("numbers", 2)
+        assert await t.sent("results") == [b"3"]
+        with pytest.raises(Exception, match="ZeroDivisionError"):
+            async with t.backlog():
+                await t.send("numbers", 0)

@@ -83,3 +83,31 @@ def test_an_app_that_cannot_start_raises_and_leaves_no_thread() -> None:
 async def test_in_an_async_test_the_error_names_the_fix() -> None:
     with pytest.raises(RuntimeError, match="Fix: `async with app"), RedBroker().test():
         pass
+
+
+def test_a_backlog_waits_until_its_block_ends() -> None:
+    app = RedBroker()
+    handled = []
+
+    @app.topic("numbers", value=int, partitions=1).subscribe(group="math")
+    def handle(number: int) -> None:
+        handled.append((number, threading.current_thread()))
+
+    @app.queue("jobs").function
+    def work(number: int) -> None:
+        handled.append((number, threading.current_thread()))
+
+    with app.test() as t:
+        with t.backlog():
+            t.send("numbers", 1)
+            work.blocking.send(2)
+            t.settle()
+            assert handled == []
+        assert dict(handled) == {1: threading.current_thread(), 2: threading.current_thread()}
+        with pytest.raises(KeyError), t.backlog():
+            raise KeyError
+        work.blocking.send(3)
+        time.sleep(0.1)  # the job would have begun
+        assert len(handled) == 2
+        t.settle()
+        assert len(handled) == 3
