@@ -290,7 +290,8 @@ class RedBroker(StreamSources, EarlierAttributes):
         poll      how long the relay, which sends the stored rows, waits while the table is empty. If you omit it, an
                   idle relay on PostgreSQL waits for a notification instead
         lock      if the process that sends dies or hangs, another one continues after this time
-        strict    `add` raises if it knows that `send` would reject an event, as too large. By default it only warns
+        strict    `add` raises if it knows that `send` would reject an event, as too large, or if a session has two
+                  connections to the database. `is_new` then raises for the latter, too. By default they only warn
 
         Raises RuntimeError if the app is running, ValueError if it has an outbox already, and `SettingsError` with
         `acks=0` or `acks=1`. Raises TypeError or ValueError for an unsupported `database`. See docs/guides/outbox.md.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import re
 from collections.abc import Callable, Sequence
 from importlib import import_module
@@ -52,24 +53,28 @@ class Database:
         self.schema = TableSchema(source)
         self.tenant_tables = TenantTables(self.schema)
 
-    def run_in_transaction(self, db: Any, make_result: Callable[[Rows], Any], sql: str, *arguments: Any) -> Any:
+    def run_in_transaction(
+        self, db: Any, make_result: Callable[[Rows], Any], sql: str, *arguments: Any, strict: bool = False
+    ) -> Any:
         """Run a statement in the transaction `db`. Return `make_result(rows)`, or an awaitable if `db` is async."""
 
         def run(connection: Any) -> Any:
             return make_result(self.tenant_tables.execute(connection, sql, arguments))
 
-        return self.call_in_transaction(db, run)
+        return self.call_in_transaction(db, run, strict=strict)
 
-    def call_in_transaction(self, db: Any, function: Callable[[Any], Any]) -> Any:
+    def call_in_transaction(self, db: Any, function: Callable[[Any], Any], *, strict: bool) -> Any:
         """Call a function with the synchronous connection of the transaction `db`. A session is flushed first.
 
-        Return its result, or an awaitable if `db` is async. Raises if `db` is no transaction of this database.
+        Return its result, or an awaitable if `db` is async. Raises if `db` is no transaction of this database. With
+        `strict`, a session must not have two connections to it.
         """
         db = unwrap_session(db)
         if hasattr(db, "run_sync"):  # async: this method is called again, with the synchronous counterpart
-            return call_in_async_transaction(db, self.call_in_transaction, function)
-        check_transaction = check_django_transaction if self.is_django else check_sqlalchemy_transaction
-        return function(check_transaction(db, self.source))
+            return call_in_async_transaction(db, functools.partial(self.call_in_transaction, strict=strict), function)
+        if self.is_django:
+            return function(check_django_transaction(db, self.source))
+        return function(check_sqlalchemy_transaction(db, self.source, strict=strict))
 
 
 class Statements:

@@ -20,7 +20,7 @@ from redbroker.app.calls.handler import Handler, is_unstarted_work
 from redbroker.app.handlers.handler_inbox import SKIPPED
 from redbroker.app.outbox.dialects import is_of_django
 from redbroker.app.outbox.open_transaction import end_session, get_connection, open_async_transaction, open_transaction
-from redbroker.app.outbox.session_turns import SessionTurns
+from redbroker.app.outbox.sessions.turns import SessionTurns
 from redbroker.app.outbox.transaction_guard import mark_prevents_commit, remove_mark, set_mark, watch_transaction
 from redbroker.app.outbox.transaction_sends import TransactionSends
 from redbroker.app.sending.app_loop import AROUND_BLOCKING_CALL

@@ -119,7 +119,9 @@ class Inbox:
                 self._count_skip(event, call)
             return is_new
 
-        return self._database.run_in_transaction(db, is_inserted, sql, *arguments)
+        outbox = self._declared.outbox
+        strict = outbox is not None and outbox._strict
+        return self._database.run_in_transaction(db, is_inserted, sql, *arguments, strict=strict)
 
     def _forget_event(self, db: Any, event: Context) -> None:
         """Delete the row that makes an event known, in the synchronous transaction that has just recorded it."""

@@ -56,6 +56,7 @@ class Outbox:
         lock_ms = to_ms("lock", lock, min_ms=1_000)
         self._declared = declared
         self._database = Database(database)
+        self._strict = strict
         self._checks = EventChecks(declared.sender, strict=strict)
         self._usage = OutboxUsage()
         self._relay_watch = RelayWatch()
@@ -126,7 +127,7 @@ class Outbox:
             self._check_relay(connection, table)
             return event.event_id
 
-        return self._database.call_in_transaction(db, insert_row)
+        return self._database.call_in_transaction(db, insert_row, strict=self._strict)
 
     def _check_relay(self, connection: Any, table: Table) -> None:
         """Log a warning if no relay serves the table that has just got an event."""

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
+from importlib import import_module
 from typing import Any
 
 
@@ -10,12 +13,34 @@ def is_flushing(session: Any) -> bool:
     return bool(session._flushing)
 
 
-def list_binds(session: Any) -> list[Any]:
-    """Return the engines and connections of a session: first those in its transaction, then those of its `binds`."""
+@contextlib.contextmanager
+def as_if_flushing(session: Any) -> Iterator[None]:
+    """Within the block, the `get_bind` of a session that routes by `_flushing` returns its engine for writes."""
+    was_flushing = session._flushing
+    session._flushing = True
+    try:
+        yield
+    finally:
+        session._flushing = was_flushing
+
+
+def list_connections(session: Any) -> list[Any]:
+    """Return the connections that the transaction of a session has opened, each once."""
     transaction = session.get_transaction()
-    used_binds = transaction._connections if transaction else {}
-    declared_binds = session.binds if hasattr(session, "binds") else session._Session__binds  # private before 2.1
-    return [*used_binds, *declared_binds.values()]
+    entries = transaction._connections.values() if transaction else ()
+    return list(dict.fromkeys(connection for connection, *_ in entries))
+
+
+def list_binds(session: Any) -> list[Any]:
+    """Return the engines and connections in the `binds` of a session."""
+    binds = session.binds if hasattr(session, "binds") else session._Session__binds  # private before 2.1
+    return list(binds.values())
+
+
+def list_mappers() -> list[Any]:
+    """Return the mappers of all models in this process."""
+    registries = import_module("sqlalchemy.orm.mapper")._all_registries()
+    return [mapper for registry in registries for mapper in registry.mappers]
 
 
 def is_in_outermost_savepoint(connection: Any) -> bool:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.app.jobs.queue import Queue
     from redbroker.app.outbox.database import Database
-    from redbroker.app.outbox.session_turns import SessionTurns
+    from redbroker.app.outbox.sessions.turns import SessionTurns
 
 UNKNOWN = -1
 HAS_ENDED = "The handler's transaction has ended, so nothing can be sent in it. Fix: send before it returns."

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import inspect
 import weakref
 from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
+from redbroker.app.outbox.sessions.connections import (
+    choose_connection,
+    commits_each_statement,
+    describe_database,
+    watch_connections,
+)
 from redbroker.app.outbox.sqlalchemy_internals import (
     get_sqlite3_connection,
     is_flushing,
     is_in_outermost_savepoint,
-    list_binds,
 )
 
 _held_transactions = weakref.WeakSet[Any]()
@@ -30,32 +34,31 @@ def check_django_transaction(db: Any, alias: str) -> Any:
     return db
 
 
-def check_sqlalchemy_transaction(db: Any, engine: Any) -> Any:
+def check_sqlalchemy_transaction(db: Any, engine: Any, *, strict: bool) -> Any:
     """Return the connection of a session or connection, in a transaction. Flush a session; begin one if needed.
 
-    Raises if it does not belong to the database of `engine`, or commits each statement by itself.
+    Raises if it does not belong to the database of `engine`, or commits each statement by itself. If a session has
+    two connections to that database, a warning is logged, or with `strict`, RuntimeError is raised.
     """
-    expected = _describe_database(engine.url)
+    expected = describe_database(engine.url)
     if hasattr(db, "get_bind"):  # a session
         # The flush locks the changed rows before the event gets its id. So if two transactions change the same row,
         # the ids of their events are in the order of their commits.
         if not is_flushing(db):
             db.flush()
-        db = _choose_connection(db, expected)
+        session = db
+        db = choose_connection(session, engine.url)
+        watch_connections(session, expected, strict=strict)
     if not hasattr(db, "exec_driver_sql"):
         raise TypeError("The first argument is wrong. Fix: pass your session or connection of SQLAlchemy.")
-    actual = _describe_database(db.engine.url)
+    actual = describe_database(db.engine.url)
     if actual != expected:
         raise ValueError(f"The transaction is in the database {actual}, not in {expected}. Fix: use the same engine.")
     if not db.in_transaction():
         db.begin()
     if db.dialect.name == "sqlite":
-        driver = db.connection.driver_connection
-        commits_itself = driver.isolation_level is None and not driver.in_transaction
         _guard_sqlite_savepoint(db)
-    else:
-        commits_itself = db.connection.dbapi_connection.autocommit
-    if commits_itself:
+    if commits_each_statement(db):
         raise RuntimeError("No transaction is open. Fix: use a connection without AUTOCOMMIT.")
     return db
 
@@ -109,25 +112,6 @@ def _require_await_before_commit(db: Any, *function_and_arguments: Any) -> Any:
     events.listen(*commit_event, refuse_commit)
     coroutine = run()
     return coroutine
-
-
-def _choose_connection(session: Any, database: str) -> Any:
-    """Return the session's connection to this database. If it has none, return one to another database.
-
-    Only the session's own binds count. Any other engine would commit the event apart from all of the user's rows.
-    """
-    binds = list_binds(session)
-    with contextlib.suppress(Exception):  # without a default, the `get_bind` of a subclass can raise anything
-        binds.insert(0, session.get_bind())
-    if not binds:
-        return session.connection()
-    matching_binds = (bind for bind in binds if _describe_database(bind.engine.url) == database)
-    return session.connection(bind_arguments={"bind": next(matching_binds, binds[0])})
-
-
-def _describe_database(url: Any) -> str:
-    """Return `host:port/database` for a URL of SQLAlchemy, or the file of SQLite. It has no user and no password."""
-    return f"{url.host}:{url.port or 5432}/{url.database}" if url.host else str(url.database)
 
 
 def _guard_sqlite_savepoint(connection: Any) -> None:

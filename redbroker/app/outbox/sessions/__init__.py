@@ -1,0 +1,1 @@
+"""What only the sessions of SQLAlchemy need: the choice of a connection, and turns for concurrent sends."""
