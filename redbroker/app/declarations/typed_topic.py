@@ -334,7 +334,8 @@ class TypedTopic(Generic[K, V]):
                          except for retries
         concurrency      handlers that run at once over all partitions of this process. Default: 16, or
                          `parallel_by_key` if that is larger
-        timeout_s        time limit of a handler. After it, the handler is cancelled and fails with a TimeoutError
+        timeout_s        time limit of a handler. After it, the handler is cancelled and fails with a TimeoutError.
+                         If it catches the CancelledError and returns, that counts as a success
         retry            when to handle a failed record again. Default: never
         dlq              the dead-letter topic for a record whose last attempt fails. Without one, that stops the app
         undecodable      `raise` (stops the app), `skip` (counted) or `dead-letter`, the default with a `dlq`

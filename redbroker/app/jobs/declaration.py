@@ -131,7 +131,8 @@ class FunctionDeclaration:
 
         name         the name by which jobs call the function. Default: its own name, without its module
         retry        when to run a failed job again. Default: as for the queue
-        timeout_s    time limit of a job. After it, the function is cancelled and fails with a TimeoutError
+        timeout_s    time limit of a job. After it, the function is cancelled and fails with a TimeoutError.
+                     If it catches the CancelledError and returns, that counts as a success
         priority     the default for its jobs: high, normal or low, if the queue has priorities
         result       the default for its jobs: True or a duration stores their state and what they return
         every, tz    send a job without arguments again and again, as `Queue.every` does

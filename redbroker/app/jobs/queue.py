@@ -173,7 +173,8 @@ class Queue(Generic[V]):
                 await deliver(mail)
 
         concurrency  jobs that this process runs at once
-        timeout_s    time limit of a job. After it, the function is cancelled and fails with a TimeoutError
+        timeout_s    time limit of a job. After it, the function is cancelled and fails with a TimeoutError.
+                     If it catches the CancelledError and returns, that counts as a success
         drain_s      time limit for running jobs when the app stops. Then they are cancelled, and another process runs
                      them again
         own_process  run a synchronous function in child processes, which a cancellation kills
