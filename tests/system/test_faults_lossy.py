@@ -31,8 +31,10 @@ def run_services(folder: Path, setup: str, rounds: tuple[list[str], ...], quiet_
         quiet_s=quiet_s,
     )
     outcome = run(plan, folder / "history.jsonl")
-    assert outcome.verdict.valid, outcome.verdict.findings
-    assert set(outcome.codes.values()) == {0}, outcome.codes
+    # This comes first: a process that is too slow for its backlog is killed (None), and leaves unfinished work.
+    assert set(outcome.codes.values()) == {0}, f"exit codes: {outcome.codes}, findings: {outcome.verdict.fatal()}"
+    fatal_findings = [finding for finding in outcome.verdict.findings.values() if finding.fatal]
+    assert outcome.verdict.valid, "\n".join(map(str, fatal_findings))
     assert outcome.verdict.counts["faults"] == sum(map(len, rounds))
     assert outcome.verdict.counts["service records"] > 100
     assert outcome.verdict.counts["service jobs"] > 50
