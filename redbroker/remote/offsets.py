@@ -96,11 +96,15 @@ class RemoteOffsets:
             results = partition_api.parse_results(self._brokers, parts, response, *needed)
             if any(getattr(result, "code", None) in DELETED for result in results):
                 await self._topics.refresh()
-            for (topic, _, _), result in zip(parts, results, strict=True):
+            for (topic, partition, _), result in zip(parts, results, strict=True):
                 if not isinstance(result, KafkaError):
                     errors.append(None)
                 elif result.code in DELETED and not self._topics.by_id(topic.id):
                     errors.append(None)  # the topic was deleted, so its offset is not needed
+                elif result.code is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION and transaction and member_id:
+                    # Redis has gone back to before the partition was added. That error is retriable, and comes before
+                    # the check of the member, so the transaction would be repeated for ever.
+                    raise KafkaError(ErrorCode.FENCED_MEMBER_EPOCH, f"{topic.name}:{partition} no longer exists.")
                 elif result.code is ErrorCode.OFFSET_METADATA_TOO_LARGE:
                     errors.append(result)
                 else:

@@ -12,10 +12,11 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
-from redbroker import RedBroker, Retry
+from redbroker import Admin, Producer, RedBroker, Retry
 from redbroker.app.handlers.runner import SubscriptionRunner
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.connection import Connection
+from redbroker.client.producer.transactions import TransactionalSession
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.memory.storage import MemoryStorage
 from redbroker.remote.log import RemoteLog
@@ -417,3 +418,96 @@ async def test_a_position_from_latest_is_stored_before_the_first_handler_runs(co
         await send(connection, "new", 1)
         await until(lambda: stored)
     assert stored == [{FIRST: 1}]
+
+
+@pytest.mark.parametrize("protocol", ["redis", "kafka"])
+@pytest.mark.parametrize("next_commit", ["a record without a result", "a stop"])
+async def test_a_commit_without_results_does_not_hide_a_lost_transaction(
+    valkey: VirtualRedis,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    protocol: str,
+    next_commit: str,
+) -> None:
+    if protocol == "kafka":
+        redirect(monkeypatch, valkey, None)
+    app = RedBroker(valkey.url)
+    app.topic("invoices", value=str, partitions=1)
+    source = app.topic("orders", value=str, partitions=1)
+    is_restored = asyncio.Event()
+
+    @source.subscribe(group="billing", to="invoices", exactly_once=True, dlq="dead")
+    async def bill(order: str) -> str | None:
+        if order.startswith("free"):
+            await is_restored.wait()
+            return None
+        await asyncio.sleep(0.5)
+        return order
+
+    async with Connection(valkey.url) as connection:
+        async with app:
+            await source.send("early")
+            await asyncio.sleep(2)
+            snapshot = take_snapshot_before_next_commit(valkey, monkeypatch)
+            await source.send("paid")
+            if next_commit != "a stop":
+                await source.send("free")
+            await asyncio.sleep(2)
+            assert await read_all(connection, "invoices") == ["early", "paid"]
+            snapshot.restore()
+            is_restored.set()
+            await asyncio.sleep(0 if next_commit == "a stop" else SETTLED_S)
+        async with app:
+            await asyncio.sleep(5 * SETTLED_S)
+        assert await read_all(connection, "invoices") == ["early", "paid"]
+    assert LOST_COMMIT in caplog.text
+
+
+def take_snapshot_before_next_commit(
+    valkey: VirtualRedis, monkeypatch: pytest.MonkeyPatch, pattern: str = EVERYTHING
+) -> Snapshot:
+    """Return a snapshot that is taken when the next transaction has stored everything, and is still open."""
+    snapshot = Snapshot(valkey, pattern)
+    commit = TransactionalSession._commit
+
+    async def take_and_commit(session: TransactionalSession) -> None:
+        monkeypatch.setattr(TransactionalSession, "_commit", commit)
+        snapshot.take()
+        await commit(session)
+
+    monkeypatch.setattr(TransactionalSession, "_commit", take_and_commit)
+    return snapshot
+
+
+@pytest.mark.parametrize("protocol", ["redis", "kafka"])
+async def test_a_member_continues_if_the_partition_of_its_transaction_is_lost(
+    valkey: VirtualRedis, monkeypatch: pytest.MonkeyPatch, protocol: str
+) -> None:
+    if protocol == "kafka":
+        redirect(monkeypatch, valkey, None)
+    app = RedBroker(valkey.url)
+    app.topic("invoices", value=str, partitions=1)
+    source = app.topic("orders", value=str, partitions=1)
+    calls = []
+
+    @source.subscribe(group="billing", to="invoices", exactly_once=True)
+    async def bill(order: str) -> str:
+        calls.append(order)
+        if order == "lost":
+            snapshot.restore()
+        return order
+
+    async with app, Connection(valkey.url) as connection, Admin(valkey.url) as admin:
+        await source.send("early")
+        await asyncio.sleep(2)
+        snapshot = Snapshot(valkey)
+        await admin.add_partitions("orders", 2)
+        await asyncio.sleep(SETTLED_S)
+        async with Producer(valkey.url) as producer:
+            await producer.send("orders", b"lost", partition=1)
+        await asyncio.sleep(SETTLED_S)
+        async with Producer(valkey.url) as producer:
+            await producer.send("orders", b"later", partition=0)
+        await asyncio.sleep(SETTLED_S)
+        assert calls == ["early", "lost", "later"]
+        assert await read_all(connection, "invoices") == ["early", "later"]

@@ -330,7 +330,7 @@ class ResultBuffer:
         records: list[EncodedRecord] = []
         for _, _, results in finished:
             records += results.records
-        if records:
+        if records or self._transactions.must_make_all_commits:
             await self._transactions.commit(records, offsets)
         else:
             await self._consumer.commit(offsets)

@@ -67,6 +67,15 @@ class MemberTransactions:
         self._has_failed = False
         self._last_producer = NO_PRODUCER  # the producer id and epoch of the last attempt
 
+    @property
+    def must_make_all_commits(self) -> bool:
+        """Whether offsets without results need a transaction, too.
+
+        In Kafka's protocol, an ordinary commit would hide that the brokers have lost an earlier transaction. Another
+        transaction fails then, because its producer epoch is lost, too. Its repetition checks the commits.
+        """
+        return self._session is not None and self._session.state.engine.is_remote
+
     async def commit(
         self, records: Sequence[EncodedRecord], offsets: Mapping[TopicPartition, OffsetAndMetadata]
     ) -> None:
@@ -137,6 +146,8 @@ class MemberTransactions:
                 if undecided and await session.was_committed():
                     return
                 group_offsets = build_group_offsets()
+                if not records and not group_offsets.commits:
+                    return
                 if basis is not None:
                     check = partial(basis.find_loss, session.state.engine, checks_commits=self._has_failed)
                     group_offsets = group_offsets._replace(find_obstacle=check)
