@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import random
 from collections import Counter
@@ -12,7 +13,7 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
-from redbroker import Admin, Producer, RedBroker, Retry
+from redbroker import Aborted, Admin, Producer, RedBroker, Retry
 from redbroker.app.handlers.runner import SubscriptionRunner
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.connection import Connection
@@ -511,3 +512,42 @@ async def test_a_member_continues_if_the_partition_of_its_transaction_is_lost(
         await asyncio.sleep(SETTLED_S)
         assert calls == ["early", "lost", "later"]
         assert await read_all(connection, "invoices") == ["early", "later"]
+
+
+@pytest.mark.parametrize("protocol", ["redis", "kafka"])
+@pytest.mark.parametrize("is_marker_lost", [True, False])
+@pytest.mark.parametrize("later_count", [0, 2])
+@pytest.mark.parametrize("restore_after_s", [0, SETTLED_S])
+async def test_a_committed_transaction_is_reported_if_its_marker_is_lost(
+    valkey: VirtualRedis,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    protocol: str,
+    is_marker_lost: bool,
+    later_count: int,
+    restore_after_s: int,
+) -> None:
+    if protocol == "kafka":
+        redirect(monkeypatch, valkey, None)
+    async with Connection(valkey.url) as connection, Producer(valkey.url) as producer:
+        await orders(connection)
+
+        async def commit(value: bytes) -> None:
+            with contextlib.suppress(Aborted):  # the first one after the loss
+                async with producer.transaction() as transaction:
+                    transaction.send("orders", value)
+
+        await commit(b"early")
+        snapshot = take_snapshot_before_next_commit(valkey, monkeypatch)
+        await commit(b"last")
+        await asyncio.sleep(1)
+        if not is_marker_lost:
+            snapshot.take()
+        await asyncio.sleep(restore_after_s)
+        snapshot.restore()
+        for _ in range(later_count):
+            await commit(b"later")
+        await asyncio.sleep(5 * SETTLED_S)  # more than the timeout of a transaction
+        assert ("last" not in await read_all(connection, "orders")) == is_marker_lost
+    assert caplog.text.count(LOST_RECORDS) == is_marker_lost
+    assert ("the offsets 2 to 2" in caplog.text) == is_marker_lost

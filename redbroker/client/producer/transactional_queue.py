@@ -20,6 +20,7 @@ from redbroker.base.background import TaskSet, await_shielded
 from redbroker.base.errors import KafkaError
 from redbroker.client.producer.batch import SEQUENCE_MASK, Batch
 from redbroker.client.producer.partition_queue import PartitionQueue, ProducerState
+from redbroker.engine.log.committed_transactions import CommittedTransaction
 from redbroker.engine.log.log import Append, Appended
 from redbroker.machines.transaction import ProducerEpoch
 
@@ -155,8 +156,18 @@ class TransactionalQueue(PartitionQueue):
         """Remember where the log has a batch, but watch it only when its transaction is committed."""
         state = self._state
         key = (self.topic.id, self.partition)
+        if key not in state.end_offsets and appended.base_offset >= 0:  # the first batch is sent alone
+            state.on_commit.append(partial(self._watch_transaction, appended.base_offset))
         state.end_offsets[key] = max(state.end_offsets.get(key, 0), appended.base_offset + record_count)
         state.on_commit.append(partial(super()._note_stored, batch_number, record_count, appended))
+
+    def _watch_transaction(self, first_offset: int) -> None:
+        """Remember the transaction that was just committed, so that this process notices if its marker is lost."""
+        end_offset = self._state.end_offsets[self.topic.id, self.partition]
+        assert self._producer_id is not None
+        producer = ProducerEpoch(self._producer_id, self._epoch)
+        transaction = CommittedTransaction(producer, range(first_offset, end_offset))
+        self._state.engine.lost_writes.watch_transaction(self.topic, self.partition, transaction)
 
     def _begin_epoch(self) -> None:
         """Fail all batches instead of beginning a new epoch.

@@ -24,11 +24,13 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from redbroker.base.errors import KafkaError
+from redbroker.engine.log.reading import Read, ReadResult
 from redbroker.engine.log.written_partition import UNKNOWN_EPOCH, Check, WrittenPartition
 
 if TYPE_CHECKING:
     from uuid import UUID
 
+    from redbroker.engine.log.committed_transactions import CommittedTransaction
     from redbroker.engine.log.log import EpochEnd
     from redbroker.engine.metadata.topic import Topic
 
@@ -37,6 +39,8 @@ log = logging.getLogger(__name__)
 CHECK_S = 10.0
 PARTITIONS_PER_S = 100
 """A process that keeps writing to very many partitions checks them less often."""
+READ_BYTES = 1
+"""A read returns its first batch even if that is larger."""
 
 
 class KnownTopics(Protocol):
@@ -52,6 +56,7 @@ class EpochLog(Protocol):
     async def epoch_end(
         self, queries: Sequence[tuple[Topic, int, int]], /, *, fail_fast: bool
     ) -> list[EpochEnd | KafkaError]: ...
+    async def read(self, reads: Sequence[Read], *, max_bytes: int) -> list[ReadResult | KafkaError]: ...
 
 
 class Target(NamedTuple):
@@ -113,6 +118,14 @@ class LostWrites:
             if not isinstance(result, KafkaError) and written.leader_epoch == UNKNOWN_EPOCH:
                 written.leader_epoch = result.leader_epoch
         return written
+
+    def watch_transaction(self, topic: Topic, partition: int, transaction: CommittedTransaction) -> None:
+        """Check from now on that a transaction stays committed in a partition."""
+        written = self.watch(topic, partition)
+        written.transactions.latest.append(transaction)
+        leader = self._get_leader(topic, partition)
+        if not self._asks_masters and written.leader_epoch == UNKNOWN_EPOCH and isinstance(leader, int):
+            written.leader_epoch = leader  # so that the first check already notices a new epoch
 
     def note_vanished(self, topic: Topic) -> None:
         """Log and count the records of a topic that is gone, because Redis has gone back to before its creation."""
@@ -178,6 +191,8 @@ class LostWrites:
         """Report the losses of these partitions, and return whether all have responded."""
         try:
             have_responded = await self._compare(targets)
+            for target in targets:
+                have_responded &= await self._read_doubtful_transactions(target)
             if any(target.written.lost_ranges for target in targets):
                 await self._topics.reload()  # the offsets also begin again if a topic was deleted and created again
         except KafkaError as error:
@@ -198,6 +213,8 @@ class LostWrites:
         expectations: list[tuple[Target, Check, dict[int, int], int]] = []
         for target in targets:
             ends = dict(target.written.end_by_epoch) or {target.written.leader_epoch: 0}  # it has only delayed jobs
+            if target.written.transactions.latest and target.written.leader_epoch != UNKNOWN_EPOCH:
+                ends.setdefault(target.written.leader_epoch, 0)  # with `kafka://`, new records have no epoch yet
             queries += [(target.topic, target.partition, epoch) for epoch in ends]
             check = Check(began_s, target.written.write_count, target.leader)
             expectations.append((target, check, ends, target.written.rewind_count))
@@ -213,12 +230,35 @@ class LostWrites:
                     continue
                 if end and not is_outdated:
                     target.written.compare(epoch, end, result)
+                if epoch not in (UNKNOWN_EPOCH, result.leader_epoch):
+                    target.written.transactions.note_epoch_end(result.end_offset)
                 self._note_epoch(target, result.leader_epoch, began_s)
             if must_repeat:
                 have_responded = False
             else:
                 target.written.last_check = check
+                target.written.transactions.forget_earlier()
         return have_responded
+
+    async def _read_doubtful_transactions(self, target: Target) -> bool:
+        """Note each transaction as lost that is aborted now, and return whether all are decided. Raises KafkaError.
+
+        One that cannot be read, as without the permission, counts as committed.
+        """
+        doubtful = target.written.transactions.doubtful
+        for transaction in list(doubtful):
+            read = Read(target.topic, target.partition, transaction.offsets.start, READ_BYTES, committed=True)
+            [result] = await self._log.read([read], max_bytes=READ_BYTES)
+            if isinstance(result, KafkaError):
+                if result.retriable:
+                    continue
+            elif not result.batches:
+                if result.last_stable_offset <= read.offset < result.high_watermark:  # an open transaction hides it
+                    continue
+            elif transaction.is_aborted(result):
+                target.written.note_aborted(transaction)
+            doubtful.remove(transaction)
+        return not doubtful
 
     def _note_epoch(self, target: Target, epoch: int, began_s: float) -> None:
         """Remember a partition's current epoch. If it is new, suspect its master, and report its delayed jobs."""

@@ -6,6 +6,8 @@ import math
 from collections import deque
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.engine.log.committed_transactions import CommittedTransaction, CommittedTransactions
+
 if TYPE_CHECKING:
     from redbroker.engine.log.log import Appended, EpochEnd
 
@@ -42,6 +44,7 @@ class WrittenPartition:
         "losses",
         "lost_ranges",
         "rewind_count",
+        "transactions",
         "write_count",
     )
 
@@ -54,6 +57,7 @@ class WrittenPartition:
         self.last_check = Check(began_s=-math.inf, write_count=0, leader=None)
         self.leader_epoch = UNKNOWN_EPOCH  # at the last check
         self.delayed_jobs: DelayedJobs | None = None
+        self.transactions = CommittedTransactions()
 
     @property
     def end_offset(self) -> int:
@@ -92,6 +96,11 @@ class WrittenPartition:
             kept_end = min(end, log_end.end_offset)
             ends[log_end.leader_epoch] = max(kept_end, ends.get(log_end.leader_epoch, 0))
 
+    def note_aborted(self, transaction: CommittedTransaction) -> None:
+        """Note the loss of a transaction that was committed, and is aborted now."""
+        self.transactions.forget(transaction)
+        self._note_loss(transaction.offsets)
+
     def note_delayed_job(self, sent_ms: int, due_s: float) -> None:
         """Remember a job that waits beside the log until `due_s`, a time of the event loop."""
         earlier = self.delayed_jobs or DelayedJobs(sent_ms, due_s)
@@ -99,7 +108,7 @@ class WrittenPartition:
 
     def needs_check(self, leader: object, now_s: float) -> bool:
         """Return whether it was written or got another leader since its last check, or has something to report."""
-        if self.lost_ranges:
+        if self.lost_ranges or self.transactions.doubtful:
             return True
         are_jobs_due = self.delayed_jobs is not None and self.delayed_jobs.due_s < now_s
         return are_jobs_due or self.last_check.write_count != self.write_count or self.last_check.leader != leader
