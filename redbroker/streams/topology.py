@@ -19,6 +19,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.streams.description import Application, Operation, StoredState, SubtopologyDescription
 from redbroker.streams.fingerprint import compute_fingerprint
+from redbroker.streams.timing import Timing
 from redbroker.streams.values.own_types import Types
 from redbroker.streams.values.serdes import Serde
 from redbroker.streams.values.windowed_key import WindowedSerde
@@ -90,6 +91,8 @@ class Source:
     timestamp         returns the time of a record, given its value. If it is None, the record's timestamp is used
     is_awaited        whether it is an internal topic whose readers keep their stream time behind that of its senders.
                       `Topology.subtopologies` sets it
+    depends_on_time   whether a result of its task, or of one downstream, can change if a record comes after later ones
+    depends_on_order  whether that is so even if the record is not late. `Topology.subtopologies` sets both
     on_failure, dlq   what happens to a record that cannot be processed, see `RedBroker.stream`
     is_global         whether it feeds a global table. Joins wait until that table is complete, so their own tasks must
                       not read the topic
@@ -103,6 +106,8 @@ class Source:
     internal: bool = False
     is_table: bool = False
     is_awaited: bool = False
+    depends_on_time: bool = False
+    depends_on_order: bool = False
     on_failure: OnFailure = "raise"
     dlq: str | None = None
     is_global: bool = False
@@ -270,6 +275,7 @@ class Topology:
             groups.append({node}.union(*connected))
         subtopologies = sorted(map(self._build_subtopology, groups), key=lambda subtopology: subtopology.name)
         self._choose_awaited(subtopologies)
+        Timing(subtopologies).mark_sources()
         return subtopologies
 
     def _choose_awaited(self, subtopologies: list[Subtopology]) -> None:

@@ -1,0 +1,96 @@
+"""Which parts of a topology depend on time, and so must wait for each other. The others are spared the requests."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from redbroker.streams.topology import Node, Subtopology
+
+
+class Timing:
+    """Says for each subtopology how it is connected with the others, and what its results depend on."""
+
+    def __init__(self, subtopologies: Sequence[Subtopology]) -> None:
+        self.subtopologies = subtopologies
+        self.sender_by_topic: dict[str, Subtopology] = {}
+        for subtopology in subtopologies:
+            for node in subtopology.nodes:
+                if node.topic and node.operation == "sink":
+                    self.sender_by_topic[node.topic] = subtopology
+        self._upstream = {subtopology: self._find_upstream(subtopology) for subtopology in subtopologies}
+
+    def _find_upstream(self, reader: Subtopology) -> list[Subtopology]:
+        """Return a subtopology, and all whose records reach it through internal topics."""
+        upstream = [reader]
+        for subtopology in upstream:  # the loop appends to the list, until it has all indirect senders
+            for source in subtopology.sources:
+                if source.internal and self.sender_by_topic[source.topic] not in upstream:
+                    upstream.append(self.sender_by_topic[source.topic])
+        return upstream
+
+    def get_upstream(self, reader: Subtopology) -> list[Subtopology]:
+        """Return a subtopology, and all whose records reach it."""
+        return self._upstream[reader]
+
+    def list_downstream(self, sender: Subtopology) -> list[Subtopology]:
+        """Return a subtopology, and all that its records reach."""
+        return [reader for reader in self.subtopologies if sender in self._upstream[reader]]
+
+    def find_peers(self, sender: Subtopology) -> set[Subtopology]:
+        """Return the subtopologies whose records meet the results that `sender` holds back, where time matters.
+
+        It is one of them. The set is empty if it holds nothing back, or if nothing behind it depends on time.
+        """
+        peers: set[Subtopology] = set()
+        if any(map(_has_due_work, sender.nodes)):
+            for reader in self.list_downstream(sender):
+                if reader is not sender and _uses_time(reader):
+                    peers.update(self._upstream[reader])
+        return peers
+
+    def mark_sources(self) -> None:
+        """Set `Source.depends_on_time` and `Source.depends_on_order`. Operations downstream count, too."""
+        for subtopology in self.subtopologies:
+            downstream = self.list_downstream(subtopology)
+            depends_on_time = any(map(_uses_time, downstream))
+            # A record of the application's topics is late by the largest time that the task has seen. So no record of
+            # another topic may pass it.
+            has_own_topic = not all(source.is_awaited for source in subtopology.sources)
+            depends_on_order = any(map(_uses_order, downstream)) or (depends_on_time and has_own_topic)
+            for source in subtopology.sources:
+                source.depends_on_time = depends_on_time
+                source.depends_on_order = depends_on_order
+
+
+def _has_due_work(node: Node) -> bool:
+    """Return whether an operation does something when the stream time reaches a certain value."""
+    has_windows = node.format is not None and bool(node.format.window)
+    stores_records = node.operation in ("join", "table_lookup") and bool(node.stores)
+    return has_windows or stores_records or has_timers(node)
+
+
+def has_timers(node: Node) -> bool:
+    """Return whether an operation can have results at any later stream time: those of timers, or rows that expire."""
+    return node.operation == "process" or bool(node.arguments.get("ttl"))
+
+
+def _uses_time(subtopology: Subtopology) -> bool:
+    """Return whether a record can have another result here if it comes after records with later times."""
+    return any(map(_has_due_work, subtopology.nodes)) or _uses_order(subtopology)
+
+
+def _uses_order(subtopology: Subtopology) -> bool:
+    """Return whether the order of two records can change a result here, even if neither is late."""
+    # The nodes that get records of several partitions or topics. A table of them keeps the last one of each key.
+    mixing = {source.node for source in subtopology.sources if source.internal and not source.has_row_changes}
+    for node in subtopology.nodes:
+        if node.operation == "table_lookup" or has_timers(node):
+            return True
+        has_mixed_input = not mixing.isdisjoint(node.parents)
+        if node.operation == "table" and has_mixed_input:
+            return True
+        if has_mixed_input or node.operation == "merge":
+            mixing.add(node)
+    return False
