@@ -4,8 +4,8 @@
     right            a 12:05 ────┴─► (A, a) at 12:05       store:<NAME>-right:<start>
     left    B 12:20 ── window and grace end: 12:31 ─► (B, None) at 12:20                  timers:<NAME>
 
-What each record gives is the same as in Kafka Streams, also if it is late or out of order. But a result without a
-partner comes out as soon as its window has closed. In Kafka Streams, it can wait for later records.
+For records within the grace, the results are those of SQL's interval join. A later record still meets the partners that
+Kafka Streams would keep for it. It is counted as late if a result can be missing or wrong because of its delay.
 """
 
 from __future__ import annotations
@@ -107,6 +107,7 @@ class Side:
     """One of the two streams.
 
     before_ms, after_ms   how long before and after one of its records a partner can be
+    open_ms               how long after its time a record waits for partners that are within the grace
     is_outer              its records have a result even if they find no partner
     join                  `join(key, own value, value of the other side)`
     latest_ms             the largest time of its records, but not after the stream time
@@ -120,6 +121,7 @@ class Side:
         value: Serde,
         before_ms: int,
         after_ms: int,
+        grace_ms: int,
         is_outer: bool,
         is_left: bool,
         join: Callable[[Any, Any, Any], Any],
@@ -129,6 +131,7 @@ class Side:
         self.join = join
         self.before_ms = before_ms
         self.after_ms = after_ms
+        self.open_ms = max(after_ms, 0) + grace_ms
         self.is_outer = is_outer
         self.is_left = is_left
         self.field = b"left" if is_left else b"right"
@@ -172,6 +175,7 @@ class StreamJoin(Operator):
             left,
             before_ms=window.before_ms,
             after_ms=window.after_ms,
+            grace_ms=window.grace_ms,
             is_outer=how != "inner",
             is_left=True,
             join=joiner,
@@ -181,6 +185,7 @@ class StreamJoin(Operator):
             right,
             before_ms=window.after_ms,
             after_ms=window.before_ms,
+            grace_ms=window.grace_ms,
             is_outer=how == "outer",
             is_left=False,
             join=lambda key, right_value, left_value: joiner(key, left_value, right_value),
@@ -212,8 +217,8 @@ class StreamJoin(Operator):
         """Join each record with those stored on the other side, store it for later partners, and forward the results.
 
         `sides` has the side of each record. If a record of an outer side finds no partner, it is joined with None: at
-        once if its join window is over, and otherwise when its timer is due. The loop runs for each record, so it makes
-        few calls.
+        once if its window and grace are over, and otherwise when its timer is due. The loop runs for each record, so it
+        makes few calls.
         """
         fields: list[Any] = list(map(self._key.encode, records.keys))
         sides = list(islice(sides, len(fields)))
@@ -222,12 +227,15 @@ class StreamJoin(Operator):
         late = list["Row"]()
         skipped_count = 0
         expect_results = self._task.batch.expect_results
+        timers = self._unmatched_timers
+        kept_ms = self._kept_ms
+        grace_ms = self._window.grace_ms
         next_yield_count = DUE_MAX  # the number of results after which the event loop may run other tasks
         for side, field, key, value, time_ms, headers, now_ms in zip(
             sides, fields, records.keys, records.values, records.times_ms, records.headers, records.now_ms, strict=False
         ):
-            due_ms = self._task.time.cap_due_time(now_ms)
-            if self._unmatched_timers.next_due_ms <= due_ms:
+            if timers.next_due_ms <= now_ms:
+                due_ms = self._task.time.cap_due_time(now_ms)
                 while await self._emit_unmatched(due_ms, results):
                     pass
             if value is None or (key is None and not side.is_outer):
@@ -241,11 +249,15 @@ class StreamJoin(Operator):
             other = self._right if side.is_left else self._left
             first_ms = time_ms - side.before_ms
             last_ms = time_ms + side.after_ms
-            other_cutoff_ms = other.latest_ms - self._kept_ms  # its records up to here are forgotten
-            # A record is late if some of its partners may be forgotten, or if it is too old to be kept for later ones.
-            if first_ms < other_cutoff_ms or time_ms < side.latest_ms - self._kept_ms:
-                late.append((key, value, time_ms, headers, now_ms))
-            partners = self._match_partners(other, field, max(first_ms, other_cutoff_ms + 1), last_ms)
+            is_late = False
+            is_kept = True
+            is_beyond_grace = time_ms + grace_ms < now_ms
+            if is_beyond_grace:
+                oldest_partner_ms = min(other.latest_ms - kept_ms + 1, now_ms - other.open_ms)
+                is_kept = time_ms >= min(side.latest_ms - kept_ms + 1, now_ms - side.open_ms)
+                is_late = first_ms < oldest_partner_ms or not is_kept
+                first_ms = max(first_ms, oldest_partner_ms)
+            partners = self._match_partners(other, field, first_ms, last_ms)
             if partners:
                 expect_results(self._name, len(partners))
                 if len(results) > next_yield_count:
@@ -256,13 +268,17 @@ class StreamJoin(Operator):
                 joined = side.join(key, own_value, other.value.decode(partner))
                 results.append((key, joined, max(time_ms, other_ms), headers, now_ms))
             is_unmatched = side.is_outer and not partners
-            if is_unmatched and last_ms < now_ms:  # its join window is over
+            if is_unmatched and time_ms + side.open_ms < now_ms:
                 own_value = value if is_immutable else side.value.decode(data)
                 results.append((key, side.join(key, own_value, None), time_ms, headers, now_ms))
                 is_unmatched = False
+                is_late = True
+            # The partner of a record beyond the grace may have come out alone already.
+            if is_late or (is_beyond_grace and partners and other.is_outer):
+                late.append((key, value, time_ms, headers, now_ms))
             if time_ms > side.latest_ms:  # move `latest_ms` forward, but not beyond the stream time
                 side.latest_ms = time_ms if time_ms <= now_ms else max(side.latest_ms, now_ms)
-            if is_unmatched or time_ms > side.latest_ms - self._kept_ms:
+            if is_kept:
                 self._store_record(side, field, time_ms, is_unmatched, data)
         self._finish_batch()
         if skipped_count:
@@ -314,7 +330,6 @@ class StreamJoin(Operator):
         each record. A record of this side needs the part that it is added to. A record of the other side needs the
         parts that can have its partners.
         """
-        oldest_ms = side.latest_ms - self._kept_ms + 1
         ranges = []
         for record_side, field, time_ms in batch:
             if field is None or not parts.is_index(window.get(field)):
@@ -322,16 +337,15 @@ class StreamJoin(Operator):
             if record_side is side:
                 ranges.append((field, time_ms + 1, time_ms))  # this reversed range selects the part for a new entry
             else:
-                first_ms = max(time_ms - record_side.before_ms, oldest_ms)
-                ranges.append((field, first_ms, time_ms + record_side.after_ms))
+                ranges.append((field, time_ms - record_side.before_ms, time_ms + record_side.after_ms))
         await parts.load_parts(window, ranges)
 
     async def _load_latest(self) -> None:
         """Set `latest_ms` and `split_starts` of both sides from the store.
 
         The stored value is the largest record time of the side (-1 before its first record), followed by the starts of
-        its windows with split keys. As in Kafka Streams, records that are too far behind this largest time are not
-        joined any more.
+        its windows with split keys. A record beyond the grace meets no partners that are too far behind this
+        largest time.
         """
         await self._latest_times.load((b"left", b"right"))
         for side in self._left, self._right:
