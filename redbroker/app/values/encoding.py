@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import functools
 from asyncio import CancelledError
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from itertools import repeat
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+import orjson
 
 from redbroker.app.values.missing_tags import add_tag_check
 from redbroker.app.values.own_serializers import build_user_serdes
 from redbroker.base.errors import ErrorCode
 from redbroker.client.errors import ProducerRecord, SerializationError
 from redbroker.client.serializers import make_serializer
-from redbroker.streams.values.serdes import JSON, Serde, encode_json
+from redbroker.streams.values.serdes import JSON, STRICT_JSON_OPTIONS, Serde, StringSerde, encode_json
 from redbroker.streams.values.windowed_key import WindowedKey
 
 if TYPE_CHECKING:
@@ -99,6 +102,23 @@ def result_as_bytes(value: Any) -> bytes | None:
     return JSON.encode(value) if type(value) in JSON_TYPES else as_bytes(value)
 
 
+class UndeclaredSerde(StringSerde):
+    """Encodes what a stream sends to an undeclared topic: a string as UTF-8, and `JSON_TYPES` as JSON."""
+
+    def encode_all(self, values: Sequence[Any]) -> list[bytes | None]:
+        """Encode a column of keys or values. Plain JSON needs no Python code for each of them."""
+        if not JSON_TYPES.issuperset(map(type, values)):
+            return super().encode_all(values)
+        try:
+            column = list(map(orjson.dumps, values, repeat(None), repeat(STRICT_JSON_OPTIONS)))
+        except TypeError:  # `encode` knows more types, and its errors name the fix
+            return super().encode_all(values)
+        if b"null" not in b"".join(column):
+            return list(column)
+        # orjson also writes null for NaN and infinite numbers, which `encode` rejects.
+        return [self.encode(value) if b"null" in data else data for value, data in zip(values, column, strict=True)]
+
+
 def undeclared_serdes(result_serde: Serde) -> tuple[Serde, Serde]:
     """Return how streams encode keys and values for a topic that is not declared.
 
@@ -114,11 +134,11 @@ def undeclared_serdes(result_serde: Serde) -> tuple[Serde, Serde]:
         except TypeError:  # it contains values of other types
             return result_serde.encode(value)
 
-    return AS_BYTES, Serde(encode, AS_BYTES.decode)
+    return AS_BYTES, UndeclaredSerde(encode, AS_BYTES.decode)
 
 
 BY_TYPE = Encoding()
 JSON_TYPES = frozenset((dict, list, int, float, bool))
-AS_BYTES = Serde(result_as_bytes, lambda data: data)
+AS_BYTES = UndeclaredSerde(result_as_bytes, lambda data: data)
 cached_serializer = functools.lru_cache(maxsize=256)(make_serializer)
 """Creating a serializer takes a millisecond."""

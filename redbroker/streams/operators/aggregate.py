@@ -46,7 +46,7 @@ class Aggregate(Operator):
         store = self._store
         update = self._update
         encode, decode = self._value
-        fields: list[Any] = list(map(self._key.encode, records.keys))
+        fields: list[Any] = self._key.encode_all(records.keys)
         await store.load(fields)
         old_values = []
         new_values = []
@@ -61,7 +61,9 @@ class Aggregate(Operator):
                 # `update` may change its argument, so it gets a copy, unless the value cannot be changed.
                 argument = old_aggregate if type(old_aggregate) in IMMUTABLE_TYPES else decode(stored[TIME.size :])
                 new_aggregate = update(key, value, argument)
-                time_ms = max(time_ms, TIME.unpack_from(stored)[0])
+                [stored_ms] = TIME.unpack_from(stored)
+                if stored_ms > time_ms:  # this runs for each record, and `max` takes longer
+                    time_ms = stored_ms
             data = encode(new_aggregate)
             store.put(field, None if data is None else TIME.pack(time_ms) + data)
             old_values.append(old_aggregate)

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import accumulate, chain
+from itertools import accumulate, chain, compress
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -176,7 +177,8 @@ class Outputs:
                 continue
             sequence = self._sequences.get(partition, 0)
             max_bytes = min(MESSAGE_BYTES, self._get_max_message_bytes(partition.topic))
-            columns = tuple(zip(*records, strict=True))
+            # `zip(*records)` would create an iterator for each record, and so keep the garbage collector busy.
+            columns = tuple(list(map(itemgetter(index), records)) for index in range(len(records[0])))
             for chunk in _split_to_fit(columns, max_bytes):
                 keys, values, _, _ = chunk
                 batch = self._encode_batch(partition, chunk, sequence)
@@ -198,7 +200,7 @@ class Outputs:
     def _encode_batch(self, partition: TopicPartition, columns: Columns, sequence: int) -> bytes:
         """Encode records as one batch of the task's producer, from `sequence` on, compressed as the topic says."""
         keys, values, times_ms, headers = columns
-        headers_by_index = {index: record_headers for index, record_headers in enumerate(headers) if record_headers}
+        headers_by_index = dict(compress(enumerate(headers), headers)) if any(headers) else {}
         payload = encode_columns(values, keys, headers_by_index, range(len(keys)), times_ms)
         count = len(keys)
         max_ms = max(times_ms)
@@ -223,7 +225,7 @@ class Outputs:
 def _estimate_max_size(keys: Sequence[bytes | None], values: Sequence[bytes | None], headers: Sequence[Headers]) -> int:
     """Return an upper bound for the size of these records in a batch, in bytes."""
     nbytes = RECORD_BYTES * len(keys) + sum(map(len, filter(None, chain(keys, values))))
-    for name, data in chain.from_iterable(headers):
+    for name, data in chain.from_iterable(filter(None, headers)):
         # 8 bytes are for the two lengths, and a character takes at most 4 bytes in UTF-8.
         nbytes += 8 + 4 * len(name) + len(data or b"")
     return nbytes

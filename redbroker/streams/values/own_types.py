@@ -29,7 +29,7 @@ from pydantic import BaseModel
 from pydantic_core import from_json, to_json
 
 from redbroker.base.callables import resolve_signature
-from redbroker.streams.values.serdes import JSON, TEXT, Serde
+from redbroker.streams.values.serdes import JSON, TEXT, Serde, StringSerde
 from redbroker.streams.values.shapes import BLANKS, CONTAINER_TYPES, SCALAR_TYPES, append_shape, apply_trailing_shape
 from redbroker.streams.values.stored_fields import ChangedClass, add_class_check, reminders
 from redbroker.streams.values.windowed_key import (
@@ -97,7 +97,7 @@ def remove_shapes(serde: Serde) -> Serde:
     return Serde(encode, serde.decode) if isinstance(serde, ResultSerde) else serde
 
 
-class KeySerde(Serde):
+class KeySerde(StringSerde):
     """Encodes keys that functions return."""
 
     def adapt_for_other_apps(self) -> Self:
@@ -119,7 +119,7 @@ class Types:
         self._types_by_name: dict[str, type] = {}
         self._checked_serdes: dict[type, Serde] = {}
         self.value = ResultSerde(self._encode, self._decode)
-        self.state = ResultSerde(partial(self._encode, is_state=True), partial(self._decode, is_state=True))
+        self.state = ResultSerde(self._encode_state, self._decode_state)
         """The serde for state, such as aggregates, which is passed again to the function that has made it.
 
         It restores enums and UUIDs, whereas `value` decodes them as plain strings or numbers.
@@ -211,6 +211,18 @@ class Types:
             return append_shape(value, data, get_type_name)
         name, data = self._encode_with_type_name(value)
         return b"@%b\n%b" % (orjson.dumps([[name]]), data)
+
+    def _encode_state(self, value: Any) -> bytes | None:
+        """Encode an aggregate or other state. Counts and sums change with each record, so they take a short way."""
+        if type(value) is int and value.bit_length() < 64:
+            return b"%d" % value
+        return self._encode(value, is_state=True)
+
+    def _decode_state(self, data: bytes | None) -> Any:
+        """Decode what `_encode_state` has made."""
+        if data is not None and data.isdigit():
+            return from_json(data)
+        return self._decode(data, is_state=True)
 
     def _extract_types(self, value: Any, path: list[Any], typed_parts: list[list[Any]]) -> Any:
         """Return a value with only JSON types. Append `[type name, *path]` to `typed_parts` for each converted part.

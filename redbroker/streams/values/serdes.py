@@ -6,7 +6,7 @@ change, such as a dataclass or a date, is rejected: later operators would get so
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol, Self
 
 import orjson
@@ -22,6 +22,20 @@ class Serde(NamedTuple):
     def adapt_for_other_apps(self) -> Self:
         """Return the serde for a topic that other applications read. Subclasses leave out RedBroker's type names."""
         return self
+
+    def encode_all(self, values: Sequence[Any]) -> list[bytes | None]:
+        """Encode a column of keys or values. Subclasses return the same bytes faster, where they know a way."""
+        return list(map(self.encode, values))
+
+
+class StringSerde(Serde):
+    """A serde that encodes strings as UTF-8, whatever it does with other types."""
+
+    def encode_all(self, values: Sequence[Any]) -> list[bytes | None]:
+        """Encode a column of keys or values. If all are strings, no Python code runs for each of them."""
+        if set(map(type, values)) == {str}:
+            return list(map(str.encode, values))
+        return super().encode_all(values)
 
 
 class CustomSerde(Serde):
@@ -78,7 +92,7 @@ def encode_json(value: Any, options: int | None = STRICT_JSON_OPTIONS) -> bytes 
         raise TypeError(
             f"{type(value).__name__} cannot be stored as JSON: {error}. Fix: use dict, list, str, numbers or bool."
         ) from None
-    if b"null" in data:  # orjson writes this for NaN and infinite numbers, too
+    if data.find(b"null") >= 0:  # orjson writes this for NaN and infinite numbers, too. `in` takes twice as long
         _reject_nan(to_json(value, inf_nan_mode="constants"))
     return data
 
@@ -133,7 +147,7 @@ def _encode_text(value: Any) -> bytes | None:
 
 
 JSON = Serde(encode_json, _decode_json)
-TEXT = Serde(_encode_text, lambda data: None if data is None else data.decode())
+TEXT = StringSerde(_encode_text, lambda data: None if data is None else data.decode())
 BYTES = Serde(lambda value: value, lambda data: data)
 """Bytes stay what they are."""
 
