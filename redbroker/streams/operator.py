@@ -11,12 +11,11 @@ from redbroker.streams.records import Records
 class Operator:
     """Receives batches of records, and forwards its results to the next operators.
 
-    next       the methods of the next operators that receive the results
-    delay_ms   how far results of `advance` can be behind the stream time. The operators after this one are advanced
-               that much later
+    next                the methods of the next operators that receive the results
+    has_delayed_input   records can still come that are older than the stream time at the current one (`delays.py`)
     """
 
-    delay_ms = 0
+    has_delayed_input = False
 
     def __init__(self) -> None:
         self.next: list[Callable[[Records], Awaitable[None]]] = []
@@ -42,7 +41,7 @@ class Operator:
         return math.inf
 
     async def advance(self, now_ms: int) -> bool:
-        """Do the work that is due at the stream time `now_ms`, such as closing windows or firing timers.
+        """Do the work that is due at the watermark `now_ms`, such as closing windows or firing timers.
 
         Return True if some of it is left. The task then commits, and calls this again.
         """

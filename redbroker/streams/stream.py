@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypedDict, T
 from redbroker.base.arguments import check_whole_number
 from redbroker.base.durations import Span
 from redbroker.engine.metadata.topic import check_topic_argument
+from redbroker.streams.delays import Delay
 from redbroker.streams.flow import Flow, K, New, Result, V, add_source
 from redbroker.streams.functions import (
     adapt_mapper_to_batch,
@@ -515,6 +516,8 @@ class Stream(Flow[K, V]):
             stores=(label, f"{label}-left", f"{label}-right"),
         )
         node.joined_key = left._key
+        if how != "inner":  # pairs come at once, and records without a partner when they have waited
+            node.delay = Delay(0, max(window.before_ms, window.after_ms) + window.grace_ms, is_ordered=False)
         node.arguments = {
             "within": [window.before_ms, window.after_ms, window.storage_window_ms],
             "grace": window.grace_ms,
@@ -551,6 +554,8 @@ class Stream(Flow[K, V]):
             ports=("process", "ignore"),  # the stream's records are processed; the table's changes cause no results
             stores=() if grace_ms is None else (label,),
         )
+        if grace_ms is not None:  # records without a key, and late ones, do not wait
+            node.delay = Delay(0, grace_ms, is_ordered=False)
         node.is_timed = grace_ms is not None  # a lookup that is due must run before later records are processed
         node.arguments = {"types": [detect_encoding(self._key), detect_encoding(self._value)]}
         return Stream(self._app, node, stream._key, self._types.value)
@@ -749,6 +754,7 @@ class Grouped(Flow[K, V]):
             stores=(label,),
             format=StoreFormat(key, value, "states"),
         )
+        node.delay = None if on_timer is None else Delay()
         node.idle_ms = None if idle is None else parse_duration_ms("idle", idle, min_ms=1)
         return Stream(self._app, node, key, value)
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, cast, overload
 
 from redbroker.base.durations import Span
+from redbroker.streams.delays import Delay
 from redbroker.streams.flow import App, Flow, K, MakeOperator, New, Result, V, add_source
 from redbroker.streams.functions import adapt_to_key, call_for_each_row, check_initial, warn_if_return_missing
 from redbroker.streams.joins import How, check_join_arguments
@@ -517,6 +518,7 @@ def add_stored_table(
         format=StoreFormat(key, value),
     )
     node.arguments = {"ttl": ttl_ms, "history": None}
+    node.delay = None if ttl_ms is None else Delay()
     return Table(flow._app, node, key, value, lambda task: StoredView(task.state.get_store(store), key, value, ttl_ms))
 
 

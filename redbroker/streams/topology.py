@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from redbroker.base.durations import DurationError, Span, span_to_ms
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import check_topic_argument
+from redbroker.streams.delays import Delay, set_source_delays
 from redbroker.streams.description import Application, Operation, StoredState, SubtopologyDescription
 from redbroker.streams.fingerprint import compute_fingerprint
 from redbroker.streams.timing import Timing
@@ -55,6 +56,8 @@ class Node:
     stores          the names of its stores
     format          the format of its first store; None if queries cannot read that store
     idle_ms         after so long without records, the stream time goes on with the clock
+    delay           how long it holds records back; None if it has no results that come when they are due. For the
+                    source of an internal topic, `Topology.subtopologies` sets it
     is_timed        whether its delayed work must be done before the task processes any later record, of any topic
     feeds_windows   whether it is a sink whose records next reach the state of windows, or of a join of streams.
                     `Topology.subtopologies` sets it
@@ -71,6 +74,7 @@ class Node:
     topic: str | None = None  # of a source or sink; for other operations, a topic for late records
     format: StoreFormat | None = None
     idle_ms: int | None = None
+    delay: Delay | None = None
     is_timed: bool = False
     feeds_windows: bool = False
     table: str | None = None  # the store that a global join reads
@@ -275,6 +279,7 @@ class Topology:
             groups.append({node}.union(*connected))
         subtopologies = sorted(map(self._build_subtopology, groups), key=lambda subtopology: subtopology.name)
         self._choose_awaited(subtopologies)
+        set_source_delays(self.nodes, subtopologies, self._get_sinks_by_source())
         Timing(subtopologies).mark_sources()
         return subtopologies
 
@@ -304,6 +309,10 @@ class Topology:
         """Return the node that writes an internal topic."""
         sink, _ = self.internal[internal_topic]
         return sink
+
+    def _get_sinks_by_source(self) -> dict[Node, Node]:
+        """Return, by the node that reads each internal topic, the node that writes it."""
+        return {source.node: self._get_sink(source.topic) for source in self.sources.values() if source.internal}
 
     def uncertain(self) -> list[str]:
         """Return the internal topics whose records may be processed in another order in a replay.

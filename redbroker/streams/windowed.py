@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
+from redbroker.streams.delays import Delay
 from redbroker.streams.flow import Flow, K, New, Result, V
 from redbroker.streams.functions import adapt_to_key, check_initial, warn_if_return_missing
 from redbroker.streams.operators.aggregation import Aggregation
@@ -231,6 +232,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
             format=_get_store_format(key, value, windows),
         )
         node.idle_ms = self._idle_ms
+        node.delay = _compute_delay(windows) if self._is_final else None
         node.arguments = {
             "grace": windows.grace_ms,
             "open": windows.open_ms,
@@ -253,6 +255,18 @@ def _make_operator(task: TaskContext, aggregation: Aggregation, windows: Windows
             return Sliding(task, aggregation, windows)
         case SessionWindows():
             return Sessions(task, aggregation, windows)
+
+
+def _compute_delay(windows: Windows) -> Delay:
+    """Return how long after its time a final result comes. Its time is that of the latest record in its window."""
+    match windows:
+        case TimeWindows():
+            return Delay(windows.grace_ms, windows.open_ms, is_ordered=windows.advance_ms == windows.size_ms)
+        case SlidingWindows():  # + 1, because these windows include their end
+            return Delay(windows.grace_ms + 1, windows.open_ms + 1, is_ordered=False)
+        case SessionWindows():
+            delay_ms = windows.gap_ms + windows.grace_ms + 1
+            return Delay(delay_ms, delay_ms)
 
 
 def _make_view(task: TaskContext, store: str, key: Serde, value: Serde, windows: Windows) -> View:

@@ -109,6 +109,37 @@ class Program:
                     rows.append(Row(key, sum(row.value for row in inside), max(row.time_ms for row in inside)))
         return Modelled(sums, rows)
 
+    def postpone(self, source: Modelled) -> Modelled:
+        """Forward each record from a timer, 6 ms later."""
+
+        def wait(value: int, ctx: Any) -> None:
+            ctx.state = sorted([*(ctx.state or []), [ctx.timestamp_ms + 6, value]])
+            ctx.set_timer(ctx.state[0][0])
+
+        def release(key: str, ctx: Any) -> None:
+            for due_ms, value in ctx.state:
+                if due_ms == ctx.timestamp_ms:
+                    ctx.forward(value)
+            ctx.state = [waiting for waiting in ctx.state if waiting[0] > ctx.timestamp_ms]
+            if ctx.state:
+                ctx.set_timer(ctx.state[0][0])
+
+        rows = [row._replace(time_ms=row.time_ms + 6) for row in source.rows]
+        return Modelled(source.stream.process(wait, on_timer=release), rows)
+
+    def delay(self, source: Modelled) -> Modelled:
+        """Apply an operation that holds records back, and perhaps send its results through an internal topic."""
+        kind = self.random.choice([*KINDS, "left", "outer", "timer"])
+        if kind in KINDS:
+            delayed = self.sum_windows(source, kind)
+        elif kind == "timer":
+            delayed = self.postpone(source)
+        else:
+            delayed = self.join(source, self.pick_source(), kind)
+        for _ in range(self.random.choice([0, 0, 1, 2])):
+            delayed.stream = delayed.stream.repartition()
+        return delayed
+
     async def check(self, result: Modelled) -> None:
         """Send the input in batches of random sizes, and compare the results with the model."""
         result.stream.map(lambda key, value: [key, value]).to("out")
@@ -118,6 +149,8 @@ class Program:
                 async with t.backlog():
                     for topic, row in batch:
                         await t.send(topic, row.value, key=row.key, timestamp_ms=row.time_ms)
+                    for topic in "ab":  # no topic is quiet
+                        await t.send(topic, 0, key="end", timestamp_ms=max(row.time_ms for _, row in batch))
             found = Counter(tuple(json.loads(value)) for value in await t.sent("out"))
         assert found == Counter((row.key, row.value) for row in result.rows), str(self.app.topology.describe())
 
@@ -134,15 +167,41 @@ def window_source(program: Program) -> Modelled:
     return program.sum_windows(program.pick_source(), program.random.choice(KINDS))
 
 
+def window_delayed(program: Program) -> Modelled:
+    return program.sum_windows(program.delay(program.pick_source()), program.random.choice(KINDS))
+
+
+def draw_two_paths(program: Program) -> list[Modelled]:
+    """Return a delayed stream, and one that is direct or has another delay."""
+    other = program.pick_source()
+    if program.random.random() < 0.3:
+        other = program.delay(other)
+    return program.random.sample([program.delay(program.pick_source()), other], 2)
+
+
+def join_two_paths(program: Program) -> Modelled:
+    left, right = draw_two_paths(program)
+    return program.join(left, right, program.random.choice(["inner", "left", "outer"]))
+
+
+def window_two_paths(program: Program) -> Modelled:
+    one, other = draw_two_paths(program)
+    merged = Modelled(one.stream.merge(other.stream), one.rows + other.rows)
+    return program.sum_windows(merged, program.random.choice(KINDS))
+
+
 @pytest.mark.parametrize("seeds", quick_and_long(range(12), range(12, 300)))
-@pytest.mark.parametrize("build", [join_sources, window_source])
+@pytest.mark.parametrize("build", [join_sources, window_source, window_delayed, join_two_paths, window_two_paths])
 async def test_records_within_the_grace_have_the_results_of_sql(
     build: Callable[[Program], Modelled], seeds: range, caplog: pytest.LogCaptureFixture
 ) -> None:
     for seed in seeds:
         print(f"seed {seed}")
         program = Program(seed)
-        await program.check(build(program))
+        result = build(program)
+        if program.app.topology.uncertain():  # the start warns of these
+            continue
+        await program.check(result)
         assert "too late" not in caplog.text
 
 

@@ -22,7 +22,6 @@ class Sessions(KeyWindows):
         super().__init__(task, aggregation, close_ms=close_ms, keep_ms=close_ms)
         self._gap_ms = windows.gap_ms
         self._merge = aggregation.merge
-        self.delay_ms = close_ms + 1 if aggregation.is_final else 0
 
     def add(
         self, windows: list[KeyWindow], key: Any, value: Any, time_ms: int, now_ms: int

@@ -33,7 +33,6 @@ class Sliding(KeyWindows):
         # A record that is not late needs the windows that begin up to twice the difference before it.
         super().__init__(task, aggregation, close_ms=close_ms, keep_ms=close_ms + 2 * size_ms)
         self._size_ms = size_ms
-        self.delay_ms = windows.open_ms + 1 if aggregation.is_final else 0
 
     def add(
         self, windows: list[KeyWindow], key: Any, value: Any, time_ms: int, now_ms: int

@@ -190,7 +190,6 @@ class StreamJoin(Operator):
             is_left=False,
             join=lambda key, right_value, left_value: joiner(key, left_value, right_value),
         )
-        self.delay_ms = 0 if how == "inner" else max(window.before_ms, window.after_ms) + window.grace_ms
         self._used_records: dict[tuple[Window, bytes], KeyRecords] = {}  # what the batch has used
         # By side, window and part that may be too large now: its key, and a time in it.
         self._grown_parts: dict[tuple[Side, int, bytes], tuple[bytes, int]] = {}
@@ -234,7 +233,8 @@ class StreamJoin(Operator):
         for side, field, key, value, time_ms, headers, now_ms in zip(
             sides, fields, records.keys, records.values, records.times_ms, records.headers, records.now_ms, strict=False
         ):
-            if timers.next_due_ms <= now_ms:
+            # With a delayed input, partners can still be on their way. Then only `advance` knows what is due.
+            if timers.next_due_ms <= now_ms and not self.has_delayed_input:
                 due_ms = self._task.time.cap_due_time(now_ms)
                 while await self._emit_unmatched(due_ms, results):
                     pass

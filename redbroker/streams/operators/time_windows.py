@@ -46,7 +46,6 @@ class TimeWindowAggregate(Operator):
         self._initial = aggregation.initial
         self._update = aggregation.update
         self._retention_ms = aggregation.retention_ms
-        self.delay_ms = windows.open_ms if aggregation.is_final else 0
 
     @property
     def next_due_ms(self) -> float:

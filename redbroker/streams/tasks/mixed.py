@@ -117,7 +117,7 @@ class MixedBatches:
                 before_meeting.update(node.parents)
                 # An outer join (it has a delay) makes results from timers. These have no position in the batch, so they
                 # cannot be merged with another branch later.
-                is_usable_join = isinstance(operator, StreamJoin) and not (operator.delay_ms and node in before_meeting)
+                is_usable_join = isinstance(operator, StreamJoin) and not (node.delay and node in before_meeting)
                 if not is_usable_join and type(operator) not in POSITION_KEEPING_OPERATORS:
                     return None
         if not before_meeting:

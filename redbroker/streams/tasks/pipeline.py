@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import nullcontext
+from functools import partial
 from typing import TYPE_CHECKING
 
+from redbroker.streams.delays import Delay, compute_disorder_ms, compute_input_delays
+from redbroker.streams.operator import Transform
 from redbroker.streams.operators.sink import Sink
-from redbroker.streams.operators.stream_join import StreamJoin
 from redbroker.streams.tasks.mixed import MixedBatches
 
 if TYPE_CHECKING:
@@ -47,31 +49,27 @@ class Pipeline:
     def _set_delays(self, operators: Mapping[Node, Operator]) -> None:
         """Fill `_delays` and `sink_delays`, and configure the sinks of internal topics for these delays.
 
-        Some operators hold records back for `delay_ms`, for example until a window closes. These delays add up along
-        each path from a source. `operators` must have parents before their children.
+        `operators` must have parents before their children.
         """
-        max_delays = self._delays  # of each operator's input, on its slowest path
-        min_delays: dict[Operator, int] = {}  # and on its fastest path
-        # The operators whose results can come after results with later times: each one that holds records back, and
-        # those downstream of it, up to but not including the next one with a state store.
-        out_of_order: set[Operator] = set()
+        input_delays = compute_input_delays(operators)
+        # The nodes whose results can come after results with later times: each one that holds records back, and those
+        # downstream of it, up to but not including the next one with a state store.
+        out_of_order: set[Node] = set()
         for node, operator in operators.items():
-            parents = [operators[parent] for parent in node.parents]
-            max_delays[operator] = max((max_delays[parent] + parent.delay_ms for parent in parents), default=0)
-            min_delays[operator] = min((min_delays[parent] + _get_min_delay(parent) for parent in parents), default=0)
-            is_input_out_of_order = any(parent in out_of_order for parent in parents)
-            if operator.delay_ms or (is_input_out_of_order and not node.stores):
-                out_of_order.add(operator)
+            delay = input_delays.get(node, Delay())
+            self._delays[operator] = delay.max_ms
+            operator.has_delayed_input = node in input_delays
+            holds_back = bool(node.stores) and node.delay is not None and node.delay.max_ms > 0
+            if holds_back or (not out_of_order.isdisjoint(node.parents) and not node.stores):
+                out_of_order.add(node)
             if isinstance(operator, Sink) and operator.internal and node.topic is not None:
-                self.sink_delays[node.topic] = max_delays[operator]
+                self.sink_delays[node.topic] = delay.max_ms
                 # The task that reads the topic must sort delayed results by their own time, not by the order of
                 # sending. Its windows need them at that time, and if it still runs RedBroker 0.7, it would otherwise
                 # drop them as late.
-                needs_time = operator in out_of_order or (node.feeds_windows and max_delays[operator] > 0)
+                needs_time = node in out_of_order or (node.feeds_windows and delay.max_ms > 0)
                 operator.keeps_order = not needs_time
-                # Records on the fastest path are this far ahead of those on the slowest. The reading task keeps its
-                # windows open for that much longer.
-                operator.ahead_ms = max_delays[operator] - min_delays[operator] if node.feeds_windows else 0
+                operator.ahead_ms = compute_disorder_ms(delay) if node.feeds_windows else 0
 
     @property
     def next_due_ms(self) -> float:
@@ -105,6 +103,8 @@ def _create_operators(subtopology: Subtopology, task: TaskContext) -> dict[Node,
     operators: dict[Node, Operator] = {}
     for node in subtopology.nodes:
         operator = node.make(task)
+        if node.operation == "source" and node.delay is not None:
+            operator = Transform(partial(_set_back_stream_time, node.delay.max_ms))
         operators[node] = operator
         # A port is the name of the operator's method that receives the records of one parent.
         for parent, port in zip(node.parents, node.ports, strict=False):
@@ -125,9 +125,13 @@ def _wrap_with_counting(process: Process, name: str, task: TaskContext) -> Proce
     return count_and_process
 
 
-def _get_min_delay(operator: Operator) -> int:
-    """Return the smallest delay, in stream time, between an operator's input and its results.
+def _set_back_stream_time(delay_ms: int, records: Records) -> Records:
+    """Return the records of a delayed topic with the stream time of that topic, which is behind that of the task.
 
-    A join of streams delays only records without a partner, and forwards pairs at once.
+    It is not set back before the time of a record, so that timers still come before the records that follow them.
     """
-    return 0 if isinstance(operator, StreamJoin) else operator.delay_ms
+    now_ms = [
+        max(task_ms - delay_ms, min(task_ms, time_ms))
+        for task_ms, time_ms in zip(records.now_ms, records.times_ms, strict=True)
+    ]
+    return records._replace(now_ms=now_ms)

@@ -33,6 +33,8 @@ def adjusted(topology: str, records: list[Any], expected: list[Any]) -> tuple[li
         expected = expected[:size]
     if kind.startswith("stream-stream"):
         expected = _remove_impatient(topology, records, expected)
+    if kind == "stream-stream-chain" and "first=inner" not in topology:
+        expected = _remove_contradicted(expected)
     if kind in ("stream-stream", "self"):
         size = _first_forgotten(topology, records)
         records = records[:size]
@@ -83,6 +85,16 @@ def _remove_impatient(topology: str, records: list[Any], expected: list[Any]) ->
         return "null" in values and not waiting.isdisjoint(values)
 
     return [[output for output in step if not is_impatient(output)] for step in expected]
+
+
+def _remove_contradicted(expected: list[Any]) -> list[Any]:
+    """Remove the second join's results without a partner, if their records are also in a pair.
+
+    In Kafka, the second join does not wait as long as the first one holds records back. So it can have both results.
+    """
+    outputs = [value.rpartition("+") for step in expected for _, value, _ in step]
+    contradicted = {f"{left}+null" for left, _, right in outputs if right != "null"}
+    return [[output for output in step if output[1] not in contradicted] for step in expected]
 
 
 def _first_reopened(expected: list[Any]) -> int:
