@@ -64,8 +64,8 @@ class Sink(Operator):
             except KafkaError as error:  # it is not the fault of the record
                 raise StateError(error.code, error.message) from error
             self._unregistered.pop()
-        keys = list(map(self._key.encode, records.keys))
-        values = list(map(self._value.encode, records.values))
+        keys = self._key.encode_all(records.keys)
+        values = self._value.encode_all(records.values)
         if self.internal:
             headers = self._build_internal_headers(records)
         else:
