@@ -15,9 +15,11 @@ from redbroker.streams.flow import App, Flow, K, MakeOperator, New, Result, V, a
 from redbroker.streams.functions import adapt_to_key, call_for_each_row, check_initial, warn_if_return_missing
 from redbroker.streams.joins import How, check_join_arguments
 from redbroker.streams.operator import Transform
+from redbroker.streams.operators.diamond_join import DiamondJoin
 from redbroker.streams.operators.expiry import Expiring
 from redbroker.streams.operators.foreign_key import (
     SUBSCRIPTION,
+    ForeignKey,
     Referenced,
     Responses,
     ResponseSink,
@@ -289,6 +291,8 @@ class Table(Flow[K, V]):
 
         def make(task: TaskContext) -> TableJoin:
             joiner = join._replace(function=task.left_out.wrap_joiner(node.name, join.function))
+            if _find_upstream(self._node) & _find_upstream(other._node):
+                return DiamondJoin(task, self.view(task), other.view(task), joiner, self._key)
             return TableJoin(self.view(task), other.view(task), joiner)
 
         def make_view(task: TaskContext) -> View:
@@ -344,8 +348,14 @@ class Table(Flow[K, V]):
         responses = add_source(
             app, response_topic, key, make_response_serde(other_value), name=response_name, internal=True
         )
+        # The stored fingerprint of the next operation is that of `join` alone. Fingerprints do not look into this.
+        foreign_key = ForeignKey(on, other_key)
         joining = Flow(app, responses)._add_node(
-            "join", lambda task: Responses(self.view(task), key, value, join), name=label, other_parents=(self._node,)
+            "join",
+            lambda task: Responses(self.view(task), key, value, join, foreign_key),
+            name=label,
+            other_parents=(self._node,),
+            ports=("process",) if left_join else ("process", "change"),
         )
         return Table(app, joining, key, self._types.value, raise_unreadable)
 
@@ -492,7 +502,17 @@ class GroupedTable(Flow[K, V]):
             store=name,
         )
         table._node.row_serdes = key, value  # lets a task leave out a single change that fails
+        make_stored_view = table.view
+        table.view = lambda task: task.left_out.rows.wrap_view(table._node, make_stored_view(task))
         return table
+
+
+def _find_upstream(node: Node) -> set[Node]:
+    """Return a node, and all nodes whose records reach it within its task."""
+    upstream = [node]
+    for descendant in upstream:  # the loop appends to the list, until it has all ancestors
+        upstream += [parent for parent in dict.fromkeys(descendant.parents) if parent not in upstream]
+    return set(upstream)
 
 
 def raise_unreadable(task: TaskContext) -> View:

@@ -7,7 +7,16 @@
     result ◄── Responses ◄───────────────────────── response topic, key of the order ────┘
 
 `Referenced` knows which orders refer to c1, so a new name reaches all of them. A response has the hash of the order for
-which it was made. If the order has changed since, the response is late, and another one follows.
+which it was made. If the order has changed since, the response is outdated, and is dropped.
+
+In a left join, each change of an order gets a response, so another one follows. An inner join sends none for an order
+that has no customer and had none before: it would be a tombstone for a row that is not in the result. So there, no
+removal may depend on a response that can be dropped:
+
+- If an order is deleted or loses its foreign key, its own task removes it from the result at once.
+- An empty response names its foreign key. It counts as long as the order refers to that key, even if it is outdated.
+  All responses for one foreign key arrive in their order, so it cannot undo a later one.
+- If an order gets another foreign key, it always gets a response.
 """
 
 from __future__ import annotations
@@ -16,6 +25,7 @@ import asyncio
 import math
 import struct
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from enum import IntEnum
 from hashlib import blake2b
 from operator import itemgetter
@@ -39,6 +49,10 @@ if TYPE_CHECKING:
 
 NO_ROW = -1
 """The hash of a row that does not exist."""
+ALREADY_REMOVED = -2
+"""Stands for the hash of a row that its own task has removed from the result. It matches no row."""
+FOREIGN_KEY_HEADER = "rb-foreign-key"
+"""The header in which an empty response has its encoded foreign key. RedBroker 0.8 neither sends nor reads it."""
 BEFORE_FIRST_REFERENCE: Reference = (-1, b"")
 UNSENT_FIELD = b"rest"
 PAGE = 1_000
@@ -80,6 +94,18 @@ class Response(NamedTuple):
     partition: int
     digest: int
     value: Any
+
+
+@dataclass(frozen=True)
+class ForeignKey:
+    """How rows refer to the other table: `function(key, row)` returns a key of that table, and `serde` encodes it."""
+
+    function: Callable[[Any, Any], Any]
+    serde: Serde
+
+    def find(self, key: Any, row: Any) -> Any:
+        """Return the key that a row refers to. None if it has none, or if `row` is None."""
+        return None if row is None else self.function(key, row)
 
 
 def _decode_subscription(data: bytes | None) -> Subscription:
@@ -148,7 +174,10 @@ def make_subscriber(
             if instructions := _plan_subscriptions(old_foreign_key, new_foreign_key, left_join):
                 encoded_key = key.encode(row_key)
                 assert encoded_key is not None
-                digest = hash_row(encoded_key, value.encode(new))
+                if new_foreign_key is None and not left_join:  # see `Responses.change`
+                    digest = ALREADY_REMOVED
+                else:
+                    digest = hash_row(encoded_key, value.encode(new))
                 for target_key, instruction in instructions:
                     keys.append(target_key)
                     subscriptions.append(Subscription(instruction, partition, digest, encoded_key))
@@ -164,6 +193,9 @@ def _plan_subscriptions(old_key: Any, new_key: Any, is_left_join: bool) -> list[
     None means that the row has no foreign key, or does not exist. The rules are those of Kafka's
     SubscriptionSendProcessorSupplier. A left join has a result even for a row without a foreign key. So it subscribes
     to the key None, and gets an empty response.
+
+    A row that leaves an inner join is removed at once, and still asks for an empty response. If it comes back with the
+    same value, an earlier response can count again, and the empty one must follow it.
     """
     has_moved = old_key is not None and old_key != new_key
     unsubscribe = [(old_key, Instruction.DELETE_SILENTLY)] if has_moved else []
@@ -210,9 +242,10 @@ class Referenced(Operator):
         keys: list[bytes] = []
         responses: list[Response] = []
         times_ms: list[int] = []
+        header_column: list[Headers] = []
         indexes: list[int] = []
-        columns = zip(records.keys, records.values, records.times_ms, strict=True)
-        for index, (foreign_key, subscription, time_ms) in enumerate(columns):
+        columns = zip(records.keys, records.values, records.times_ms, records.headers, strict=True)
+        for index, (foreign_key, subscription, time_ms, headers) in enumerate(columns):
             instruction, partition, digest, subscriber_key = subscription
             is_deletion = instruction in (Instruction.DELETE, Instruction.DELETE_SILENTLY)
             row = None
@@ -227,8 +260,10 @@ class Referenced(Operator):
             keys.append(subscriber_key)
             responses.append(Response(partition, digest, value))
             times_ms.append(time_ms if row is None else max(time_ms, row.time_ms))
+            header_column.append(_add_foreign_key(headers, field) if value is None else headers)
             indexes.append(index)
-        await self.forward(records.select_at(indexes)._replace(keys=keys, values=responses, times_ms=times_ms))
+        answered = records.select_at(indexes)
+        await self.forward(answered._replace(keys=keys, values=responses, times_ms=times_ms, headers=header_column))
 
     async def change(self, records: Records) -> None:
         """Send changes of the referenced rows to their subscribers, and store what does not fit into this commit.
@@ -280,12 +315,13 @@ class Referenced(Operator):
             first_pages = await asyncio.gather(*(read_references(change.key, change.after, PAGE) for change in chunk))
             for change, page in zip(chunk, first_pages, strict=True):
                 response_bytes = RESPONSE_BYTES + len(change.value or b"")
+                headers = _add_foreign_key(change.headers, change.key) if change.value is None else change.headers
                 while page and bytes_left > 0:
                     for digest, subscriber in sorted(page, key=itemgetter(1)):
                         [partition] = ROW_PARTITION.unpack_from(subscriber)
                         key = subscriber[ROW_PARTITION.size :]
                         response = Response(partition, digest, change.value)
-                        responses.append((key, response, change.time_ms, change.headers, change.now_ms))
+                        responses.append((key, response, change.time_ms, headers, change.now_ms))
                     bytes_left -= len(page) * response_bytes
                     change = change._replace(after=page[-1])
                     page = await read_references(change.key, change.after, PAGE) if len(page) == PAGE else []
@@ -306,38 +342,82 @@ class ResponseSink(Sink):
 
 
 class Responses(Operator):
-    """Joins the responses with the rows that they were made for, if these have not changed since."""
+    """Joins the responses with the rows that they were made for, if these have not changed since.
 
-    def __init__(self, view: View, key: Serde, value: Serde, joiner: RowJoiner) -> None:
+    In an inner join, it also gets the changes of these rows.
+    """
+
+    def __init__(self, view: View, key: Serde, value: Serde, joiner: RowJoiner, foreign_key: ForeignKey) -> None:
         super().__init__()
         self._view = view
         self._key = key
         self._value = value
         self._joiner = joiner
+        self._foreign_key = foreign_key
+
+    async def change(self, records: Records) -> None:
+        """Forward a tombstone for each row that had a foreign key, and now has none or is deleted.
+
+        A left join forwards nothing, because each change gets a response there.
+        """
+        if self._joiner.keeps_left:
+            return
+        assert records.old is not None
+        find_foreign_key = self._foreign_key.find
+        are_removed = [
+            old is not None and find_foreign_key(key, new) is None and find_foreign_key(key, old) is not None
+            for key, new, old in zip(records.keys, records.values, records.old, strict=True)
+        ]
+        if any(are_removed):
+            await self.forward(records.with_values([None] * len(are_removed)).select_where(are_removed))
 
     async def process(self, records: Records) -> None:
-        """Join each response with its row, and forward the results. Drop responses for rows that have changed since.
-
-        A response has the hash that its row had when it subscribed. If the row has another hash now, a newer response
-        will follow.
-        """
+        """Join each response with its row, and forward the results. Drop the responses that are outdated."""
         await self._view.load(records.keys)
         results: list[Any] = []
-        are_current: list[bool] = []
-        for key, response in zip(records.keys, records.values, strict=True):
+        header_column: list[Headers] = []
+        are_valid: list[bool] = []
+        for key, response, headers in zip(records.keys, records.values, records.headers, strict=True):
             timed_row = self._view.get(key)
             row = None if timed_row is None else timed_row.value
-            field = self._key.encode(key)
-            assert field is not None
-            is_current = hash_row(field, self._value.encode(row)) == response.digest
-            if not is_current and row is not None:
-                # The class of the row may have changed since it was stored, so that encoding it again gives other
-                # bytes. Therefore try the hash of the stored bytes, too.
-                stored_bytes = self._view.get_source_bytes(key)
-                is_current = bool(stored_bytes) and hash_row(field, stored_bytes) == response.digest
-            are_current.append(is_current)
-            results.append(self._joiner.join(key, row, response.value) if is_current else None)
-        await self.forward(records.with_values(results).select_where(are_current))
+            is_valid = self._has_digest(key, row, response.digest)
+            if response.value is None:
+                headers, missing_key = _split_foreign_key(headers)
+                if not is_valid and missing_key is not None and not self._joiner.keeps_left:
+                    current_key = self._foreign_key.find(key, row)
+                    is_valid = current_key is not None and self._foreign_key.serde.encode(current_key) == missing_key
+            are_valid.append(is_valid)
+            header_column.append(headers)
+            results.append(self._joiner.join(key, row, response.value) if is_valid else None)
+        await self.forward(records.with_values(results)._replace(headers=header_column).select_where(are_valid))
+
+    def _has_digest(self, key: Any, row: Any, digest: int) -> bool:
+        """Return whether the current row of a loaded key is the one that has subscribed with this hash."""
+        field = self._key.encode(key)
+        assert field is not None
+        data = self._value.encode(row)
+        if hash_row(field, data) == digest:
+            return True
+        if row is None:
+            return False
+        # The class of the row may have changed since it was stored, so that encoding it again gives other bytes.
+        # Therefore try the hash of the stored bytes, too.
+        stored_bytes = self._view.get_source_bytes(key)
+        if not stored_bytes or hash_row(field, stored_bytes) != digest:
+            return False
+        # Behind a `map`, the stored bytes are not this row, and can equal one of its earlier values by chance.
+        return self._value.encode(self._value.decode(stored_bytes)) == data
+
+
+def _add_foreign_key(headers: Headers, foreign_key: bytes | None) -> Headers:
+    """Return the headers for an empty response, with its encoded foreign key at the end if it has one."""
+    return headers if foreign_key is None else (*headers, (FOREIGN_KEY_HEADER, foreign_key))
+
+
+def _split_foreign_key(headers: Headers) -> tuple[Headers, bytes | None]:
+    """Return the other headers of an empty response, and its encoded foreign key; None if it names none."""
+    other_headers = tuple(header for header in headers if header[0] != FOREIGN_KEY_HEADER)
+    return other_headers, dict(headers).get(FOREIGN_KEY_HEADER)
 
 
 def _encode_unsent(changes: Sequence[UnsentChange]) -> bytes:

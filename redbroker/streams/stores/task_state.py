@@ -27,6 +27,8 @@ class TaskState:
 
     parts    everything that a commit stores, by Redis key. The task's `Commits` has the same dict
     is_new   the task has never committed, so Redis has nothing to read
+
+    `on_roll_back` has functions that `roll_back` calls, for operators that keep a part of a batch in memory.
     """
 
     def __init__(
@@ -39,6 +41,7 @@ class TaskState:
         self._is_new = is_new
         self._histories: dict[str, History] = {}  # by store
         self._time_before_batch: tuple[int, int] | None = None  # `now_ms` and `seen_ms`
+        self.on_roll_back: list[Callable[[], None]] = []
 
     def get_store(self, name: str) -> Store:
         """Return the key-value store with this name."""
@@ -101,3 +104,5 @@ class TaskState:
             self._time_before_batch = None
         for part in self._parts.values():
             part.roll_back()
+        for undo in self.on_roll_back:
+            undo()

@@ -48,7 +48,7 @@ class LeftOutRows:
             self._names[node] = name
 
     def wrap_view(self, node: Node, view: View) -> View:
-        """Return a view of a joined table that hides the changes which were left out because they failed.
+        """Return a view of a join or of grouped rows that hides the changes which were left out because they failed.
 
         So it shows the rows as later operations have got them. If no change can be left out, return `view` itself.
         """
@@ -195,7 +195,7 @@ class LeftOutRows:
 
 
 class ForwardedRowsView(View):
-    """A view of a joined table as later operations know it: without the changes that were left out."""
+    """A view of a table as later operations know it: without the changes that were left out."""
 
     def __init__(self, rows: LeftOutRows, node: Node, view: View) -> None:
         self._rows = rows
@@ -218,6 +218,9 @@ class ForwardedRowsView(View):
         keys = list(keys)
         await self._view.load(keys)
         await self._rows.load(self._rows.compute_field(self._node, key) for key in keys)
+
+    def get_source_bytes(self, key: Any) -> bytes | None:
+        return self._view.get_source_bytes(key)
 
     def get(self, key: Any) -> TimedValue | None:
         """Return the row of a loaded key; after a left-out change, its earlier value with the time -1 (unknown)."""

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from redbroker.streams.operator import Operator, Transform
 from redbroker.streams.operators.aggregate import Aggregate
 from redbroker.streams.operators.branch import Branch
+from redbroker.streams.operators.diamond_join import DiamondJoin
 from redbroker.streams.operators.map_async import MapAsync
 from redbroker.streams.operators.stream_join import StreamJoin
 from redbroker.streams.operators.table_aggregate import TableAggregate
@@ -46,6 +47,7 @@ POSITION_KEEPING_OPERATORS = (
     Branch,
     MapAsync,
     TableJoin,
+    DiamondJoin,
     TableLookup,
     FinalTimeWindows,
 )
@@ -222,6 +224,9 @@ class MixedBatches:
                 records, ports = merge_by_position(arrivals)
                 await operator.process_mixed(ports, records)
                 return
+            if isinstance(operator, DiamondJoin):
+                await self._run_diamond_join(operator, arrivals)
+                return
             for port in dict.fromkeys(port for port, _ in arrivals):
                 # A list makes the stores record their writes in it, and None switches that off.
                 self._task.reads.written = [] if isinstance(operator, TABLE_OPERATORS) else None
@@ -230,6 +235,21 @@ class MixedBatches:
         finally:
             operator.next = original_next
             self._task.reads.written = None
+
+    async def _run_diamond_join(self, join: DiamondJoin, arrivals: list[PortRecords]) -> None:
+        """Let a join process the changes of both its sides together, and tell it which record has caused each.
+
+        The results of a record have the position of its last change. A table that has not changed is read as it is
+        after the whole record: before that, it can be half changed.
+        """
+        changes, ports = merge_by_position(arrivals)
+        step = self._positions_per_record
+        positions = get_positions(changes)
+        causes = [position // step for position in positions]
+        last_positions = dict(zip(causes, positions, strict=True))
+        changes = assign_positions(changes, [last_positions[cause] for cause in causes])
+        lookups = assign_positions(changes, [(cause + 1) * step - 1 for cause in causes])
+        await join.join_together(ports, changes, causes, lookups)
 
 
 def merge_by_position(arrivals: Sequence[PortRecords]) -> tuple[Records, list[str]]:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from redbroker.streams.delays import Delay, compute_disorder_ms, compute_input_delays
 from redbroker.streams.operator import Transform
 from redbroker.streams.operators.sink import Sink
+from redbroker.streams.tasks.diamonds import connect_diamonds
 from redbroker.streams.tasks.mixed import MixedBatches
 
 if TYPE_CHECKING:
@@ -101,6 +102,7 @@ class Pipeline:
 def _create_operators(subtopology: Subtopology, task: TaskContext) -> dict[Node, Operator]:
     """Create the operator of each node, and connect it to its parents. In the result, parents come first."""
     operators: dict[Node, Operator] = {}
+    children: dict[Node, list[Node]] = {node: [] for node in subtopology.nodes}
     for node in subtopology.nodes:
         operator = node.make(task)
         if node.operation == "source" and node.delay is not None:
@@ -109,6 +111,8 @@ def _create_operators(subtopology: Subtopology, task: TaskContext) -> dict[Node,
         # A port is the name of the operator's method that receives the records of one parent.
         for parent, port in zip(node.parents, node.ports, strict=False):
             operators[parent].next.append(_wrap_with_counting(getattr(operator, port), node.name, task))
+            children[parent].append(node)
+    connect_diamonds(operators, children)
     return operators
 
 

@@ -6,6 +6,8 @@ import re
 from itertools import accumulate, compress, groupby
 from typing import Any
 
+from tests.streams.kafka.table_differences import adjust_table_joins
+
 WINDOWS = {"hopping", "session", "sliding", "tumbling"}
 
 
@@ -17,6 +19,7 @@ def is_compared(topology: str) -> bool:
 def adjusted(topology: str, records: list[Any], expected: list[Any]) -> tuple[list[Any], list[Any]]:
     """Records and what they put out, without these differences."""
     kind = topology.split()[0]
+    expected = adjust_table_joins(topology, records, expected)
     if kind in WINDOWS:
         # Stream time belongs to the task here. In Kafka, records that an operation skips do not change its time.
         kept = [key is not None and (kind != "sliding" or value is not None) for _, key, value, _ in records]

@@ -219,5 +219,5 @@ async def test_results_and_late_records_have_the_headers_of_their_records(app: R
         await asyncio.gather(*sends)
         await t.settle()
     assert late == [b"5"]
-    assert [dict(each)["at"] for each in seen] == [b"900", b"901", b"901"]
+    assert [dict(each)["at"] for each in seen] == [b"900", b"901"]
     assert set(map(type, seen)) == {tuple}
