@@ -1,0 +1,148 @@
+"""Draws a program from a seed: first its records, then one step after another."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+from random import Random
+
+from tests.streams.results.functions import KEY_COUNT
+from tests.streams.results.model import evaluate
+from tests.streams.results.program import LATE_MS, Program, Record, Step
+from tests.streams.results.relations import GlobalTable, Relation, Stream, Table, Undefined, require
+from tests.streams.results.rules import RULES
+from tests.streams.results.streams import STREAM_TOPICS
+from tests.streams.results.tables import GLOBAL_TOPIC, TABLE_TOPICS
+
+SOURCE_KINDS = {Stream: "stream", Table: "table", GlobalTable: "global_table"}
+FEATURES = ("disorder", "ties", "late", "idle", "tombstones")
+"""What the records of a program can have."""
+SHAPES = (
+    *RULES,
+    "ttl",
+    "window_of_delayed",
+    "join_of_delayed",
+    "lookup_of_delayed",
+    "lookup_by_delayed",
+    "lookup_of_same_source",
+)
+"""What its steps can be."""
+FIRST_MS = 6_000
+"""Only the records of the global table are earlier."""
+GAPS_MS = (100, 100, 200, 500, 500, 1_000, 1_000, 3_000)
+DISORDER_MS = 2_500
+ROWS_MAX = 300
+ATTEMPTS_MAX = 200
+
+
+@dataclass(frozen=True)
+class Limits:
+    """What to draw.
+
+    steps     the most steps of a program, besides its sources
+    without   the `SHAPES` and `FEATURES` that no program has
+    """
+
+    steps: int = 5
+    records: int = 60
+    without: Collection[str] = ()
+
+
+def draw_program(seed: int, limits: Limits = Limits()) -> Program:
+    """Return the program of a seed. The model defines its results."""
+    random = Random(seed)
+    chances = {"disorder": 0.3, "ties": 0.3, "late": 0.15, "idle": 0.2, "tombstones": 0.8}
+    features = {name for name in FEATURES if random.random() < chances[name]}.difference(limits.without)
+    settings = {"max_partition_fetch_bytes": random.choice([1, 300, 300, 1_000])}
+    if random.random() < 0.3:
+        settings["state_cache_bytes"] = 2_000
+    program = Program(
+        seed=seed,
+        steps=(),
+        records=draw_records(random, limits.records, features),
+        partitions=random.choice([1, 2, 2, 3]),
+        has_idle="idle" in features,
+        settings=settings,
+    )
+    missing_count = random.randint(min(2, limits.steps), limits.steps)
+    for _ in range(ATTEMPTS_MAX):
+        try:
+            program = add_step(random, program, limits.without)
+        except Undefined:
+            continue
+        missing_count -= 1
+        if not missing_count:
+            break
+    return program.replace_steps(program.steps)
+
+
+def draw_records(random: Random, count: int, features: Collection[str]) -> tuple[Record, ...]:
+    """Return records for all topics, in parts. Each part uses only some keys, so that partitions go quiet."""
+    all_keys = [f"k{number}" for number in range(KEY_COUNT)]
+    records = [
+        Record(GLOBAL_TOPIC, random.choice(all_keys), draw_value(random, features), ms=100 * number)
+        for number in range(1, 8)
+    ]
+    keys = all_keys
+    part = 0
+    latest_ms = FIRST_MS
+    used_times_ms = set()
+    for _ in range(count):
+        if random.random() < 2 / count:
+            part += 1
+            keys = random.sample(all_keys, random.randint(1, KEY_COUNT))
+        is_tie = "ties" in features and random.random() < 0.3
+        if not is_tie:
+            latest_ms += random.choice(GAPS_MS)
+        time_ms = latest_ms
+        if "disorder" in features and random.random() < 0.4:
+            time_ms -= random.randrange(0, DISORDER_MS + 1, 100)
+        if time_ms in used_times_ms and "ties" not in features:
+            continue
+        used_times_ms.add(time_ms)
+        topic = random.choice([*STREAM_TOPICS, *STREAM_TOPICS, *TABLE_TOPICS, TABLE_TOPICS[0]])
+        record = Record(topic, random.choice(keys), draw_value(random, features), time_ms, part)
+        records.append(record)
+        if "late" in features and topic == STREAM_TOPICS[0] and random.random() < 0.2:
+            records.append(record._replace(value=random.randrange(97), ms=LATE_MS - time_ms))
+    return tuple(records)
+
+
+def draw_value(random: Random, features: Collection[str]) -> int | None:
+    return None if "tombstones" in features and random.random() < 0.15 else random.randrange(97)
+
+
+def add_step(random: Random, program: Program, without: Collection[str]) -> Program:
+    """Return the program with one more step, and the sources that it needs. Raises Undefined if that step is no use."""
+    kinds = [kind for kind, rule in RULES.items() if rule.input_types]
+    [kind] = random.choices(kinds, weights=[RULES[kind].weight for kind in kinds])
+    steps = list(program.steps)
+    inputs = tuple(choose_input(random, steps, program, input_type) for input_type in RULES[kind].input_types)
+    steps.append(draw_step(random, f"n{len(steps)}", kind, inputs))
+    relations = evaluate(program.replace_steps(steps))
+    require(not any(relation.shape in without for relation in relations.values()))
+    result = relations[steps[-1].name]
+    require(not isinstance(result, Stream) or 0 < len(result.rows) <= ROWS_MAX)
+    return replace(program, steps=tuple(steps))
+
+
+def choose_input(random: Random, steps: list[Step], program: Program, input_type: type[Relation]) -> str:
+    """Return the name of a step with a result of this type. It may be a new source, which is added to `steps`.
+
+    The last result is the most likely one, which makes chains. Using a result twice makes diamonds and self-joins.
+    """
+    relations = evaluate(program.replace_steps(steps))
+    names = [name for name, relation in relations.items() if isinstance(relation, input_type)]
+    if names and random.random() < 0.8:
+        return names[-1] if random.random() < 0.6 else random.choice(names)
+    source = draw_step(random, f"n{len(steps)}", SOURCE_KINDS[input_type], inputs=())
+    for step in steps:
+        if step.kind == source.kind and step.options["topic"] == source.options["topic"]:
+            return step.name
+    steps.append(source)
+    return source.name
+
+
+def draw_step(random: Random, name: str, kind: str, inputs: tuple[str, ...]) -> Step:
+    options = {option: random.choice(values) for option, values in RULES[kind].choices.items()}
+    return Step(name, kind, inputs, options, is_shown=bool(inputs) and random.random() < 0.3)

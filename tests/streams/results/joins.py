@@ -1,0 +1,166 @@
+"""The rules for joins: of two streams, of a stream and a table, and of two tables."""
+
+from __future__ import annotations
+
+from itertools import groupby
+from operator import attrgetter
+from typing import Any
+
+from tests.streams.results.functions import choose_key, combine
+from tests.streams.results.relations import GlobalTable, Relation, Row, Stream, Table, require, sort_by_time
+from tests.streams.results.rules import FACTORS, Scope, rule
+
+DISTANCES_MS = (0, 500, 1_000, 3_000)
+INNER_OR_LEFT = ("inner", "left")
+ALL_JOINS = ("inner", "left", "outer")
+
+
+def require_same_keys(left: Relation, right: Relation) -> None:
+    require(left.key_type == right.key_type != "window")
+
+
+def list_joinable_rows(source: Stream, *, keeps_unmatched: bool) -> list[Row]:
+    """Return the rows with a key and a value. Raises Undefined if the promise leaves the result of a row open."""
+    rows = [row for row in source.rows if row.value is not None]
+    require(not any(row.is_late for row in rows))
+    require(not keeps_unmatched or all(row.key is not None for row in rows))
+    return [row for row in rows if row.key is not None]
+
+
+@rule(Stream, Stream, weight=7, how=ALL_JOINS, before_ms=DISTANCES_MS, after_ms=DISTANCES_MS)
+def join_streams(scope: Scope, left: Stream, right: Stream, *, how: str, before_ms: int, after_ms: int) -> Stream:
+    """JOIN ON the keys are equal AND right.ms BETWEEN left.ms - before_ms AND left.ms + after_ms."""
+    require_same_keys(left, right)
+    require(before_ms or after_ms)
+    left_rows = list_joinable_rows(left, keeps_unmatched=how != "inner")
+    right_rows = list_joinable_rows(right, keeps_unmatched=how == "outer")
+    pairs = [
+        (one, other)
+        for one in left_rows
+        for other in right_rows
+        if one.key == other.key and one.ms - before_ms <= other.ms <= one.ms + after_ms
+    ]
+    rows = [Row(one.key, combine(one.value, other.value), max(one.ms, other.ms)) for one, other in pairs]
+    arguments = f'how="{how}", before="{before_ms}ms", after="{after_ms}ms", grace="{scope.grace_ms}ms"'
+    if how != "inner":
+        arguments += scope.idle_argument
+        matched = {one for one, _ in pairs}
+        rows += [row._replace(value=combine(row.value, None)) for row in left_rows if row not in matched]
+    if how == "outer":
+        matched = {other for _, other in pairs}
+        rows += [row._replace(value=combine(None, row.value)) for row in right_rows if row not in matched]
+    return Stream(
+        code=f"{left.name}.join({right.name}, combine, {arguments})",
+        key_type=left.key_type,
+        shape="join_of_delayed" if left.is_delayed or right.is_delayed else "",
+        rows=rows,
+        is_delayed=how != "inner",
+    )
+
+
+@rule(Stream, Table, weight=9, how=INNER_OR_LEFT)
+def lookup(scope: Scope, source: Stream, table: Table, *, how: str) -> Stream:
+    """Each row meets the table as of its time. Changes with the same time come first."""
+    require_same_keys(source, table)
+    require(table.is_timed or table.has_history)
+    rows = list_joinable_rows(source, keeps_unmatched=how == "left")
+    require(find_overtaken_times(scope, table).isdisjoint(row.ms for row in rows))
+    results = []
+    for row in rows:
+        table_value = table.get_rows(row.ms).get(row.key)
+        if table_value is not None or how == "left":
+            results.append(row._replace(value=combine(row.value, table_value)))
+    grace_argument = f', grace="{scope.grace_ms}ms"{scope.idle_argument}' if scope.grace_ms else ""
+    return Stream(
+        code=f'{source.name}.join({table.name}, combine, how="{how}"{grace_argument})',
+        key_type=source.key_type,
+        shape=name_lookup(source, table),
+        rows=results,
+        is_delayed=bool(scope.grace_ms),
+    )
+
+
+def find_overtaken_times(scope: Scope, table: Table) -> set[int]:
+    """Return the times at which a record for the table is written after another record with this time.
+
+    An app that has processed the first one cannot know that the second will come.
+    """
+    times_ms = set()
+    for time_ms, records in groupby(sort_by_time(scope.program.records), key=attrgetter("ms")):
+        _, *later_records = records
+        if any(record.topic in table.origins for record in later_records):
+            times_ms.add(time_ms)
+    return times_ms
+
+
+def name_lookup(source: Stream, table: Table) -> str:
+    """Return the shape of a join of a stream with a table."""
+    if table.is_delayed:
+        return "lookup_of_delayed"
+    if source.is_delayed:
+        return "lookup_by_delayed"
+    if source.origins & table.origins:
+        return "lookup_of_same_source"
+    return "lookup"
+
+
+@rule(Stream, GlobalTable, how=INNER_OR_LEFT, factor=FACTORS)
+def lookup_global(scope: Scope, source: Stream, table: GlobalTable, *, how: str, factor: int) -> Stream:
+    results = []
+    for row in source.rows:
+        table_value = table.rows.get(choose_key(factor, "str")(row.value))
+        if row.value is not None and (table_value is not None or how == "left"):
+            results.append(row._replace(value=combine(row.value, table_value)))
+    code = f'{source.name}.join({table.name}, combine, how="{how}", on=choose_key({factor}, "str"))'
+    return Stream(code=code, key_type=source.key_type, rows=results, keeps_order=source.keeps_order)
+
+
+@rule(Table, Table, weight=5, how=ALL_JOINS, is_stored=(False, True))
+def join_tables(scope: Scope, left: Table, right: Table, *, how: str, is_stored: bool) -> Table:
+    """JOIN ON the keys are equal."""
+    require_same_keys(left, right)
+
+    def get_rows(time_ms: int) -> dict[Any, int]:
+        left_rows = left.get_rows(time_ms)
+        right_rows = right.get_rows(time_ms)
+        keys = {"inner": left_rows.keys() & right_rows.keys(), "left": left_rows, "outer": left_rows | right_rows}
+        return {key: combine(left_rows.get(key), right_rows.get(key)) for key in keys[how]}
+
+    store = scope.name if is_stored else None
+    return Table(
+        code=f'{left.name}.join({right.name}, combine, how="{how}"{format_store(store)})',
+        key_type=left.key_type,
+        get_rows=get_rows,
+        is_timed=left.is_timed and right.is_timed,
+        store=store,
+    )
+
+
+@rule(Table, Table, weight=5, how=INNER_OR_LEFT, factor=FACTORS, is_stored=(False, True))
+def foreign_key(scope: Scope, left: Table, right: Table, *, how: str, factor: int, is_stored: bool) -> Table:
+    """JOIN ON the key of the right row is a function of the left row."""
+    require("window" not in (left.key_type, right.key_type))
+    get_foreign_key = choose_key(factor, right.key_type)
+
+    def get_rows(time_ms: int) -> dict[Any, int]:
+        right_rows = right.get_rows(time_ms)
+        rows = {}
+        for key, value in left.get_rows(time_ms).items():
+            right_value = right_rows.get(get_foreign_key(value))
+            if right_value is not None or how == "left":
+                rows[key] = combine(value, right_value)
+        return rows
+
+    store = scope.name if is_stored else None
+    arguments = f'how="{how}", on=choose_key({factor}, "{right.key_type}"){format_store(store)}'
+    return Table(
+        code=f"{left.name}.join({right.name}, combine, {arguments})",
+        key_type=left.key_type,
+        get_rows=get_rows,
+        is_timed=left.is_timed and right.is_timed,
+        store=store,
+    )
+
+
+def format_store(store: str | None) -> str:
+    return "" if store is None else f', store="{store}"'

@@ -1,0 +1,79 @@
+"""The rules for the stream of a topic, for operations on single records, and for timers."""
+
+from __future__ import annotations
+
+from tests.streams.results.functions import accept_most, choose_key, multiply, scramble
+from tests.streams.results.relations import Row, Stream, group_by_key, require
+from tests.streams.results.rules import FACTORS, KEY_TYPES, Scope, rule
+
+STREAM_TOPICS = ("a", "b")
+
+
+def read_topic(scope: Scope, topic: str) -> list[Row]:
+    """Return the records of a topic in the order in which they are written."""
+    records = scope.program.list_all_records()
+    return [Row(record.key, record.value, record.ms) for record in records if record.topic == topic]
+
+
+@rule(topic=STREAM_TOPICS)
+def stream(scope: Scope, *, topic: str) -> Stream:
+    code = f'app.stream("{topic}", partitions={scope.program.partitions})'
+    return Stream(code=code, key_type="str", rows=read_topic(scope, topic), keeps_order=True)
+
+
+def derive(source: Stream, call: str, rows: list[Row]) -> Stream:
+    """Return the stream of an operation that changes neither the keys nor the order."""
+    return Stream(code=f"{source.name}.{call}", key_type=source.key_type, rows=rows, keeps_order=source.keeps_order)
+
+
+@rule(Stream, factor=FACTORS, is_async=(False, True))
+def map_stream(scope: Scope, source: Stream, *, factor: int, is_async: bool) -> Stream:
+    call = f"map_async(scramble_later({factor}))" if is_async else f"map(scramble({factor}))"
+    return derive(source, call, [row._replace(value=scramble(factor)(row.value)) for row in source.rows])
+
+
+@rule(Stream, factor=FACTORS, is_branch=(False, True))
+def filter_stream(scope: Scope, source: Stream, *, factor: int, is_branch: bool) -> Stream:
+    call = f"branch(accept_most({factor}))[0]" if is_branch else f"filter(accept_most({factor}))"
+    return derive(source, call, [row for row in source.rows if accept_most(factor)(row.value)])
+
+
+@rule(Stream)
+def flat_map(scope: Scope, source: Stream) -> Stream:
+    rows = [row._replace(value=value) for row in source.rows for value in multiply(row.value)]
+    return derive(source, "flat_map(multiply)", rows)
+
+
+@rule(Stream, weight=2)
+def repartition(scope: Scope, source: Stream) -> Stream:
+    require(all(row.key is not None for row in source.rows))
+    return derive(source, "repartition()", source.rows)
+
+
+@rule(Stream, weight=2, factor=FACTORS, key_type=KEY_TYPES)
+def select_key(scope: Scope, source: Stream, *, factor: int, key_type: str) -> Stream:
+    rows = [row._replace(key=choose_key(factor, key_type)(row.value)) for row in source.rows]
+    return Stream(code=f'{source.name}.select_key(choose_key({factor}, "{key_type}"))', key_type=key_type, rows=rows)
+
+
+@rule(Stream, Stream, weight=2)
+def merge(scope: Scope, one: Stream, other: Stream) -> Stream:
+    require(one is not other and one.key_type == other.key_type)
+    return Stream(code=f"{one.name}.merge({other.name})", key_type=one.key_type, rows=one.rows + other.rows)
+
+
+@rule(Stream, weight=4, gap_ms=(1_000, 1_050, 3_000))
+def timers(scope: Scope, source: Stream, *, gap_ms: int) -> Stream:
+    """A key's total comes out `gap_ms` after its last record. A record at this very time begins the next total."""
+    require(scope.is_in_time_order(source) and source.key_type != "window")
+    totals = []
+    for key, rows in group_by_key(source.rows).items():
+        total = 0
+        for row, next_row in zip(rows, [*rows[1:], None], strict=True):
+            total += row.value
+            if next_row is None or next_row.ms >= row.ms + gap_ms:
+                totals.append(Row(key, total, row.ms + gap_ms))
+                total = 0
+    arguments = f"add_until_quiet({gap_ms}), on_timer=forward_total{scope.idle_argument}"
+    code = f"{source.name}.filter(has_value).process({arguments})"
+    return Stream(code=code, key_type=source.key_type, rows=totals, is_delayed=True)

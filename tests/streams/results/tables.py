@@ -1,0 +1,158 @@
+"""The rules for tables: those of topics, streams and aggregations, and operations on one table."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from tests.streams.results.functions import accept_most, choose_key, digest, scramble
+from tests.streams.results.groups import FOLDS, GROUP_FACTORS, format_fold, group_stream
+from tests.streams.results.program import END_MS
+from tests.streams.results.relations import (
+    GlobalTable,
+    Row,
+    Stream,
+    Table,
+    group_by_key,
+    has_ties,
+    keep_last,
+    require,
+    sort_by_time,
+)
+from tests.streams.results.rules import FACTORS, KEY_TYPES, TTLS_MS, Scope, rule
+from tests.streams.results.streams import read_topic
+
+TABLE_TOPICS = ("c", "d")
+GLOBAL_TOPIC = "g"
+
+
+def list_store_arguments(scope: Scope, ttl_ms: int | None, *, is_in_time_order: bool) -> list[str]:
+    """Return the code of `store=` and `ttl=`. Raises Undefined if it is not promised when rows expire."""
+    if ttl_ms is None:
+        return [f'store="{scope.name}"']
+    require(is_in_time_order and not scope.program.has_idle)
+    return [f'store="{scope.name}"', f'ttl="{ttl_ms}ms"']
+
+
+@rule(topic=(*TABLE_TOPICS, *TABLE_TOPICS, "a"), ttl_ms=TTLS_MS, has_history=(False, False, True))
+def table(scope: Scope, *, topic: str, ttl_ms: int | None, has_history: bool) -> Table:
+    """Each key has its last record by offset. With `history`, it has its latest one."""
+    changes = read_topic(scope, topic)
+    has_late_rows = any(change.is_late for change in changes)
+    is_timed = not scope.program.disorder_ms and not has_late_rows
+    arguments = list_store_arguments(scope, ttl_ms, is_in_time_order=is_timed)
+    if has_history:
+        require(ttl_ms is None and not has_late_rows)
+        arguments.append('history="1m"')
+        changes = sort_by_time(changes)
+    return Table(
+        code=f'app.table("{topic}", partitions={scope.program.partitions}, {", ".join(arguments)})',
+        key_type="str",
+        shape="ttl" if ttl_ms else "",
+        get_rows=keep_last(changes, ttl_ms),
+        is_timed=is_timed,
+        has_history=has_history,
+        updates=[change for change in changes if change.is_complete] if is_timed else None,
+        store=scope.name,
+    )
+
+
+@rule(topic=(GLOBAL_TOPIC,))
+def global_table(scope: Scope, *, topic: str) -> GlobalTable:
+    code = f'app.global_table("{topic}", partitions={scope.program.partitions})'
+    return GlobalTable(code=code, key_type="str", rows=keep_last(read_topic(scope, topic))(END_MS))
+
+
+@rule(Stream, weight=3, ttl_ms=TTLS_MS)
+def to_table(scope: Scope, source: Stream, *, ttl_ms: int | None) -> Table:
+    is_timed = scope.is_in_time_order(source)
+    require(source.keeps_order or (is_timed and not has_ties(source.rows)))
+    changes = source.rows if source.keeps_order else sort_by_time(source.rows)
+    arguments = list_store_arguments(scope, ttl_ms, is_in_time_order=is_timed)
+    return Table(
+        code=f"{source.name}.to_table({', '.join(arguments)})",
+        key_type=source.key_type,
+        shape="ttl" if ttl_ms else "",
+        get_rows=keep_last(changes, ttl_ms),
+        is_timed=is_timed,
+        updates=[change for change in changes if change.is_complete],
+        store=scope.name,
+    )
+
+
+@rule(Stream, weight=4, factor=GROUP_FACTORS, fold=tuple(FOLDS), ttl_ms=TTLS_MS)
+def aggregate(scope: Scope, source: Stream, *, factor: int | None, fold: str, ttl_ms: int | None) -> Table:
+    """Each key has the aggregate of its rows. With `ttl`, a row that comes after the expiry begins a new one."""
+    grouping, key_type, rows = group_stream(source, factor)
+    is_in_time_order = scope.is_in_time_order(source)
+    changes = []
+    for key, group in group_by_key(rows).items():
+        values: list[int] = []
+        for row in group:
+            if values and ttl_ms is not None and row.ms >= changes[-1].ms + ttl_ms:
+                values = []
+            values.append(row.value)
+            changes.append(Row(key, FOLDS[fold].compute(values), row.ms))
+    arguments = list_store_arguments(scope, ttl_ms, is_in_time_order=is_in_time_order)
+    return Table(
+        code=f"{grouping}.{format_fold(fold, *arguments)}",
+        key_type=key_type,
+        shape="ttl" if ttl_ms else "",
+        get_rows=keep_last(changes, ttl_ms),
+        is_timed=not scope.program.disorder_ms and not any(row.is_late for row in rows),
+        updates=changes if is_in_time_order and not has_ties(rows) else None,
+        store=None if fold == "list" else scope.name,  # the order in a stored list is not promised
+    )
+
+
+def derive(source: Table, call: str, function: Callable[[int], int | None]) -> Table:
+    """Return a table with `function(value)` for each row. None removes the row."""
+
+    def get_rows(time_ms: int) -> dict[Any, int]:
+        values = {key: function(value) for key, value in source.get_rows(time_ms).items()}
+        return {key: value for key, value in values.items() if value is not None}
+
+    updates = None
+    if source.updates is not None:
+        changes = [update._replace(value=function(update.value)) for update in source.updates]
+        updates = [change for change in changes if change.is_complete]
+    return Table(
+        code=f"{source.name}.{call}",
+        key_type=source.key_type,
+        get_rows=get_rows,
+        is_timed=source.is_timed,
+        updates=updates,
+    )
+
+
+@rule(Table, weight=2, factor=FACTORS)
+def map_table(scope: Scope, source: Table, *, factor: int) -> Table:
+    return derive(source, f"map(scramble({factor}))", scramble(factor))
+
+
+@rule(Table, weight=2, factor=FACTORS)
+def filter_table(scope: Scope, source: Table, *, factor: int) -> Table:
+    is_accepted = accept_most(factor)
+    return derive(source, f"filter(accept_most({factor}))", lambda value: value if is_accepted(value) else None)
+
+
+@rule(Table, weight=4, factor=FACTORS, key_type=KEY_TYPES, is_count=(False, True))
+def regroup(scope: Scope, source: Table, *, factor: int, key_type: str, is_count: bool) -> Table:
+    """GROUP BY over the rows that the table has. The programs remove the groups that have become empty."""
+    compute = len if is_count else digest
+
+    def get_rows(time_ms: int) -> dict[Any, int]:
+        values = source.get_rows(time_ms).values()
+        groups = group_by_key(Row(choose_key(factor, key_type)(value), value, time_ms) for value in values)
+        return {key: compute([row.value for row in group]) for key, group in groups.items()}
+
+    call = "count().filter(lambda count: count != 0)" if is_count else "aggregate(list, append, remove).map(digest)"
+    code = f'{source.name}.group_by(choose_key({factor}, "{key_type}")).{call}'
+    return Table(code=code, key_type=key_type, get_rows=get_rows, is_timed=source.is_timed)
+
+
+@rule(Table, weight=2)
+def to_stream(scope: Scope, source: Table) -> Stream:
+    """The updates of a table. How often it repeats a deletion is not promised, so the programs remove these."""
+    require(source.updates is not None)
+    return Stream(code=f"{source.name}.to_stream().filter(has_value)", key_type=source.key_type, rows=source.updates)
