@@ -135,7 +135,9 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
     outbox       list     "<topic> <partition> <record batch>": outputs that may not be in their partitions yet
     store:<NAME>          hash  key -> value; sliding windows and sessions: key -> all its windows
     store:<NAME>:<start>  hash  key -> value in the window that begins at this time
+    store:<NAME>:replaced hash  key -> its recent values, if a delayed stream looks up the table
     timers:<NAME>         zset  key, or start of a window, scored by the stream time at which something is due
+    timers:<NAME>:replaced zset  key, scored by the time at which its value was last replaced
     clock:<NAME>          zset  key, scored by the time of the clock at which its timer is due
     references:<NAME>:<foreign key>  zset  partition (4 bytes) and key of each row that refers to it, scored by a hash
 
@@ -443,6 +445,14 @@ class TaskKeys(_StoreNames):
     def window(self, name: str, start_ms: int) -> bytes:
         """Return the key of the hash with the entries of one window of a store."""
         return self.stem + f"store:{self._stored_name_of(name, name)}:{start_ms}".encode()
+
+    def replaced(self, name: str) -> bytes:
+        """Return the key of the hash with the rows that a table has replaced lately."""
+        return self.store(name) + b":replaced"
+
+    def replaced_timers(self, name: str) -> bytes:
+        """Return the key of the sorted set with the time at which each of these rows was last replaced."""
+        return self.timers(name) + b":replaced"
 
     def references(self, name: str, foreign_key: bytes) -> bytes:
         """Return the key of the sorted set of the rows that refer to a foreign key."""

@@ -31,6 +31,7 @@ from redbroker.streams.functions import (
 )
 from redbroker.streams.global_table import GlobalRows, GlobalTable
 from redbroker.streams.joins import How, Joiner, JoinWindow, build_join_window, check_join_arguments
+from redbroker.streams.lookups import plan_lookup
 from redbroker.streams.operator import Operator, Transform
 from redbroker.streams.operators.aggregate import Aggregate
 from redbroker.streams.operators.branch import Branch
@@ -548,7 +549,9 @@ class Stream(Flow[K, V]):
             raise build_topology_error('grace= needs a table that knows earlier rows. Fix: app.table(…, history="10m")')
         node = stream._add_node(
             "table_lookup",
-            lambda task: make(task, rows=rows.view(task), joiner=task.left_out.wrap_joiner(label, joiner)),
+            lambda task: make(
+                task, rows=rows.view(task), joiner=task.left_out.wrap_joiner(label, joiner), stores=rows._stores
+            ),
             name=label,
             other_parents=(rows._node,),
             ports=("process", "ignore"),  # the stream's records are processed; the table's changes cause no results
@@ -558,6 +561,7 @@ class Stream(Flow[K, V]):
             node.delay = Delay(0, grace_ms, is_ordered=False)
         node.is_timed = grace_ms is not None  # a lookup that is due must run before later records are processed
         node.arguments = {"types": [detect_encoding(self._key), detect_encoding(self._value)]}
+        plan_lookup(self._app.topology, node, rows._stores)
         return Stream(self._app, node, stream._key, self._types.value)
 
     def _join_global(

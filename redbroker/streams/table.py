@@ -14,7 +14,8 @@ from redbroker.streams.delays import Delay
 from redbroker.streams.flow import App, Flow, K, MakeOperator, New, Result, V, add_source
 from redbroker.streams.functions import adapt_to_key, call_for_each_row, check_initial, warn_if_return_missing
 from redbroker.streams.joins import How, check_join_arguments
-from redbroker.streams.operator import Transform
+from redbroker.streams.lookups import TableStore
+from redbroker.streams.operator import Operator, Transform
 from redbroker.streams.operators.diamond_join import DiamondJoin
 from redbroker.streams.operators.expiry import Expiring
 from redbroker.streams.operators.foreign_key import (
@@ -26,6 +27,7 @@ from redbroker.streams.operators.foreign_key import (
     make_response_serde,
     make_subscriber,
 )
+from redbroker.streams.operators.replacing import Replacing, ReplacingView
 from redbroker.streams.operators.table_aggregate import TableAggregate, make_change_serde, make_regrouper
 from redbroker.streams.operators.table_join import JoinedView, RowJoiner, TableJoin
 from redbroker.streams.operators.table_source import TableSource
@@ -69,6 +71,7 @@ class Table(Flow[K, V]):
         super().__init__(app, node, key, value)
         self.view = view
         self.with_old = False
+        self._stores: list[TableStore] = []  # those that `view` reads, except stores of windows
         self._stored_copy: Table[K, V] | None = None
 
     @overload
@@ -301,7 +304,9 @@ class Table(Flow[K, V]):
 
         node = self._add_node("join", make, name=name, other_parents=(other._node,), ports=("left", "right"))
         node.row_serdes = self._key, self._types.value
-        return Table(self._app, node, self._key, self._types.value, make_view)
+        joined: Table[K, Any] = Table(self._app, node, self._key, self._types.value, make_view)
+        joined._stores = list(dict.fromkeys(self._stores + other._stores))
+        return joined
 
     def _join_by_foreign_key(
         self, other: Table[Any, Any], join: RowJoiner, on: Callable[[Any, Any], Any], name: str | None
@@ -391,6 +396,7 @@ class Table(Flow[K, V]):
         node = table._add_node(operation, lambda task: Transform(map_changes), name=name)
         result = Table(self._app, node, self._key, value, lambda task: MappedView(table.view(task), change))
         result.is_versioned = table.is_versioned
+        result._stores = table._stores
         return result
 
 
@@ -530,31 +536,50 @@ def add_stored_table(
     """
     key = flow._key
     ttl_ms = None if ttl is None else parse_duration_ms("ttl", ttl, min_ms=1)
-    node = flow._add_node(
-        operation,
-        make if ttl_ms is None else lambda task: Expiring(task, make(task), store, key, value, ttl_ms),
-        name=store,
-        stores=(store,),
-        format=StoreFormat(key, value),
-    )
+    delays_ms: dict[str, int] = {}  # later lookups add theirs
+
+    def make_operator(task: TaskContext) -> Operator:
+        operator = make(task)
+        if ttl_ms is not None:
+            operator = Expiring(task, operator, store, key, value, ttl_ms)
+        if delays_ms:
+            replaced = task.state.get_replaced_rows(store, delays_ms)
+            operator = Replacing(task, operator, task.state.get_store(store), key, replaced)
+        return operator
+
+    def make_view(task: TaskContext) -> View:
+        rows = task.state.get_store(store)
+        if delays_ms:
+            return ReplacingView(rows, key, value, ttl_ms, task.state.get_replaced_rows(store, delays_ms))
+        return StoredView(rows, key, value, ttl_ms)
+
+    node = flow._add_node(operation, make_operator, name=store, stores=(store,), format=StoreFormat(key, value))
     node.arguments = {"ttl": ttl_ms, "history": None}
     node.delay = None if ttl_ms is None else Delay()
-    return Table(flow._app, node, key, value, lambda task: StoredView(task.state.get_store(store), key, value, ttl_ms))
+    table: Table[K, Any] = Table(flow._app, node, key, value, make_view)
+    table._stores = [TableStore(table.view, delays_ms)]
+    return table
 
 
 def add_versioned_table(flow: Flow[K, V], name: str, kept_ms: int) -> Table[K, V]:
     """Add a table of a flow's records to the topology that also keeps earlier values for `kept_ms`, and return it."""
     key = flow._key
     value = flow._value
+    delays_ms: dict[str, int] = {}  # later lookups add theirs
+
+    def make_view(task: TaskContext) -> View:
+        return VersionedView(task, name, key, value, task.state.get_history(name, kept_ms, delays_ms))
+
     node = flow._add_node(
         "table",
-        lambda task: VersionedTable(task, name, key, value, kept_ms),
+        lambda task: VersionedTable(task, name, key, value, kept_ms, task.state.get_history(name, kept_ms, delays_ms)),
         name=name,
         stores=(name, f"{name}-history"),
         format=StoreFormat(key, value),
     )
     node.arguments = {"ttl": None, "history": kept_ms}
-    table = Table(flow._app, node, key, value, lambda task: VersionedView(task, name, key, value, kept_ms))
+    table = Table(flow._app, node, key, value, make_view)
+    table._stores = [TableStore(table.view, delays_ms)]
     table.is_versioned = True
     return table
 

@@ -97,6 +97,7 @@ class Source:
                       `Topology.subtopologies` sets it
     depends_on_time   whether a result of its task, or of one downstream, can change if a record comes after later ones
     depends_on_order  whether that is so even if the record is not late. `Topology.subtopologies` sets both
+    priority          among records with the same time, the higher one comes first. `lookups.py` sets it
     on_failure, dlq   what happens to a record that cannot be processed, see `RedBroker.stream`
     is_global         whether it feeds a global table. Joins wait until that table is complete, so their own tasks must
                       not read the topic
@@ -109,6 +110,7 @@ class Source:
     timestamp: Callable[[Any], int | datetime] | None = None
     internal: bool = False
     is_table: bool = False
+    priority: int = 0
     is_awaited: bool = False
     depends_on_time: bool = False
     depends_on_order: bool = False

@@ -41,20 +41,23 @@ def sum_sizes(sizes: Sequence[StoreSize]) -> StoreSize:
 
 
 async def measure_store(storage: Storage, keys: TaskKeys, store: str, stores: Collection[str] = ()) -> StoreSize:
-    """Measure a store of one task: its hash, timers, windows, and the references of a foreign-key join.
+    """Measure a store of one task: its hash, timers, windows, replaced rows, and a foreign-key join's references.
 
     `stores` has the names of all stores of the task. They show whether this one belongs to such a join.
     """
     timers_key = keys.timers(store)
-    values, timers, clock_timers = await asyncio.gather(
+    values, timers, clock_timers, replaced, replaced_timers = await asyncio.gather(
         measure(storage, "HLEN", [keys.store(store)]),
         measure(storage, "ZCARD", [timers_key]),
         measure(storage, "ZCARD", [keys.clock_timers(store)]),
+        measure(storage, "HLEN", [keys.replaced(store)]),
+        measure(storage, "ZCARD", [keys.replaced_timers(store)]),
     )
     window_keys = await _sample_window_keys(storage, keys, store, timer_count=timers.entries)
     windows = await measure(storage, "HLEN", window_keys, among=timers.entries)
-    # Timers need memory, but are no entries of the store.
-    sizes = [values, timers._replace(entries=0), clock_timers._replace(entries=0), windows]
+    sizes = [values, windows]
+    # These need memory, but are no entries of the store.
+    sizes += [size._replace(entries=0) for size in (timers, clock_timers, replaced, replaced_timers)]
     if f"{store}-waiting" in stores:  # the store belongs to a foreign-key join
         sizes.append(await _measure_references(storage, keys, store, stores))
     return sum_sizes(sizes)

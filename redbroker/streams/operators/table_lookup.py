@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import compress
+from operator import lt, or_
 from typing import TYPE_CHECKING
 
 from redbroker.streams.functions import call_for_each_row
 from redbroker.streams.operator import Operator
+from redbroker.streams.timestamps import format_time
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.joins import Joiner
+    from redbroker.streams.lookups import TableStore
     from redbroker.streams.records import Records
     from redbroker.streams.stores.view import RowLookup
 
@@ -20,10 +24,19 @@ class TableLookup(Operator):
 
     is_left_join   records without a row are in the result, too
     needs_key      records without a key are skipped
+    stores         those from which the rows are read or computed. A global table has none here
     """
 
     def __init__(
-        self, task: TaskContext, name: str, rows: RowLookup, joiner: Joiner, *, is_left_join: bool, needs_key: bool
+        self,
+        task: TaskContext,
+        name: str,
+        rows: RowLookup,
+        joiner: Joiner,
+        *,
+        is_left_join: bool,
+        needs_key: bool,
+        stores: Sequence[TableStore] = (),
     ) -> None:
         super().__init__()
         self._counts = task.counts
@@ -32,6 +45,14 @@ class TableLookup(Operator):
         self._joiner = joiner
         self._is_left_join = is_left_join
         self._needs_key = needs_key
+        self.store_views = [store.view(task) for store in stores]
+        self._horizons = [view.horizon for view in self.store_views if view.horizon and view.horizon.follows(name)]
+        self._has_warned = False
+
+    @property
+    def is_delayed(self) -> bool:
+        """Whether its records can come after their time, so that the table keeps earlier rows for them."""
+        return bool(self._horizons)
 
     async def ignore(self, records: Records) -> None:
         """Do nothing with changes of the table.
@@ -47,8 +68,38 @@ class TableLookup(Operator):
         """
         records = self._counts.skip_incomplete(self._name, records, needs_key=self._needs_key, needs_value=True)
         rows = await self.rows.look_up(records)
+        await self._count_late(records)
+        for horizon in self._horizons:
+            horizon.note_record(self._name, max(records.times_ms, default=-1))
         if not self._is_left_join and None in rows:
             has_row = [row is not None for row in rows]
             records = records.select_where(has_row)
             rows = list(compress(rows, has_row))
         await self.forward(records.with_values(call_for_each_row(self._joiner, records.keys, records.values, rows)))
+
+    async def _count_late(self, records: Records) -> None:
+        """Count the records that did not get the row of their time, and warn about the first of them.
+
+        A record that is neither delayed nor out of order comes before all later changes, so it needs no check.
+        """
+        if not self.is_delayed:
+            if not self.store_views or records.times_ms == records.now_ms:
+                return
+            records = records.select_where(list(map(lt, records.times_ms, records.now_ms)))
+        is_late = [False] * len(records.keys)
+        for view in self.store_views:
+            is_late = list(map(or_, is_late, await view.find_late(records)))
+        if not any(is_late):
+            return
+        self._counts.add(self._name, "late", sum(is_late))
+        if self._has_warned:  # a table that was loaded before old records of the stream makes all of them late
+            return
+        self._has_warned = True
+        self._counts.warn(
+            ("late", self._name),
+            "A record with the time %s came too late for %s: its row had changed, and the row of its time was not kept."
+            " Such records are joined with what the table has, and counted as late. Fix: keep earlier rows for longer,"
+            " with app.table(…, history=…).",
+            format_time(records.times_ms[is_late.index(True)]),
+            self._name,
+        )

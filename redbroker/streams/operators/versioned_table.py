@@ -16,16 +16,19 @@ from redbroker.streams.stores.view import StoredView
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
+    from redbroker.streams.stores.history import History
     from redbroker.streams.values.serdes import Serde
 
 
 DUE_MAX = 1_000
+RETRY_MS = 600_000
+"""If delayed records still need the history of a deleted row, its removal is tried again after so much stream time."""
 
 
 class VersionedTable(Operator):
     """Stores each record as a version of its row. Only changes of the latest value are forwarded."""
 
-    def __init__(self, task: TaskContext, store: str, key: Serde, value: Serde, kept_ms: int) -> None:
+    def __init__(self, task: TaskContext, store: str, key: Serde, value: Serde, kept_ms: int, history: History) -> None:
         super().__init__()
         self._task = task
         self._counts = task.counts
@@ -35,7 +38,7 @@ class VersionedTable(Operator):
         self._deletion_timers = task.state.get_timers(store)
         self._key = key
         self._value = value
-        self._history = task.state.get_history(store, kept_ms)
+        self._history = history
 
     async def process(self, records: Records) -> None:
         """Add each record to the history of its row. Store and forward it only if it is the latest version.
@@ -46,6 +49,7 @@ class VersionedTable(Operator):
         fields: list[Any] = list(map(self._key.encode, records.keys))
         await self._store.load(fields)
         await self._history.load(fields, records.times_ms)
+        self._history.move_horizon()
         outcomes = []  # True: the latest version. False: an earlier one. None: too old
         old_values = []
         had_parts = self._history.has_parts
@@ -79,7 +83,8 @@ class VersionedTable(Operator):
         await self._history.load(due_fields, [now_ms] * len(due_fields))
         had_parts = self._history.has_parts
         for field in due_fields:
-            await self._history.forget_deleted(field)
+            if not await self._history.forget_deleted(field):
+                self._deletion_timers.put(field, now_ms + RETRY_MS)
         await self._save_history(had_parts)
         return bool(due_fields)
 
@@ -96,9 +101,10 @@ class VersionedTable(Operator):
 class VersionedView(StoredView):
     """Reads a versioned table."""
 
-    def __init__(self, task: TaskContext, store: str, key: Serde, value: Serde, kept_ms: int) -> None:
+    def __init__(self, task: TaskContext, store: str, key: Serde, value: Serde, history: History) -> None:
         super().__init__(task.state.get_store(store), key, value)
-        self._history = task.state.get_history(store, kept_ms)
+        self._history = history
+        self.horizon = history.horizon
 
     async def look_up(self, records: Records) -> list[Any]:
         """Return the row for each record as it was at the record's time; None if there was none."""
@@ -107,6 +113,15 @@ class VersionedView(StoredView):
         await self._history.load(fields, records.times_ms)
         return [
             None if field is None else self._decode(self._get_value_at(field, time_ms))
+            for field, time_ms in zip(fields, records.times_ms, strict=True)
+        ]
+
+    async def find_late(self, records: Records) -> list[bool]:
+        """Return for each record whether it gets no row, because it is older than the history of that row."""
+        fields = list(map(self._encode, records.keys))
+        await self._history.load(fields, records.times_ms)
+        return [
+            field is not None and self._history.is_forgotten(field, time_ms)
             for field, time_ms in zip(fields, records.times_ms, strict=True)
         ]
 

@@ -16,6 +16,7 @@ from redbroker.streams.stores.parts import ENTRY_HEADER, FLAG_OFFSET
 from redbroker.streams.stores.store import TIME, Store
 
 if TYPE_CHECKING:
+    from redbroker.streams.stores.horizon import Horizon
     from redbroker.streams.stream_time import StreamTime
 
 
@@ -27,6 +28,7 @@ DECODED_BYTES = 8 << 20
 ROW_BYTES = 400
 VERSION_BYTES = 80
 """What Python needs for a decoded row, and for each version, besides its bytes."""
+NO_HORIZON_MS = 1 << 62
 
 
 def pack_version(time_ms: int, data: bytes | None) -> bytes:
@@ -101,9 +103,13 @@ class History:
 
     `latest_ms` is the largest record time that the table has seen. `kept_ms` counts back from it, or from the stream
     time if tasks upstream are behind: their records may still ask for earlier versions.
+
+    `horizon` says how far back delayed records can still ask. These versions are kept, too, whatever `kept_ms` is.
     """
 
-    def __init__(self, store: Store, kept_ms: int, time: StreamTime) -> None:
+    def __init__(self, store: Store, kept_ms: int, time: StreamTime, horizon: Horizon | None = None) -> None:
+        self.horizon = horizon
+        self._horizon_ms = NO_HORIZON_MS if horizon is None else -1  # versions before it may have been deleted
         self._store = store
         self._kept_ms = kept_ms
         self._time = time
@@ -115,9 +121,14 @@ class History:
 
     @property
     def _cutoff_ms(self) -> int:
-        """The oldest time for which the history is kept. Versions that were replaced before it are deleted.
+        """The oldest time for which the history is kept. Versions that were replaced before it are deleted."""
+        return min(self._oldest_change_ms, self._horizon_ms)
 
-        If tasks upstream are behind, their records may ask for older versions, so the stream time limits the cutoff.
+    @property
+    def _oldest_change_ms(self) -> int:
+        """The oldest time for which a version can be added.
+
+        If tasks upstream are behind, their records may have older times, so the stream time limits it.
         """
         has_tasks_upstream = self._time.limit_ms < math.inf
         reached_ms = min(self.latest_ms, self._time.now_ms) if has_tasks_upstream else self.latest_ms
@@ -157,6 +168,21 @@ class History:
         ranges += [(row, math.inf, math.inf) for row in split_rows.values()]
         await parts.load_parts(self._store, ranges)
 
+    def move_horizon(self) -> None:
+        """Let the next changes delete the versions that delayed records no longer need. Call it after `load`.
+
+        Only changes move the horizon, and only by the time of those before them. So after a jump of the table's time,
+        the windows that this jump closes still find their rows.
+        """
+        if self.horizon is not None:
+            self._horizon_ms = self.horizon.compute_ms(self._time.now_ms, self.latest_ms)
+
+    def _compute_outdated_ms(self) -> int:
+        """Return the time before which no delayed record asks for versions, also if the table does not change."""
+        if self.horizon is None:
+            return NO_HORIZON_MS
+        return max(self._horizon_ms, self.horizon.compute_ms(self._time.now_ms, table_ms=-1))
+
     @property
     def has_parts(self) -> bool:
         """Whether any row has so many versions that they are split into several hash fields, its parts."""
@@ -194,13 +220,26 @@ class History:
             return None
         return versions.get_value(index)
 
+    def get_latest_time(self, field: bytes) -> int | None:
+        """Return the time of the latest version of a row; None if it has no versions."""
+        times_ms = self._get_versions(self._find_part(ROW_PREFIX + field)).times_ms
+        return times_ms[-1] if times_ms else None
+
+    def is_forgotten(self, field: bytes, time_ms: int) -> bool:
+        """Return whether a time is too long ago for the history, and the row has changed since."""
+        return time_ms < self._cutoff_ms and (self.get_latest_time(field) or 0) > time_ms
+
     def add(self, field: bytes, time_ms: int, data: bytes | None, now_ms: int) -> bool | None:
         """Add a version of a row at the stream time `now_ms`, and delete its versions that are too old.
 
         Return whether it is the latest version; or None, without adding it, if it is too old itself.
         """
-        if time_ms < self._cutoff_ms:
+        if time_ms < self._oldest_change_ms:
             return None
+        return self.insert(field, time_ms, data, now_ms)
+
+    def insert(self, field: bytes, time_ms: int, data: bytes | None, now_ms: int) -> bool:
+        """Add a version of a row, however old it is, and return whether it is the latest one."""
         if time_ms > self.latest_ms and now_ms > self.latest_ms:
             self.latest_ms = min(time_ms, now_ms)  # a record from the future must not make the others too old
         row = ROW_PREFIX + field
@@ -218,13 +257,24 @@ class History:
         self._changed[part] = row, time_ms
         return is_latest
 
-    async def forget_deleted(self, field: bytes) -> None:
-        """Remove all versions of a row if its latest version is a deletion."""
+    async def forget_deleted(self, field: bytes) -> bool:
+        """Remove all versions of a row if its latest version is a deletion.
+
+        Return False if they must stay for now, because delayed records can still ask for them.
+        """
+        versions = self._get_versions(self._find_part(ROW_PREFIX + field))
+        if not versions.times_ms or versions.get_value(-1) is not None:
+            return True
+        if versions.times_ms[-1] > self._compute_outdated_ms():
+            return False
+        await self.forget(field)
+        return True
+
+    async def forget(self, field: bytes) -> None:
+        """Remove all versions of a row."""
         row = ROW_PREFIX + field
-        versions = self._get_versions(self._find_part(row))
-        if versions.times_ms and versions.get_value(-1) is None:
-            await self._delete_parts_before(row, math.inf)
-            self._store.put(row, None)
+        await self._delete_parts_before(row, math.inf)
+        self._store.put(row, None)
 
     async def _delete_parts_before(self, row: bytes, time_ms: float) -> None:
         """Delete the parts of a row that come before the part with `time_ms`, if the row is split into parts.

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from redbroker.streams.stores.history import History
+from redbroker.streams.stores.horizon import Horizon
 from redbroker.streams.stores.references import References
+from redbroker.streams.stores.replaced_rows import ReplacedRows
 from redbroker.streams.stores.store import Store
 from redbroker.streams.stores.timers import Timers
 from redbroker.streams.stores.window_store import WindowStore
@@ -40,6 +42,7 @@ class TaskState:
         self._time = time
         self._is_new = is_new
         self._histories: dict[str, History] = {}  # by store
+        self._replaced_rows: dict[str, ReplacedRows] = {}  # by store
         self._time_before_batch: tuple[int, int] | None = None  # `now_ms` and `seen_ms`
         self.on_roll_back: list[Callable[[], None]] = []
 
@@ -70,11 +73,23 @@ class TaskState:
         get_redis_key = partial(self._keys.references, name)
         return self._get_or_create(References, get_redis_key(b""), lambda: References(self._reads, get_redis_key))
 
-    def get_history(self, name: str, kept_ms: int) -> History:
-        """Return the earlier values of a store, which are kept for `kept_ms`."""
+    def get_history(self, name: str, kept_ms: int, delays_ms: Mapping[str, int]) -> History:
+        """Return the earlier values of a store, which are kept for `kept_ms`, and for lookups with these delays."""
         if name not in self._histories:
-            self._histories[name] = History(self.get_store(f"{name}-history"), kept_ms, self._time)
+            horizon = Horizon(delays_ms) if delays_ms else None
+            self._histories[name] = History(self.get_store(f"{name}-history"), kept_ms, self._time, horizon)
         return self._histories[name]
+
+    def get_replaced_rows(self, name: str, delays_ms: Mapping[str, int]) -> ReplacedRows:
+        """Return the rows that a table without `history` has replaced, which are kept for lookups with these delays."""
+        if name not in self._replaced_rows:
+            store_key = self._keys.replaced(name)
+            timers_key = self._keys.replaced_timers(name)
+            store = self._get_or_create(Store, store_key, lambda: Store(self._reads, store_key, is_new=self._is_new))
+            create_timers = partial(Timers, self._reads, timers_key, is_new=self._is_new)
+            timers = self._get_or_create(Timers, timers_key, create_timers)
+            self._replaced_rows[name] = ReplacedRows(store, timers, self._time, Horizon(delays_ms))
+        return self._replaced_rows[name]
 
     def _get_or_create(self, part_type: type[Part], key: bytes, create: Callable[[], Part]) -> Part:
         """Return the part of the state with this Redis key. At the first call, it is created and joins the commits."""

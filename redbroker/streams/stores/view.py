@@ -12,6 +12,7 @@ from redbroker.streams.stores.store import TIME, Store
 
 if TYPE_CHECKING:
     from redbroker.streams.records import Records
+    from redbroker.streams.stores.horizon import Horizon
     from redbroker.streams.values.serdes import Serde
 
 
@@ -35,6 +36,9 @@ class RowLookup(Protocol):
 class View(RowLookup, Protocol):
     """Reads a table. Call `load` once for the keys of a batch, then `get` for each of them."""
 
+    horizon: Horizon | None = None
+    """Set if it reads a store that keeps earlier rows for delayed records."""
+
     async def load(self, keys: Iterable[Any]) -> None:
         """Read the values of these keys from Redis, so that `get` can return them."""
 
@@ -54,6 +58,11 @@ class View(RowLookup, Protocol):
         """Return the value of the row for each record; None if there is none."""
         rows = await self.look_up_with_times(records)
         return [None if row is None else row.value for row in rows]
+
+    async def find_late(self, records: Records) -> list[bool]:
+        """Return for each record whether `look_up` cannot give it the row of its time, because that is replaced."""
+        rows = await self.look_up_with_times(records)
+        return [row is not None and row.time_ms > time_ms for row, time_ms in zip(rows, records.times_ms, strict=True)]
 
 
 class StoredView(View):

@@ -22,6 +22,7 @@ from redbroker.streams.operators.aggregate import Aggregate
 from redbroker.streams.operators.branch import Branch
 from redbroker.streams.operators.diamond_join import DiamondJoin
 from redbroker.streams.operators.map_async import MapAsync
+from redbroker.streams.operators.replacing import Replacing
 from redbroker.streams.operators.stream_join import StreamJoin
 from redbroker.streams.operators.table_aggregate import TableAggregate
 from redbroker.streams.operators.table_join import TableJoin
@@ -97,8 +98,10 @@ class MixedBatches:
             operator = operators[node]
             if isinstance(operator, TableJoin):
                 operator.views = [JournalView(view, self._journal) for view in operator.views]
-            elif isinstance(operator, TableLookup) and len(node.parents) > 1:  # not a global table
+            # A global table is not changed by this task, and a delayed record finds its row by time.
+            elif isinstance(operator, TableLookup) and len(node.parents) > 1 and not operator.is_delayed:
                 operator.rows = JournalView(cast("View", operator.rows), self._journal)
+                operator.store_views = [JournalView(view, self._journal) for view in operator.store_views]
         self._positions_per_record = max(position_counts.values())
         early_operators = [operators[node] for node in before_meeting]
         self.windows = [operator.windows for operator in early_operators if isinstance(operator, TimeWindowAggregate)]
@@ -120,7 +123,7 @@ class MixedBatches:
                 # An outer join (it has a delay) makes results from timers. These have no position in the batch, so they
                 # cannot be merged with another branch later.
                 is_usable_join = isinstance(operator, StreamJoin) and not (node.delay and node in before_meeting)
-                if not is_usable_join and type(operator) not in POSITION_KEEPING_OPERATORS:
+                if not is_usable_join and not _keeps_positions(operator):
                     return None
         if not before_meeting:
             return None
@@ -229,7 +232,7 @@ class MixedBatches:
                 return
             for port in dict.fromkeys(port for port, _ in arrivals):
                 # A list makes the stores record their writes in it, and None switches that off.
-                self._task.reads.written = [] if isinstance(operator, TABLE_OPERATORS) else None
+                self._task.reads.written = [] if isinstance(_unwrap(operator), TABLE_OPERATORS) else None
                 records, _ = merge_by_position([arrival for arrival in arrivals if arrival[0] == port])
                 await getattr(operator, port)(records)
         finally:
@@ -250,6 +253,23 @@ class MixedBatches:
         changes = assign_positions(changes, [last_positions[cause] for cause in causes])
         lookups = assign_positions(changes, [(cause + 1) * step - 1 for cause in causes])
         await join.join_together(ports, changes, causes, lookups)
+
+
+def _unwrap(operator: Operator) -> Operator:
+    """Return the operator that makes the results of a node."""
+    return operator.wrapped if isinstance(operator, Replacing) else operator
+
+
+def _keeps_positions(operator: Operator) -> bool:
+    """Return whether an operator has the same results in a mixed batch as one by one, each with its position."""
+    # The journal knows no earlier rows, which a record that is out of order gets if they are kept for others.
+    if (
+        isinstance(operator, TableLookup)
+        and not operator.is_delayed
+        and any(view.horizon for view in operator.store_views)
+    ):
+        return False
+    return type(_unwrap(operator)) in POSITION_KEEPING_OPERATORS
 
 
 def merge_by_position(arrivals: Sequence[PortRecords]) -> tuple[Records, list[str]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from datetime import timedelta
 from itertools import chain
 from typing import Any
@@ -14,8 +15,11 @@ from redbroker.engine import Engine
 from redbroker.settings.config import Settings
 from redbroker.streams.stream import Stream
 from tests.streams.kafka.driver import Driver
+from tests.support.apps import instance_of
+from tests.support.streams import values
 
 HOUR = timedelta(hours=1)
+START_MS = 1_700_000_000_000
 
 
 def joined(app: RedBroker, **arguments: Any) -> Stream:
@@ -72,3 +76,41 @@ async def test_a_grace_needs_earlier_rows() -> None:
     app = RedBroker(application_id="app")
     with pytest.raises(KafkaError, match="needs a table that knows earlier rows"):
         app.stream("orders").join(app.table("users"), lambda order, user: order, grace=HOUR)
+
+
+@pytest.mark.parametrize("is_backlog", [False, True])
+@pytest.mark.parametrize(("history", "late_row"), [(None, "Bob"), ("1ms", None)])
+async def test_records_whose_row_is_replaced_are_joined_and_counted_with_one_warning(
+    app: RedBroker, history: str | None, late_row: str | None, is_backlog: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    users = app.table("users", history=history, partitions=1).map(str.title)
+    app.stream("orders", partitions=1).join(users, lambda order, user: [user], how="left", name="named").to("out")
+    steps = [
+        ("users", "a", "ann", 0),
+        ("users", "b", "eve", 0),
+        ("users", "a", "bob", 20),
+        ("users", "c", "joe", 25),
+        ("orders", "a", 1, 30),
+        ("orders", "b", 2, 10),  # out of order, but its row is the same
+        ("orders", "a", 3, 10),
+        ("orders", "a", 4, 11),
+        ("orders", "a", 5, 20),
+        ("users", "b", "sue", 40),
+    ]
+    async with app.test() as t:
+        async with t.backlog() if is_backlog else nullcontext():
+            for topic, key, value, time_ms in steps:
+                await t.send(topic, value, key=key, timestamp_ms=START_MS + time_ms)
+        assert await values(app, "out") == [["Bob"], ["Eve"], [late_row], [late_row], ["Bob"]]
+        assert instance_of(app).streams._counts["named", "late"] == 2
+    assert caplog.text.count("came too late for named") == 1
+
+
+async def test_a_change_that_comes_after_the_grace_of_its_record_is_counted(app: RedBroker, engine: Engine) -> None:
+    driver = Driver(engine, app, joined(app, grace="5ms", name="named"))
+    await driver.start()
+    await driver.send("orders", [("a", 1, 10), ("a", 2, 14)])
+    await driver.send("users", [("a", "Ann", 10)])
+    assert await driver.send("orders", [("a", 3, 15)]) == [("a", [1, "Ann"], 10)]
+    await driver.send("users", [("a", "Bob", 10), ("a", "Eve", 11)])
+    assert driver._tasks["users"].counts.total["named", "late"] == 1

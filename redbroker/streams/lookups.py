@@ -1,0 +1,152 @@
+"""What a topology needs so that a stream sees a table as of the time of its record.
+
+A task processes the records of both in the order of time. That is enough unless one side is *delayed*: made of results
+that come after their time, such as those of closed windows.
+
+    a delayed stream   the table keeps the rows that it replaces meanwhile (`stores/replaced_rows.py`)
+    a delayed table    its rows count from when they come. So they must come before any later record is processed
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import product
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from redbroker.streams.context import TaskContext
+    from redbroker.streams.stores.view import View
+    from redbroker.streams.topology import Node, Source, Topology
+
+
+@dataclass(eq=False)
+class TableStore:
+    """A store from which the rows of a table are read, or computed.
+
+    view        creates the object that reads it in a task
+    delays_ms   by the name of each lookup whose records are delayed: how long after their time they can come
+    """
+
+    view: Callable[[TaskContext], View]
+    delays_ms: dict[str, int]
+
+
+def plan_lookup(topology: Topology, lookup: Node, stores: Sequence[TableStore]) -> None:
+    """Prepare the topology for a new lookup in a table that reads these `stores`.
+
+    This changes the `delays_ms` of the stores, `is_timed` of the lookup, and the `priority` of sources.
+    """
+    _, table = lookup.parents
+    delay_ms = _compute_delays(topology)[lookup]
+    if delay_ms is not None:
+        for store in stores:
+            store.delays_ms[lookup.name] = delay_ms
+    lookup.is_timed |= any(_get_own_delay_ms(node) is not None for node in _list_in_task(table))
+    lookups = _list_lookups(topology)
+    for _ in lookups:  # in rounds, because the stream of one lookup can feed the table of another
+        for node in lookups:
+            _put_table_first(topology, node)
+
+
+def _list_lookups(topology: Topology) -> list[Node]:
+    return [node for node in topology.nodes if node.operation == "table_lookup"]
+
+
+def _get_own_delay_ms(node: Node) -> int | None:
+    """Return how long after their time an operation can have results: 0 with timers. None if it has them at once.
+
+    A source only passes on the delay of its sender. A table with a `ttl` hides expired rows before it deletes them.
+    """
+    if node.delay is None or not node.parents or node.arguments.get("ttl"):
+        return None
+    return node.delay.max_ms
+
+
+def _compute_delays(topology: Topology) -> dict[Node, int | None]:
+    """Return how long after their time the results of each node can come, in all tasks. None if they come at once."""
+    delays_ms: dict[Node, int | None] = {}
+    for node in topology.nodes:
+        parents = node.parents
+        if node.operation == "table_lookup":
+            parents = parents[:1]  # changes of the table cause no results
+        elif not parents and node.topic in topology.internal:
+            sink, _ = topology.internal[node.topic]
+            parents = (sink,)
+        input_delays_ms = [delay_ms for parent in parents if (delay_ms := delays_ms[parent]) is not None]
+        own_delay_ms = _get_own_delay_ms(node)
+        if input_delays_ms or own_delay_ms is not None:
+            delays_ms[node] = max(input_delays_ms, default=0) + (own_delay_ms or 0)
+        else:
+            delays_ms[node] = None
+    return delays_ms
+
+
+def _list_in_task(node: Node) -> list[Node]:
+    """Return a node, and all nodes of the same task whose records cause its results."""
+    nodes = [node]
+    for child in nodes:  # the loop appends to the list
+        parents = child.parents[:1] if child.operation == "table_lookup" else child.parents
+        nodes += [parent for parent in parents if parent not in nodes]
+    return nodes
+
+
+def _list_sources(topology: Topology, node: Node) -> list[Source]:
+    """Return the sources of the same task whose records cause the results of a node."""
+    nodes = _list_in_task(node)
+    return [source for source in topology.sources.values() if source.node in nodes]
+
+
+def _put_table_first(topology: Topology, lookup: Node) -> None:
+    """Let the topics of a lookup's table come before those of its stream, among records with the same time."""
+    stream, table = lookup.parents
+    table_sources = _list_sources(topology, table)
+    stream_sources = [source for source in _list_sources(topology, stream) if source not in table_sources]
+    for table_source, stream_source in product(table_sources, stream_sources):
+        if (table_source.priority, table_source.is_table) <= (stream_source.priority, stream_source.is_table):
+            table_source.priority = stream_source.priority + 1
+
+
+# --- warnings ----------------------------------------------------------------------------------------------------
+
+
+def list_lookup_warnings(topology: Topology) -> list[str]:
+    """Return a warning, with its fix, for each lookup whose records do not get the row of their time."""
+    delays_ms = _compute_delays(topology)
+    warnings = []
+    for lookup in _list_lookups(topology):
+        _, table = lookup.parents
+        if any(delays_ms[source.node] for source in _list_sources(topology, table)):
+            warnings.append(
+                f"The table of {lookup.name} is made of results that come after their time. A live record sees those"
+                " that have come, and a replay also later ones. Fix: join the results as a stream, with before=,"
+                " after= and grace="
+            )
+        if _passes_own_change(topology, lookup):
+            warnings.append(
+                f"The records of {lookup.name} also change its table, and are joined before they do, because their"
+                " operations are declared first. Fix: to see the change, declare the table first. For the previous"
+                " value, use process()"
+            )
+    return warnings
+
+
+def _passes_own_change(topology: Topology, lookup: Node) -> bool:
+    """Return whether a record can reach a lookup before it has changed a store that the lookup reads.
+
+    A record passes the children of a node in the order of their declaration, each with all that follows it.
+    """
+    stream, table = lookup.parents
+    to_stream = _list_in_task(stream)
+    if any(map(_get_own_delay_ms, [lookup, *to_stream])):
+        return False
+    to_stores = {earlier for node in _list_in_task(table) if node.stores for earlier in _list_in_task(node)}
+    for fork in to_stores.intersection(to_stream):
+        has_joined = False
+        for child in topology.nodes:
+            if fork not in child.parents:
+                continue
+            if has_joined and child in to_stores:
+                return True
+            has_joined |= child in to_stream
+    return False
