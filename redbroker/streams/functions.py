@@ -5,21 +5,31 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from os.path import basename
-from typing import Any
+from types import NoneType, UnionType
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar, Union, get_args, get_origin
 
 from redbroker.base.callables import resolve_signature
 from redbroker.streams.records import Records
 from redbroker.streams.topology import build_topology_error
+
+if TYPE_CHECKING:
+    from redbroker.streams.tombstones import NoneGuard
 
 log = logging.getLogger(__name__)
 
 IMMUTABLE_TYPES = frozenset((int, float, str, bool, bytes, type(None)))
 """Functions cannot change such values."""
 POSITIONAL_KINDS = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+OPTIONAL_SOURCE = re.compile(r"^\W*(None\b|(\w+\.)?Optional\[|(\w+\.)?Union\[.*\bNone\b)|\|\s*None'?$")
+"""Finds in the source of an annotation that it includes None, and not only its items do."""
+STOP_ITERATION_MESSAGE = "a function raised StopIteration. Fix: next(…, None) returns None if there is nothing"
+BatchFunction = Callable[[Records], Iterator[Any]]
+"""Returns an iterator that calls a function of the application for each record of a batch."""
 
 
 def takes_key(function: Callable[..., Any], extra_arguments: int = 0) -> bool:
@@ -123,19 +133,48 @@ def _accepts_arguments(function: Callable[..., Any], count: int) -> bool:
     return True
 
 
-def adapt_to_batch(function: Callable[..., Any], *, allow_generator: bool = False) -> Callable[[Records], list[Any]]:
-    """Return a function that calls an application's function for each record of a batch, and lists the results.
+def declares_none(function: Callable[..., Any], extra_arguments: int = 0) -> bool | None:
+    """Return whether the annotation of a function's value includes None, or None if it declares no type.
+
+    `extra_arguments` is how many arguments follow the value, as for `takes_key`.
+    """
+    parameters = resolve_signature(function).parameters.values()
+    positional = [parameter for parameter in parameters if parameter.kind in POSITIONAL_KINDS]
+    if not positional:
+        return None
+    index = 1 if takes_key(function, extra_arguments) else 0
+    return _includes_none(positional[index].annotation)
+
+
+def _includes_none(annotation: Any) -> bool | None:
+    """Return whether a type includes None. Return None if the annotation is missing, or allows any type."""
+    if annotation in (inspect.Parameter.empty, Any, object) or isinstance(annotation, TypeVar):
+        return None
+    if isinstance(annotation, str):  # it could not be evaluated
+        return bool(OPTIONAL_SOURCE.search(annotation))
+    origin = get_origin(annotation)
+    if origin is Annotated:
+        return _includes_none(get_args(annotation)[0])
+    if origin in (Union, UnionType):
+        return any(map(_includes_none, get_args(annotation)))
+    if hasattr(annotation, "__value__"):  # an alias of a `type` statement
+        return _includes_none(annotation.__value__)
+    return annotation in (None, NoneType)
+
+
+def adapt_to_batch(function: Callable[..., Any], *, allow_generator: bool = False) -> BatchFunction:
+    """Return a function that maps an application's function over a batch. Reading the result makes the calls.
 
     Raises STREAMS_INVALID_TOPOLOGY unless it takes a value, or a key and a value.
     """
     adapt_to_key(function, allow_generator=allow_generator)  # only checks the function
     if takes_key(function):
-        return lambda records: call_for_each_row(function, records.keys, records.values)
-    return lambda records: call_for_each_row(function, records.values)
+        return lambda records: map(function, records.keys, records.values)
+    return lambda records: map(function, records.values)
 
 
-def adapt_mapper_to_batch(function: Callable[..., Any]) -> Callable[[Records], list[Any]]:
-    """Return a function that maps all values of a batch with an application's function.
+def adapt_mapper_to_batch(function: Callable[..., Any]) -> Callable[[Records, NoneGuard], Records]:
+    """Return a function that replaces the values of a batch by the results of an application's function.
 
     It warns if the function changes a value and returns None, because its `return` may be missing. Only the first
     record of each batch is checked. The checks stop once such a call has returned a value, or has caused the warning.
@@ -143,16 +182,16 @@ def adapt_mapper_to_batch(function: Callable[..., Any]) -> Callable[[Records], l
     call_for_batch = adapt_to_batch(function)
     is_checked = False
 
-    def call(records: Records) -> list[Any]:
+    def call(records: Records, guard: NoneGuard) -> Records:
         nonlocal is_checked
-        if is_checked or not records.values:
-            return call_for_batch(records)
-        repr_before = repr(records.values[0])
-        results = call_for_batch(records)
-        is_checked = results[0] is not None or warn_if_changed(
-            function, records.keys[0], repr_before, records.values[0]
-        )
-        return results
+        needs_check = not is_checked and bool(records.values) and records.values[0] is not None
+        repr_before = repr(records.values[0]) if needs_check else ""
+        records, results = guard.call(records, call_for_batch(records))
+        if needs_check:
+            is_checked = results[0] is not None or warn_if_changed(
+                function, records.keys[0], repr_before, records.values[0]
+            )
+        return records.with_values(results)
 
     return call
 
@@ -165,7 +204,7 @@ def call_for_each_row(function: Callable[..., Any], *columns: Sequence[Any]) -> 
     """
     results = list(map(function, *columns))
     if len(results) < len(columns[0]):
-        raise ValueError("a function raised StopIteration. Fix: next(…, None) returns None if there is nothing")
+        raise ValueError(STOP_ITERATION_MESSAGE)
     return results
 
 

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from inspect import isgenerator
 from itertools import chain, repeat
+from types import GeneratorType
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypedDict, TypeVar, Unpack, overload
 
 from redbroker.base.arguments import check_whole_number
@@ -43,7 +43,8 @@ from redbroker.streams.operators.stream_join import StreamJoin
 from redbroker.streams.operators.table_lookup import TableLookup
 from redbroker.streams.records import Records
 from redbroker.streams.table import Table, add_stored_table, add_table
-from redbroker.streams.topology import StoreFormat, build_topology_error, detect_encoding, parse_duration_ms
+from redbroker.streams.tombstones import NoneGuard, NoneRule
+from redbroker.streams.topology import Node, StoreFormat, build_topology_error, detect_encoding, parse_duration_ms
 from redbroker.streams.values.serdes import CustomSerde, Serde
 from redbroker.streams.values.shapes import add_json_fallback
 from redbroker.streams.values.windowed_key import WindowedSerde
@@ -94,7 +95,12 @@ class Stream(Flow[K, V]):
         large = orders.filter(lambda order: order["cents"] > 10_000)
         """
         test = adapt_to_batch(predicate)
-        return self._transform("filter", lambda records: records.select_where(test(records)), name=name)
+
+        def select(records: Records, guard: NoneGuard) -> Records:
+            records, matches = guard.call(records, test(records), passing_result=True)
+            return records.select_where(matches)
+
+        return self._transform("filter", select, predicate, name=name)
 
     @overload
     def map(self, function: Callable[[V], Result[New]], *, name: str | None = None) -> Stream[K, New]: ...
@@ -110,7 +116,7 @@ class Stream(Flow[K, V]):
         """
         map_batch = adapt_mapper_to_batch(function)
         value = self._types.register_value_functions(function)
-        return self._transform("map", lambda records: records.with_values(map_batch(records)), name=name, value=value)
+        return self._transform("map", map_batch, function, name=name, value=value)
 
     @overload
     def flat_map(
@@ -130,12 +136,9 @@ class Stream(Flow[K, V]):
         """
         map_batch = adapt_to_batch(function, allow_generator=True)
 
-        def expand(records: Records) -> Records:
-            # `values` has a list of results for each record. A generator may change an object after it has yielded
-            # it, so its items are copied.
-            values = [
-                list(map(copy_if_mutable, items) if isgenerator(items) else items) for items in map_batch(records)
-            ]
+        def expand(records: Records, guard: NoneGuard) -> Records:
+            # `values` has a list of results for each record.
+            records, values = guard.call(records, map(_list_items, map_batch(records)), passing_result=[None])
             sizes = list(map(len, values))
 
             def repeat_per_result(column: Any) -> list[Any]:
@@ -149,7 +152,8 @@ class Stream(Flow[K, V]):
                 repeat_per_result(records.now_ms),
             )
 
-        return self._transform("flat_map", expand, name=name, value=self._types.register_value_functions(function))
+        value = self._types.register_value_functions(function)
+        return self._transform("flat_map", expand, function, name=name, value=value)
 
     @overload
     def map_async(
@@ -176,7 +180,10 @@ class Stream(Flow[K, V]):
         if concurrency < 1:
             raise build_topology_error(f"concurrency={concurrency} calls no function. Fix: use at least 1")
         call = adapt_to_key(function, allow_async=True)
-        node = self._add_node("map_async", lambda task: MapAsync(call, concurrency), name=name)
+        rule = NoneRule(self._app.topology, function)
+        node: Node = self._add_node(
+            "map_async", lambda task: MapAsync(call, concurrency, rule.bind(task, node)), name=name
+        )
         return Stream(self._app, node, self._key, self._types.register_value_functions(function), self._rekeyed)
 
     @overload
@@ -193,11 +200,11 @@ class Stream(Flow[K, V]):
         """
         call = adapt_to_batch(function)
 
-        def call_and_keep(records: Records) -> Records:
-            call(records)
+        def call_and_keep(records: Records, guard: NoneGuard) -> Records:
+            records, _ = guard.call(records, call(records))
             return records
 
-        return self._transform("peek", call_and_keep, name=name)
+        return self._transform("peek", call_and_keep, function, name=name)
 
     @overload
     def branch(self, *predicates: Callable[[V], object]) -> list[Stream[K, V]]: ...
@@ -212,10 +219,12 @@ class Stream(Flow[K, V]):
         large, small = orders.branch(lambda order: order["amount"] > 100)
         """
         tests = [adapt_to_batch(predicate) for predicate in predicates]
-        node = self._add_node("branch", lambda task: Branch(tests), name=None)
+        rules = [NoneRule(self._app.topology, predicate) for predicate in predicates]
+        node: Node = self._add_node("branch", lambda task: Branch(tests, [rule.bind(task, node) for rule in rules]))
         split = Stream(self._app, node, self._key, self._value, self._rekeyed)
         # Each branch is a child node that only forwards. The extra one gets the records that match no predicate.
-        return [split._transform("branch", lambda records: records, name=None) for _ in range(len(tests) + 1)]
+        children = [split._add_node("branch", lambda task: Operator()) for _ in range(len(tests) + 1)]
+        return [Stream(self._app, child, self._key, self._value, self._rekeyed) for child in children]
 
     @overload
     def merge(self, *others: Stream[K, V], name: str | None = None) -> Stream[K, V]: ...
@@ -261,9 +270,12 @@ class Stream(Flow[K, V]):
         """
         map_batch = adapt_to_batch(function)
         key = self._types.register_key_function(function)
-        return self._transform(
-            "select_key", lambda records: records.with_keys(map_batch(records)), name=name, key=key, rekeyed=True
-        )
+
+        def replace_keys(records: Records, guard: NoneGuard) -> Records:
+            records, keys = guard.call(records, map_batch(records))
+            return records.with_keys(keys)
+
+        return self._transform("select_key", replace_keys, function, name=name, key=key, rekeyed=True)
 
     @overload
     def process(
@@ -616,27 +628,38 @@ class Stream(Flow[K, V]):
 
         if callable(topic):
             topics = adapt_to_batch(topic)
-            self._add_node(
-                "sink", lambda task: SinkByRecord(task, topics, lambda name: make_sink_factory(name)(task)), name=name
-            )
+            rule = NoneRule(self._app.topology, topic)
+
+            def make_operator(task: TaskContext) -> SinkByRecord:
+                return SinkByRecord(task, topics, lambda name: make_sink_factory(name)(task), rule.bind(task, node))
+
+            node: Node = self._add_node("sink", make_operator, name=name)
         else:
             self._add_node("sink", make_sink_factory(topic), name=name, topic=topic)
 
     def _transform(
         self,
         operation: str,
-        function: Callable[[Records], Records],
+        transform: Callable[[Records, NoneGuard], Records],
+        function: Callable[..., Any],
         *,
         name: str | None,
         key: Serde | None = None,
         value: Serde | None = None,
         rekeyed: bool = False,
     ) -> Stream[Any, Any]:
-        """Add an operation without state that applies `function` to whole batches, and return its stream.
+        """Add an operation without state that applies `transform` to whole batches, and return its stream.
 
-        `key` and `value` are the serdes of the results, if they change. `rekeyed` says that the function changes keys.
+        `function` is the application's function that it calls. `key` and `value` are the serdes of the results, if they
+        change. `rekeyed` says that the function changes keys.
         """
-        node = self._add_node(operation, lambda task: Transform(function), name=name)
+        rule = NoneRule(self._app.topology, function)
+
+        def make_operator(task: TaskContext) -> Transform:
+            guard = rule.bind(task, node)
+            return Transform(lambda records: transform(records, guard))
+
+        node: Node = self._add_node(operation, make_operator, name=name)
         return Stream(self._app, node, key or self._key, value or self._value, rekeyed or self._rekeyed)
 
 
@@ -751,9 +774,10 @@ class Grouped(Flow[K, V]):
         value = self._types.register_value_functions(function, on_timer)
         # `value` is a special serde if `on_timer` is annotated to return an enum or a UUID. Then state uses it, too.
         state = self._types.state if value is self._types.value else value
-        node = self._add_node(
+        rule = NoneRule(self._app.topology, function, extra_arguments=1)
+        node: Node = self._add_node(
             "process",
-            lambda task: Process(task, label, key, state, call, on_timer),
+            lambda task: Process(task, label, key, state, call, on_timer, rule.bind(task, node)),
             name=label,
             stores=(label,),
             format=StoreFormat(key, value, "states"),
@@ -822,6 +846,11 @@ class Grouped(Flow[K, V]):
         return add_stored_table(
             self, operation, lambda task: Aggregate(task, name, key, state, initial, update), value, store=name, ttl=ttl
         )
+
+
+def _list_items(items: Iterable[Any]) -> list[Any]:
+    """List the results of a call of `flat_map`. A generator may change an item later, so its items are copied."""
+    return list(map(copy_if_mutable, items) if type(items) is GeneratorType else items)
 
 
 Table.stream_type = Stream

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from redbroker.streams.delays import Delay
 from redbroker.streams.flow import Flow, K, New, Result, V
-from redbroker.streams.functions import adapt_to_key, check_initial, warn_if_return_missing
+from redbroker.streams.functions import adapt_to_key, check_initial, declares_none, warn_if_return_missing
 from redbroker.streams.operators.aggregation import Aggregation
 from redbroker.streams.operators.key_windows import KeyWindowView
 from redbroker.streams.operators.sessions import Sessions
@@ -121,7 +121,9 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         def update(key: Any, value: Any, so_far: Any) -> Any:
             return merge(key, so_far, value)
 
-        return self._aggregate("reduce", lambda: None, warn_if_return_missing(function, update), merge, store)
+        checked_update = warn_if_return_missing(function, update)
+        takes_none = bool(declares_none(function))  # the value is its second parameter, as if the first were a key
+        return self._aggregate("reduce", lambda: None, checked_update, merge, store, takes_none=takes_none)
 
     @overload
     def aggregate(
@@ -192,7 +194,8 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         update_with_key = warn_if_return_missing(update, adapt_to_key(update, extra_arguments=1))
         # Only sessions call the merge function. For other windows, `update` is a placeholder.
         merge_with_key = adapt_to_key(merge or update, extra_arguments=1)
-        return self._aggregate("aggregate", initial, update_with_key, merge_with_key, store)
+        takes_none = bool(declares_none(update, extra_arguments=1))
+        return self._aggregate("aggregate", initial, update_with_key, merge_with_key, store, takes_none=takes_none)
 
     def _aggregate(
         self,
@@ -201,6 +204,8 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         update: Callable[[Any, Any, Any], Any],
         merge: Callable[[Any, Any, Any], Any],
         store: str | None,
+        *,
+        takes_none: bool = False,
     ) -> Flow[Any, Any]:
         """Add a windowed aggregate to the topology, whose functions all take the key.
 
@@ -222,6 +227,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
             is_final=self._is_final,
             retention_ms=self._retention_ms or 0,
             late_topic=self._late_topic,
+            takes_none=takes_none,
         )
         node = self._add_node(
             operation,

@@ -23,6 +23,7 @@ class Aggregation:
     is_final       each window has one result, when it closes. Otherwise each record has one
     retention_ms   how long a window is kept at least; see `Grouped.windowed_by`
     late_topic     the topic for late records
+    takes_none     `update` declares that it takes None, so it gets records without a value, except in sliding windows
     """
 
     store: str
@@ -35,3 +36,4 @@ class Aggregation:
     is_final: bool
     retention_ms: int
     late_topic: str | None
+    takes_none: bool = False

@@ -51,7 +51,7 @@ class KeyWindows(Operator):
     """
 
     needs_value = False
-    """Whether records without a value are skipped."""
+    """Whether records without a value are skipped even if the function declares that it takes None."""
 
     def __init__(self, task: TaskContext, aggregation: Aggregation, *, close_ms: int, keep_ms: int) -> None:
         super().__init__()
@@ -65,6 +65,7 @@ class KeyWindows(Operator):
         self._value = aggregation.result
         self._initial = aggregation.initial
         self._update = aggregation.update
+        self._skips_none = self.needs_value or not aggregation.takes_none
         self._decoded: dict[bytes, tuple[bytes, list[KeyWindow]]] = {}  # keys with many windows: stored, and decoded
         self._is_final = aggregation.is_final
         self._close_ms = close_ms
@@ -89,7 +90,7 @@ class KeyWindows(Operator):
 
         Unless only final results are wanted, each change of a window is forwarded.
         """
-        records = self._counts.skip_incomplete(self._name, records, needs_value=self.needs_value)
+        records = self._counts.skip_incomplete(self._name, records, needs_value=self._skips_none)
         if not records.keys:
             return
         fields: list[Any] = list(map(self._key.encode, records.keys))

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.functions import treat_cancel_as_failure
 from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
+
+if TYPE_CHECKING:
+    from redbroker.streams.tombstones import NoneGuard
 
 
 class MapAsync(Operator):
@@ -17,8 +20,9 @@ class MapAsync(Operator):
     If one fails, the others are cancelled.
     """
 
-    def __init__(self, function: Callable[[Any, Any], Awaitable[Any]], concurrency: int) -> None:
+    def __init__(self, function: Callable[[Any, Any], Awaitable[Any]], concurrency: int, guard: NoneGuard) -> None:
         super().__init__()
+        self._guard = guard
         self._function = function
         self._concurrency = concurrency
 
@@ -28,12 +32,18 @@ class MapAsync(Operator):
         Raises the first error of a call.
         """
         results: list[Any] = [None] * len(records.keys)
+        refused: list[int] = []
         rows = enumerate(zip(records.keys, records.values, strict=True))  # shared: each worker takes the next one
 
         async def work() -> None:
             for index, (key, value) in rows:
-                with treat_cancel_as_failure():
-                    results[index] = await self._function(key, value)
+                try:
+                    with treat_cancel_as_failure():
+                        results[index] = await self._function(key, value)
+                except Exception as error:
+                    if not self._guard.excuses(value, error):
+                        raise
+                    refused.append(index)
 
         try:
             async with asyncio.TaskGroup() as group:
@@ -41,4 +51,5 @@ class MapAsync(Operator):
                     group.create_task(work())
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
+        records, results = self._guard.settle(records, results, refused)
         await self.forward(records.with_values(results))

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.records import Headers, Row
     from redbroker.streams.stores.timers import Timers
+    from redbroker.streams.tombstones import NoneGuard
     from redbroker.streams.values.serdes import Serde
 
 __all__ = ["KeyContext", "Process"]
@@ -105,8 +106,10 @@ class Process(Operator):
         value: Serde,
         function: Callable[[Any, Any, KeyContext], None],
         on_timer: Callable[[Any, KeyContext], None] | None,
+        guard: NoneGuard,
     ) -> None:
         super().__init__()
+        self._guard = guard
         self._store = task.state.get_store(store)
         self._timers = task.state.get_timers(store)
         self._time = task.time
@@ -141,13 +144,29 @@ class Process(Operator):
                 while await self._call_timers(timers, due_ms, results):
                     pass
             stored = self._prepare_context(ctx, field, key, time_ms, now_ms, headers)
-            function(key, value, ctx)
+            if value is not None:
+                function(key, value, ctx)
+            elif not self._offer_tombstone(key, ctx, results):
+                continue
             self._save_context(ctx, field, stored)
             # The function may have set a timer that is due already, for example for a late record.
             if ctx.timer is not None and timers.next_due_ms <= due_ms:
                 while await self._call_timers(timers, due_ms, results, done_ms=due_ms):
                     pass
         await self.forward(Records.from_rows(results))
+
+    def _offer_tombstone(self, key: Any, ctx: KeyContext, results: list[Row]) -> bool:
+        """Call the function with None. If it cannot take that, remove what the call has forwarded, and return False."""
+        result_count = len(results)
+        try:
+            self._function(key, None, ctx)
+        except Exception as error:
+            if not self._guard.excuses(None, error):
+                raise
+            del results[result_count:]
+            self._guard.count_dropped(1)
+            return False
+        return True
 
     @property
     def next_due_ms(self) -> float:

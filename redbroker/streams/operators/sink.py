@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine.metadata.topic import check_name
@@ -18,7 +18,9 @@ from redbroker.streams.values.windowed_key import WindowedSerde, extract_inner_k
 if TYPE_CHECKING:
     from redbroker.base.types import TopicPartition
     from redbroker.streams.context import TaskContext
+    from redbroker.streams.functions import BatchFunction
     from redbroker.streams.records import Headers, Records
+    from redbroker.streams.tombstones import NoneGuard
     from redbroker.streams.values.serdes import Serde
 
 
@@ -106,9 +108,10 @@ class SinkByRecord(Operator):
     """
 
     def __init__(
-        self, task: TaskContext, choose_topics: Callable[[Records], Sequence[Any]], make_sink: Callable[[str], Sink]
+        self, task: TaskContext, choose_topics: BatchFunction, make_sink: Callable[[str], Sink], guard: NoneGuard
     ) -> None:
         super().__init__()
+        self._guard = guard
         self._task = task
         self._choose_topics = choose_topics
         self._make_sink = make_sink
@@ -119,8 +122,9 @@ class SinkByRecord(Operator):
 
         Raises TypeError if a topic is no string.
         """
+        records, topics = self._guard.call(records, self._choose_topics(records))
         indexes_by_topic: dict[str, list[int]] = {}
-        for index, topic in enumerate(self._choose_topics(records)):
+        for index, topic in enumerate(topics):
             if not isinstance(topic, str):
                 raise TypeError(f"the function of `to` returned {topic!r}. Fix: return the name of a topic")
             indexes_by_topic.setdefault(topic, []).append(index)

@@ -45,6 +45,7 @@ class TimeWindowAggregate(Operator):
         self._value = aggregation.result
         self._initial = aggregation.initial
         self._update = aggregation.update
+        self._needs_value = not aggregation.takes_none
         self._retention_ms = aggregation.retention_ms
 
     @property
@@ -54,7 +55,7 @@ class TimeWindowAggregate(Operator):
 
     async def process(self, records: Records) -> None:
         """Add each record to its open windows, and report it as late if one of its windows has closed."""
-        records = self._counts.skip_incomplete(self._name, records)
+        records = self._counts.skip_incomplete(self._name, records, needs_value=self._needs_value)
         if not records.keys:
             return
         self._batch.expect_results(self._name, len(records.keys) * self.windows.size_ms // self.windows.advance_ms)

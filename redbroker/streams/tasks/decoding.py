@@ -7,10 +7,11 @@ from collections.abc import Callable, Sequence
 from itertools import groupby, repeat
 from typing import TYPE_CHECKING, Any
 
-from redbroker.streams.functions import call_for_each_row
+from redbroker.streams.functions import STOP_ITERATION_MESSAGE, call_for_each_row
 from redbroker.streams.records import Headers, Records
 from redbroker.streams.stream_time import remove_internal_headers
 from redbroker.streams.timestamps import convert_to_epoch_ms
+from redbroker.streams.tombstones import NONE_ERRORS
 from redbroker.streams.values.any_value import ANY, decode_value, remove_schema_ids
 from redbroker.streams.values.serdes import SchemaSerde
 from redbroker.wire.schema_ids import prepend_header_id
@@ -20,7 +21,6 @@ if TYPE_CHECKING:
     from redbroker.streams.stream_time import StreamTime
     from redbroker.streams.tasks.clocks import TimestampGuard
     from redbroker.streams.tasks.inputs import Input, Run
-    from redbroker.streams.topology import Source
 
 
 async def load_schemas(runs: Sequence[Run]) -> None:
@@ -41,8 +41,10 @@ def decode_batch(runs: Sequence[Run], time: StreamTime, guard: TimestampGuard, o
     values: list[Any] = []
     times_ms: list[int] = []
     headers: list[Headers] = []
+    estimated: set[int] = set()  # the indexes of tombstones whose times are estimates
     for task_input, records in runs:
-        columns = _decode_run(task_input.source, records)
+        columns, untimed_indexes = _decode_run(task_input, records)
+        estimated.update(len(keys) + index for index in untimed_indexes)
         keys += columns.keys
         values += columns.values
         times_ms += columns.times_ms
@@ -58,8 +60,12 @@ def decode_batch(runs: Sequence[Run], time: StreamTime, guard: TimestampGuard, o
         values = [values[index] for index in indexes]
         times_ms = [times_ms[index] for index in indexes]
         headers = [headers[index] for index in indexes]
+        if estimated:
+            estimated = {position for position, index in enumerate(indexes) if index in estimated}
         groups = groupby(task_input.source.internal for task_input in order)
         segments = [(is_internal, len(list(group))) for is_internal, group in groups]
+    if estimated:
+        _raise_estimates(times_ms, estimated, time.seen_ms)
     now_ms: list[int] = []
     for is_internal, count in segments:
         start = len(now_ms)  # the earlier segments have their stream times already
@@ -72,8 +78,24 @@ def decode_batch(runs: Sequence[Run], time: StreamTime, guard: TimestampGuard, o
     return Records(keys, values, times_ms, remove_internal_headers(headers), now_ms)
 
 
-def _decode_run(source: Source, records: Sequence[ConsumerRecord]) -> Records:
-    """Decode the keys, values and times of one topic's records. The result has no stream times yet."""
+def _raise_estimates(times_ms: list[int], estimated: set[int], seen_ms: int) -> None:
+    """Raise the times at the indexes `estimated` to the latest time before them, beginning with the stream time.
+
+    So a deletion is never late, and never before the row that it deletes.
+    """
+    latest_ms = seen_ms
+    for index, time_ms in enumerate(times_ms):
+        latest_ms = max(latest_ms, time_ms)
+        if index in estimated:
+            times_ms[index] = latest_ms
+
+
+def _decode_run(task_input: Input, records: Sequence[ConsumerRecord]) -> tuple[Records, list[int]]:
+    """Decode the keys, values and times of one topic's records. The result has no stream times yet.
+
+    Also return the indexes of the tombstones for which `timestamp=` has no time, so that theirs is an estimate.
+    """
+    source = task_input.source
     _, _, _, times_ms, raw_keys, raw_values, headers, _ = zip(*records, strict=True)
     if SchemaSerde in (type(source.key), type(source.value)) and any(headers):
         # The id of a schema can be in a header. Decoders expect it in front of the data.
@@ -87,10 +109,33 @@ def _decode_run(source: Source, records: Sequence[ConsumerRecord]) -> Records:
     else:
         values = _decode_column("value", source.value.decode, raw_values)
     record_times_ms: Sequence[int] = times_ms
+    untimed_indexes: list[int] = []
     if source.timestamp is not None:
-        record_times_ms = convert_to_epoch_ms(call_for_each_row(source.timestamp, values))
+        times, untimed_indexes = _call_timestamp(source.timestamp, values)
+        for index in untimed_indexes:
+            times[index] = max(0, task_input.get_time_ms(records[index]))
+        record_times_ms = convert_to_epoch_ms(times)
     keys = _decode_column("key", source.key.decode, raw_keys)
-    return Records(keys, values, record_times_ms, headers, now_ms=())
+    return Records(keys, values, record_times_ms, headers, now_ms=()), untimed_indexes
+
+
+def _call_timestamp(timestamp: Callable[[Any], Any], values: Sequence[Any]) -> tuple[list[Any], list[int]]:
+    """Return what `timestamp=` returns for each value, and the indexes of the tombstones for which it has no time."""
+    times: list[Any] = []
+    calls = map(timestamp, values)
+    while len(times) < len(values):
+        try:
+            times.extend(calls)  # keeps the times before an error, and `calls` continues after it
+        except NONE_ERRORS:
+            if values[len(times)] is not None:
+                raise
+            times.append(None)
+        else:
+            if len(times) < len(values):
+                raise ValueError(STOP_ITERATION_MESSAGE)
+    if None not in times:
+        return times, []
+    return times, [index for index, time in enumerate(times) if time is None and values[index] is None]
 
 
 def _compute_time_order(runs: Sequence[Run], order: Sequence[Input]) -> list[int]:

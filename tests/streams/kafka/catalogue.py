@@ -67,13 +67,18 @@ def table_chain(app: RedBroker, first: str, second: str) -> Flow:
     return app.table("left").join(right, join, how=first).join(right, join, how=second)
 
 
+def group_for_windows(app: RedBroker) -> Any:
+    """Group the input, with a string for each missing value: Kafka's windows count such records, and ours skip them."""
+    return app.stream("input").map(lambda value: text(value) if value is None else value).group_by_key()
+
+
 def windowed(app: RedBroker, windows: Windows, emit: str, result: str) -> Flow:
-    grouped: Any = app.stream("input").group_by_key().windowed_by(windows)
+    grouped: Any = group_for_windows(app).windowed_by(windows)
     return aggregated(grouped if emit == "update" else grouped.final(), result)
 
 
 def session(app: RedBroker, gap: int, grace: int, emit: str, result: str) -> Flow:
-    windows: Any = app.stream("input").group_by_key().windowed_by(SessionWindows(gap, grace))
+    windows: Any = group_for_windows(app).windowed_by(SessionWindows(gap, grace))
     windows = windows if emit == "update" else windows.final()
     if result == "count":
         return windows.count()
