@@ -4,7 +4,8 @@
     python -m tests.streams.results --seeds 0-99 --modes backlog --with foreign_key --without ttl,idle
     python -m tests.streams.results --seeds 17 --modes live --shrink > failure.py
 
-It exits with 1 if a result is wrong. `--shrink` prints the smallest such program as a file that you can run.
+It exits with 1 if a result is wrong. `--shrink` prints the smallest such program as a file that you can run. A
+program is excused if it differs only in results of which its app has warned at the start.
 """
 
 from __future__ import annotations
@@ -12,14 +13,18 @@ from __future__ import annotations
 import argparse
 import logging
 import sys
-from collections import Counter
+from collections.abc import Iterator
+from itertools import islice
 
 from tests.streams.results.drawing import FEATURES, SHAPES, Limits, draw_program
-from tests.streams.results.memory import run_in_memory
 from tests.streams.results.model import evaluate
+from tests.streams.results.modes import MODES, is_repeatable, run_programs, write_reproduction
 from tests.streams.results.program import Program
-from tests.streams.results.script import FEEDS, write_script
+from tests.streams.results.script import FEEDS
 from tests.streams.results.shrinking import shrink
+from tests.streams.results.verdict import Verdict
+
+PROGRAMS_PER_SERVER = 6
 
 
 def parse_seeds(text: str) -> list[int]:
@@ -32,7 +37,11 @@ def parse_seeds(text: str) -> list[int]:
 
 
 def parse_arguments() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__,
+        epilog="modes:\n" + "\n".join(f"  {mode:12} {description}" for mode, description in MODES.items()),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
 
     def add_names(flag: str, destination: str, known: tuple[str, ...], default: list[str], purpose: str) -> None:
         def parse_names(text: str) -> list[str]:
@@ -44,7 +53,7 @@ def parse_arguments() -> argparse.Namespace:
         parser.add_argument(flag, dest=destination, type=parse_names, default=default, metavar="A,B", help=help_text)
 
     parser.add_argument("--seeds", type=parse_seeds, default="0-19", help="such as 0-99 or 3,17")
-    add_names("--modes", "modes", tuple(FEEDS), list(FEEDS), "how to run each program")
+    add_names("--modes", "modes", tuple(MODES), list(FEEDS), "how to run each program")
     add_names("--with", "required", SHAPES, [], "skip the programs that lack one of these")
     add_names("--without", "without", SHAPES + FEATURES, [], "draw other programs, which have none of these")
     parser.add_argument("--steps", type=int, default=Limits.steps, help="the most steps of a program")
@@ -58,40 +67,59 @@ def list_shapes(program: Program) -> list[str]:
     return [relation.shape for relation in evaluate(program).values()]
 
 
-def check_program(program: Program, arguments: argparse.Namespace) -> str:
-    """Run a program in each mode until it fails, and print how. Return `right`, `excused` or `wrong`."""
-    outcome = "right"
+def draw_programs(arguments: argparse.Namespace) -> Iterator[Program]:
+    """Yield the programs of the seeds that have all required shapes."""
+    limits = Limits(arguments.steps, arguments.records, arguments.without)
+    for seed in arguments.seeds:
+        program = draw_program(seed, limits)
+        if set(arguments.required) <= set(list_shapes(program)):
+            yield program
+
+
+def check_programs(programs: list[Program], arguments: argparse.Namespace) -> dict[int, str]:
+    """Run each program in each mode until it fails, and print how. Return `right`, `excused` or `wrong` by seed."""
+    outcomes = {program.seed: "right" for program in programs}
     for mode in arguments.modes:
-        if arguments.show:
-            print(write_script(program, mode))
-        verdict = run_in_memory(program, mode)
-        if verdict.excused:
-            outcome = "excused"
-        if verdict.wrong:
-            if arguments.shrink:
-                program = shrink(program, lambda smaller, mode=mode: bool(run_in_memory(smaller, mode).wrong))
-                verdict = run_in_memory(program, mode)
-            print(f"# seed {program.seed}, {mode}: {' '.join(list_shapes(program))}", *verdict.wrong, sep="\n#   ")
-            if arguments.shrink:
-                print(write_script(program, mode))
-            return "wrong"
-    return outcome
+        remaining = [program for program in programs if outcomes[program.seed] != "wrong"]
+        if not remaining:
+            break
+        for program in remaining if arguments.show else ():
+            print(write_reproduction(program, mode))
+        for program, verdict in zip(remaining, run_programs(remaining, mode), strict=True):
+            if verdict.wrong:
+                outcomes[program.seed] = "wrong"
+                report_failure(program, mode, verdict, shrinks=arguments.shrink)
+            elif verdict.excused:
+                outcomes[program.seed] = "excused"
+    return outcomes
+
+
+def report_failure(program: Program, mode: str, verdict: Verdict, *, shrinks: bool) -> None:
+    """Print what is wrong. With `shrinks`, also print the smallest program that fails."""
+    print(f"# seed {program.seed}, {mode}: {' '.join(list_shapes(program))}", *verdict.wrong, sep="\n#   ")
+    if not shrinks:
+        return
+    if is_repeatable(mode):
+        program = shrink(program, lambda smaller: bool(run_programs([smaller], mode)[0].wrong))
+        [verdict] = run_programs([program], mode)
+        print("# the smallest program:", *verdict.wrong, sep="\n#   ")
+    print(write_reproduction(program, mode))
 
 
 def main() -> int:
     arguments = parse_arguments()
     sys.stdout.reconfigure(line_buffering=True)
     logging.basicConfig(handlers=[logging.StreamHandler() if arguments.show else logging.NullHandler()])
-    limits = Limits(arguments.steps, arguments.records, arguments.without)
+    group_size = 1 if all(map(is_repeatable, arguments.modes)) else PROGRAMS_PER_SERVER
+    programs = draw_programs(arguments)
     outcomes = {}
-    for seed in arguments.seeds:
-        program = draw_program(seed, limits)
-        if set(arguments.required) <= set(list_shapes(program)):
-            outcomes[seed] = check_program(program, arguments)
-    counts = Counter(outcomes.values())
-    wrong_seeds = ",".join(str(seed) for seed, outcome in outcomes.items() if outcome == "wrong")
-    print(f"# {counts['right']} right, {counts['excused']} excused by a warning, {counts['wrong']} wrong {wrong_seeds}")
-    return 1 if counts["wrong"] else 0
+    while group := list(islice(programs, group_size)):
+        outcomes |= check_programs(group, arguments)
+    for outcome in ("right", "excused", "wrong"):
+        seeds = [str(seed) for seed in outcomes if outcomes[seed] == outcome]
+        listed = f": {','.join(seeds)}" if seeds and outcome != "right" else ""
+        print(f"# {len(seeds)} {outcome}{listed}")
+    return 1 if "wrong" in outcomes.values() else 0
 
 
 if __name__ == "__main__":

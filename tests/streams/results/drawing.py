@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from random import Random
@@ -32,7 +33,7 @@ FIRST_MS = 6_000
 GAPS_MS = (100, 100, 200, 500, 500, 1_000, 1_000, 3_000)
 DISORDER_MS = 2_500
 ROWS_MAX = 300
-ATTEMPTS_MAX = 200
+ATTEMPTS_MAX = 50
 
 
 @dataclass(frozen=True)
@@ -64,15 +65,12 @@ def draw_program(seed: int, limits: Limits = Limits()) -> Program:
         has_idle="idle" in features,
         settings=settings,
     )
-    missing_count = random.randint(min(2, limits.steps), limits.steps)
-    for _ in range(ATTEMPTS_MAX):
-        try:
-            program = add_step(random, program, limits.without)
-        except Undefined:
-            continue
-        missing_count -= 1
-        if not missing_count:
-            break
+    for _ in range(random.randint(min(3, limits.steps), limits.steps)):
+        extends_chain = bool(program.steps) and random.random() < 0.8
+        for _ in range(ATTEMPTS_MAX):
+            with contextlib.suppress(Undefined):
+                program = add_step(random, program, limits.without, extends_chain=extends_chain)
+                break
     return program.replace_steps(program.steps)
 
 
@@ -112,12 +110,16 @@ def draw_value(random: Random, features: Collection[str]) -> int | None:
     return None if "tombstones" in features and random.random() < 0.15 else random.randrange(97)
 
 
-def add_step(random: Random, program: Program, without: Collection[str]) -> Program:
-    """Return the program with one more step, and the sources that it needs. Raises Undefined if that step is no use."""
+def add_step(random: Random, program: Program, without: Collection[str], *, extends_chain: bool) -> Program:
+    """Return the program with one more step, and the sources that it needs. Raises Undefined if that step is no use.
+
+    With `extends_chain`, the step must use the result of the last one.
+    """
     kinds = [kind for kind, rule in RULES.items() if rule.input_types]
     [kind] = random.choices(kinds, weights=[RULES[kind].weight for kind in kinds])
     steps = list(program.steps)
     inputs = tuple(choose_input(random, steps, program, input_type) for input_type in RULES[kind].input_types)
+    require(not extends_chain or program.steps[-1].name in inputs)
     steps.append(draw_step(random, f"n{len(steps)}", kind, inputs))
     relations = evaluate(program.replace_steps(steps))
     require(not any(relation.shape in without for relation in relations.values()))
@@ -133,7 +135,7 @@ def choose_input(random: Random, steps: list[Step], program: Program, input_type
     """
     relations = evaluate(program.replace_steps(steps))
     names = [name for name, relation in relations.items() if isinstance(relation, input_type)]
-    if names and random.random() < 0.8:
+    if names and random.random() < 0.7:
         return names[-1] if random.random() < 0.6 else random.choice(names)
     source = draw_step(random, f"n{len(steps)}", SOURCE_KINDS[input_type], inputs=())
     for step in steps:

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from redbroker import RedBroker
 from redbroker.admin.reports.applications import load_application
-from redbroker.admin.reports.streams import snapshot
+from redbroker.admin.reports.streams import ApplicationSnapshot, snapshot
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.wire.records import iter_records
 from tests.streams.results.model import format_key
@@ -28,11 +28,10 @@ WINDOW_BOUND = re.compile(r"(?<=[@/])\d+")
 class Reader:
     """Reads topics and stores of a running app. The bounds of windows become times since `start_ms`."""
 
-    def __init__(self, app: RedBroker, start_ms: int, application_id: str = "drawn") -> None:
+    def __init__(self, app: RedBroker, start_ms: int) -> None:
         self._app = app
         self._engine = app.connection.engine
         self._start_ms = start_ms
-        self._application_id = application_id
 
     async def read_stream(self, topic: str) -> list[Pair]:
         """Return key and value of all records of a topic, sorted."""
@@ -49,9 +48,17 @@ class Reader:
 
     async def count_late(self) -> int:
         """Return how many records were late, as `redbroker streams describe` shows it."""
-        application = await load_application(self._engine, self._application_id)
-        state = await snapshot(self._engine, application)
+        state = await self._describe()
         return sum(row["late"] for row in state["dropped"])
+
+    async def count_lag(self) -> int:
+        """Return how many records are not processed, also in internal topics."""
+        state = await self._describe()
+        return state["lag"]
+
+    async def _describe(self) -> ApplicationSnapshot:
+        application = await load_application(self._engine, self._app.application_id)
+        return await snapshot(self._engine, application)
 
     async def _read_topic(self, name: str) -> list[Pair]:
         topic = self._engine.topics.get(name)

@@ -16,6 +16,7 @@ from tests.streams.results.reading import Reader
 from tests.streams.results.script import load_function, write_declarations
 
 SHOWN_ROWS_MAX = 4
+ERROR_LENGTH_MAX = 300
 
 
 class Verdict(NamedTuple):
@@ -48,6 +49,10 @@ def describe_difference(expected: Rows, actual: Rows) -> str:
         f"lacks {len(missing)} of {expected.total()} rows {missing[:SHOWN_ROWS_MAX]},"
         f" and has {len(extra)} others {extra[:SHOWN_ROWS_MAX]}"
     )
+
+
+def describe_error(error: Exception) -> str:
+    return f"{type(error).__name__}: {error}"[:ERROR_LENGTH_MAX]
 
 
 @contextlib.contextmanager
