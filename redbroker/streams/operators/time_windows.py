@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from collections import defaultdict
 from collections.abc import Sequence
 from itertools import compress
 from typing import TYPE_CHECKING, Any
@@ -61,8 +63,7 @@ class TimeWindowAggregate(Operator):
         self._batch.expect_results(self._name, len(records.keys) * self.windows.size_ms // self.windows.advance_ms)
         # One item for each pair of a record and one of its windows: the window's start, and the record's index.
         starts, indexes = self.windows.starts(records.times_ms)
-        last_closed_starts = self.windows.closed(records.now_ms)
-        on_time = [start > last_closed_starts[index] for start, index in zip(starts, indexes, strict=True)]
+        on_time = self._find_on_time(records, starts, indexes)
         if not all(on_time):
             late_indexes = {index for index, is_on_time in zip(indexes, on_time, strict=True) if not is_on_time}
             await self._late.report(records, [index in late_indexes for index in range(len(records.keys))])
@@ -70,6 +71,14 @@ class TimeWindowAggregate(Operator):
             indexes = list(compress(indexes, on_time))
         if starts:
             await self._aggregate(records, starts, indexes)
+
+    def _find_on_time(self, records: Records, starts: Sequence[int], indexes: Sequence[int]) -> list[bool]:
+        """Return for each i whether the window `starts[i]` is still open at the record `indexes[i]`."""
+        [last_closed_start] = self.windows.closed([max(records.now_ms)])
+        if min(starts, default=math.inf) > last_closed_start:  # usually, all are still open after the whole batch
+            return [True] * len(starts)
+        last_closed_starts = self.windows.closed(records.now_ms)
+        return [start > last_closed_starts[index] for start, index in zip(starts, indexes, strict=True)]
 
     async def _aggregate(self, records: Records, starts: Sequence[int], indexes: Sequence[int]) -> None:
         """Add the record `indexes[i]` to the window that begins at `starts[i]`, for each i."""
@@ -83,12 +92,12 @@ class TimeWindowAggregate(Operator):
         The record `indexes[i]` belongs to the window `starts[i]`. Return, by start, the window and its records'
         indexes.
         """
-        indexes_by_start: dict[int, list[int]] = {start: [] for start in starts}
+        indexes_by_start: defaultdict[int, list[int]] = defaultdict(list)
         for start, index in zip(starts, indexes, strict=True):
             indexes_by_start[start].append(index)
         opened = {}
         for start, window_indexes in indexes_by_start.items():
-            window = await self._store.load(start, [fields[index] for index in window_indexes])
+            window = await self._store.load(start, (fields[index] for index in window_indexes))
             opened[start] = window, window_indexes
             self._schedule_window(start)
         return opened
@@ -108,7 +117,7 @@ class TimeWindowUpdates(TimeWindowAggregate):
         keys = records.keys
         values = records.values
         times_ms = records.times_ms
-        fields: list[Any] = list(map(self._key.encode, keys))
+        fields: list[Any] = self._key.encode_all(keys)
         windows = await self._load_windows(fields, starts, indexes)
         ends = {start: self.windows.end_ms(start) for start in windows}
         new_keys = []
@@ -171,7 +180,7 @@ class FinalTimeWindows(TimeWindowAggregate):
         times_ms = records.times_ms
         initial = self._initial
         update = self._update
-        fields: list[Any] = list(map(self._key.encode, keys))
+        fields: list[Any] = self._key.encode_all(keys)
         for window, window_indexes in (await self._load_windows(fields, starts, indexes)).values():
             aggregates: dict[bytes, Any] = {}
             latest_ms: dict[bytes, int] = {}

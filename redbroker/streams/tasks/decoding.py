@@ -12,7 +12,7 @@ from redbroker.streams.records import Headers, Records
 from redbroker.streams.stream_time import remove_internal_headers
 from redbroker.streams.timestamps import convert_to_epoch_ms
 from redbroker.streams.tombstones import NONE_ERRORS
-from redbroker.streams.values.any_value import ANY, decode_value, remove_schema_ids
+from redbroker.streams.values.any_value import ANY, decode_untyped_column, decode_value, remove_schema_ids
 from redbroker.streams.values.serdes import SchemaSerde
 from redbroker.wire.schema_ids import prepend_header_id
 
@@ -104,10 +104,12 @@ def _decode_run(task_input: Input, records: Sequence[ConsumerRecord]) -> tuple[R
         if type(source.value) is SchemaSerde:
             raw_values = tuple(map(prepend_header_id, raw_values, headers, repeat("value")))
         headers = tuple(remove_schema_ids(record_headers, source.key, source.value) for record_headers in headers)
-    if source.value.decode is ANY.decode and any(headers):  # without a declared type, headers can say how to decode
+    if source.value.decode is not ANY.decode:
+        values = _decode_column("value", source.value.decode, raw_values)
+    elif any(headers):  # without a declared type, headers can say how to decode
         values = list(map(decode_value, repeat(source.value), raw_values, headers))
     else:
-        values = _decode_column("value", source.value.decode, raw_values)
+        values = decode_untyped_column(raw_values)
     record_times_ms: Sequence[int] = times_ms
     untimed_indexes: list[int] = []
     if source.timestamp is not None:

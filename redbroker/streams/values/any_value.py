@@ -60,6 +60,16 @@ def _decode_text(data: bytes) -> str:
 ANY = Serde(JSON.encode, _decode)
 
 
+def decode_untyped_column(column: Sequence[Any]) -> list[Any]:
+    """Decode values as `ANY` does. If all are small JSON, as usual, no Python code runs for each of them."""
+    try:
+        if max(map(len, column)) <= ITEMS_MAX:
+            return list(map(from_json, column))
+    except (TypeError, ValueError):  # one is None, text or broken
+        pass
+    return list(map(_decode, column))
+
+
 def decode_value(serde: Serde, data: bytes | None, headers: Headers) -> Any:
     """Decode the value of a record, with the help of its headers.
 

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from redbroker import Context, KafkaError, RedBroker
-from redbroker.streams.values.any_value import ANY, decode_value, mark_plain_text
+from redbroker.base.value_limits import ITEMS_MAX
+from redbroker.streams.values.any_value import ANY, decode_untyped_column, decode_value, mark_plain_text
 from redbroker.streams.values.serdes import TEXT
 
 MARKED = [("content-type", b"text/plain")]
@@ -137,3 +138,14 @@ async def test_a_key_that_is_not_text_names_the_type_to_declare() -> None:
         async with app.test() as t:
             await app.send_bytes("lines", b"a", key=b"\xff")
             await t.settle()
+
+
+@pytest.mark.parametrize(("data", "value"), [(b"[1]", [1]), (b"to be", "to be"), (b"", ""), (None, None)])
+def test_a_column_can_mix_json_with_other_values(data: bytes | None, value: Any) -> None:
+    assert decode_untyped_column([b'{"a": 1}', data, b"2"]) == [{"a": 1}, value, 2]
+
+
+def test_a_column_has_the_limit_for_the_items_of_a_value() -> None:
+    too_many = b"[" + b"0," * ITEMS_MAX + b"0]"
+    with pytest.raises(ValueError, match="fields and elements"):
+        decode_untyped_column([b"1", too_many])
