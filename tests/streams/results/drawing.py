@@ -52,7 +52,7 @@ class Limits:
 def draw_program(seed: int, limits: Limits = Limits()) -> Program:
     """Return the program of a seed. The model defines its results."""
     random = Random(seed)
-    chances = {"disorder": 0.3, "ties": 0.3, "late": 0.15, "idle": 0.2, "tombstones": 0.8}
+    chances = {"disorder": 0.3, "ties": 0.3, "late": 0.2, "idle": 0.2, "tombstones": 0.8}
     features = {name for name in FEATURES if random.random() < chances[name]}.difference(limits.without)
     settings = {"max_partition_fetch_bytes": random.choice([1, 300, 300, 1_000])}
     if random.random() < 0.3:

@@ -22,14 +22,16 @@ def require_same_keys(left: Relation, right: Relation) -> None:
 def list_joinable_rows(source: Stream, *, keeps_unmatched: bool) -> list[Row]:
     """Return the rows with a key and a value. Raises Undefined if the promise leaves the result of a row open."""
     rows = [row for row in source.rows if row.value is not None]
-    require(not any(row.is_late for row in rows))
     require(not keeps_unmatched or all(row.key is not None for row in rows))
     return [row for row in rows if row.key is not None]
 
 
 @rule(Stream, Stream, weight=7, how=ALL_JOINS, before_ms=DISTANCES_MS, after_ms=DISTANCES_MS)
 def join_streams(scope: Scope, left: Stream, right: Stream, *, how: str, before_ms: int, after_ms: int) -> Stream:
-    """JOIN ON the keys are equal AND right.ms BETWEEN left.ms - before_ms AND left.ms + after_ms."""
+    """JOIN ON the keys are equal AND right.ms BETWEEN left.ms - before_ms AND left.ms + after_ms.
+
+    Late rows are counted. Whether they find their partners is not promised, so they have none.
+    """
     require_same_keys(left, right)
     require(before_ms or after_ms)
     left_rows = list_joinable_rows(left, keeps_unmatched=how != "inner")
@@ -40,6 +42,7 @@ def join_streams(scope: Scope, left: Stream, right: Stream, *, how: str, before_
         for other in right_rows
         if one.key == other.key and one.ms - before_ms <= other.ms <= one.ms + after_ms
     ]
+    require(not any(one.is_late or other.is_late for one, other in pairs))
     rows = [Row(one.key, combine(one.value, other.value), max(one.ms, other.ms)) for one, other in pairs]
     arguments = f'how="{how}", before="{before_ms}ms", after="{after_ms}ms", grace="{scope.grace_ms}ms"'
     if how != "inner":
@@ -55,6 +58,7 @@ def join_streams(scope: Scope, left: Stream, right: Stream, *, how: str, before_
         shape="join_of_delayed" if left.is_delayed or right.is_delayed else "",
         rows=rows,
         is_delayed=how != "inner",
+        late_rows=[row for row in left_rows + right_rows if row.is_late],
     )
 
 
@@ -64,7 +68,8 @@ def lookup(scope: Scope, source: Stream, table: Table, *, how: str) -> Stream:
     require_same_keys(source, table)
     require(table.is_timed or table.has_history)
     rows = list_joinable_rows(source, keeps_unmatched=how == "left")
-    require(find_overtaken_times(scope, table).isdisjoint(row.ms for row in rows))
+    require(not any(row.is_late for row in rows))
+    require(find_overtaken_times(scope, source, table).isdisjoint(row.ms for row in rows))
     results = []
     for row in rows:
         table_value = table.get_rows(row.ms).get(row.key)
@@ -80,14 +85,17 @@ def lookup(scope: Scope, source: Stream, table: Table, *, how: str) -> Stream:
     )
 
 
-def find_overtaken_times(scope: Scope, table: Table) -> set[int]:
+def find_overtaken_times(scope: Scope, source: Stream, table: Table) -> set[int]:
     """Return the times at which a record for the table is written after another record with this time.
 
-    An app that has processed the first one cannot know that the second will come.
+    An app that has processed the first one cannot know that the second will come. With `idle`, the clock can bring
+    the stream time there, too, before any such record is written.
     """
+    own_times_ms = {record.ms for record in scope.program.records if record.topic in source.origins}
     times_ms = set()
     for time_ms, records in groupby(sort_by_time(scope.program.records), key=attrgetter("ms")):
-        _, *later_records = records
+        is_reached_by_clock = scope.program.has_idle and source.is_delayed and time_ms not in own_times_ms
+        later_records = list(records)[0 if is_reached_by_clock else 1 :]
         if any(record.topic in table.origins for record in later_records):
             times_ms.add(time_ms)
     return times_ms

@@ -65,9 +65,9 @@ def compute_results(program: Program) -> dict[Result, Rows]:
     """Return all that the app must show once it has processed its input."""
     results = {}
     for name, relation in evaluate(program).items():
-        if relation.late_rows:
+        if relation.late_topic is not None:
             late_pairs = [(row.key, row.value) for row in relation.late_rows]
-            results[Result(name, "read_stream", f"{name}-late")] = count_rows(late_pairs)
+            results[Result(name, "read_stream", relation.late_topic)] = count_rows(late_pairs)
         if isinstance(relation, Stream) and name in program.outputs:
             results[Result(name, "read_stream", name)] = count_rows((row.key, row.value) for row in relation.rows)
         if isinstance(relation, Table):
@@ -81,7 +81,7 @@ def compute_results(program: Program) -> dict[Result, Rows]:
 
 def count_late_rows(program: Program) -> int:
     """Return how many records the app must count as late."""
-    return sum(len(relation.late_rows or ()) for relation in evaluate(program).values())
+    return sum(len(relation.late_rows) for relation in evaluate(program).values())
 
 
 def count_rows(pairs: Iterable[tuple[Any, int | None]]) -> Rows:

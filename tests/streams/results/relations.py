@@ -42,7 +42,7 @@ class Relation:
     key_type     `str`, `int` or `window`
     shape        a name by which a run can choose or leave out such steps. Default: the kind of the step
     is_delayed   results come out after their time, as those of windows do. Later steps inherit it
-    late_rows    the rows that the step must drop, count, and send to the topic `<name>-late`; None if it has no topic
+    late_rows    the rows that the step must count as late, and send to `late_topic` if it has one
     name         that of the step
     origins      the topics that its rows come from
     """
@@ -51,7 +51,8 @@ class Relation:
     key_type: str
     shape: str = ""
     is_delayed: bool = False
-    late_rows: list[Row] | None = None
+    late_rows: list[Row] = field(default_factory=list)
+    late_topic: str | None = None
     name: str = ""
     origins: frozenset[str] = field(default_factory=frozenset)
 

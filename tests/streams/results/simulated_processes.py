@@ -21,6 +21,8 @@ from tests.streams.results.verdict import Verdict, describe_error
 
 URL = f"redis://{MASTER}:{PORT}"
 PRELOADED = ("redbroker.engine.redis.storage", "redbroker.app.streams.runner")
+LATENCIES_S = (0, 0, 0.02, 0.2)
+"""Some processes are much slower than others, as on a busy machine."""
 WRITES_MAX = 30
 BUSY_WAIT_S = 3.0
 
@@ -34,6 +36,9 @@ class SimulatedProcess:
         self._errors = errors
         self._loop = Process(machine, name=f"app-{len(machine.processes) + len(machine.remains)}")
         self._loop.connect = network.connect
+        trouble = network.troubles[self._loop.name]
+        trouble.requests_s = network.dice.choice(LATENCIES_S)
+        trouble.replies_s = network.dice.choice(LATENCIES_S)
         self._should_stop = asyncio.Event()
         self._task = self._loop.create_task(self._serve(program))
 

@@ -36,15 +36,17 @@ def list_store_arguments(scope: Scope, ttl_ms: int | None, *, is_in_time_order: 
 
 @rule(topic=(*TABLE_TOPICS, *TABLE_TOPICS, "a"), ttl_ms=TTLS_MS, has_history=(False, False, True))
 def table(scope: Scope, *, topic: str, ttl_ms: int | None, has_history: bool) -> Table:
-    """Each key has its last record by offset. With `history`, it has its latest one."""
+    """Each key has its last record by offset. With `history`, it has its latest one, and late ones are dropped."""
     changes = read_topic(scope, topic)
     has_late_rows = any(change.is_late for change in changes)
     is_timed = not scope.program.disorder_ms and not has_late_rows
     arguments = list_store_arguments(scope, ttl_ms, is_in_time_order=is_timed)
+    late_rows = []
     if has_history:
-        require(ttl_ms is None and not has_late_rows)
+        require(ttl_ms is None)
         arguments.append('history="1m"')
-        changes = sort_by_time(changes)
+        late_rows = [change for change in changes if change.is_late]
+        changes = sort_by_time(change for change in changes if not change.is_late)
     return Table(
         code=f'app.table("{topic}", partitions={scope.program.partitions}, {", ".join(arguments)})',
         key_type="str",
@@ -52,6 +54,7 @@ def table(scope: Scope, *, topic: str, ttl_ms: int | None, has_history: bool) ->
         get_rows=keep_last(changes, ttl_ms),
         is_timed=is_timed,
         has_history=has_history,
+        late_rows=late_rows,
         updates=[change for change in changes if change.is_complete] if is_timed else None,
         store=scope.name,
     )
@@ -80,7 +83,7 @@ def to_table(scope: Scope, source: Stream, *, ttl_ms: int | None) -> Table:
     )
 
 
-@rule(Stream, weight=4, factor=GROUP_FACTORS, fold=tuple(FOLDS), ttl_ms=TTLS_MS)
+@rule(Stream, weight=6, factor=GROUP_FACTORS, fold=tuple(FOLDS), ttl_ms=TTLS_MS)
 def aggregate(scope: Scope, source: Stream, *, factor: int | None, fold: str, ttl_ms: int | None) -> Table:
     """Each key has the aggregate of its rows. With `ttl`, a row that comes after the expiry begins a new one."""
     grouping, key_type, rows = group_stream(source, factor)

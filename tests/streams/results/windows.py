@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from redbroker import WindowedKey
 from tests.streams.results.functions import add_bounds, get_window_key
 from tests.streams.results.groups import FOLDS, GROUP_FACTORS, format_fold, group_stream
-from tests.streams.results.relations import Row, Stream, Table, group_by_key, keep_last, require
+from tests.streams.results.relations import Row, Stream, Table, group_by_key, require
 from tests.streams.results.rules import Scope, rule
 
 
@@ -82,8 +82,9 @@ def window(
     """Each window has the aggregate of its rows. Late rows are in none."""
     grouping, _, rows = group_stream(source, factor)
     late_rows = [row for row in rows if row.is_late and row.is_complete]
-    results = aggregate_windows([row for row in rows if not row.is_late], windows, fold)
-    late_argument = f', late="{scope.name}-late"' if late_rows else ""
+    rows_in_time = [row for row in rows if not row.is_late]
+    late_topic = f"{scope.name}-late" if late_rows else None
+    late_argument = f', late="{late_topic}"' if late_topic else ""
     code = f"{grouping}.windowed_by({windows.format(scope.grace_ms)}{late_argument}{scope.idle_argument})"
     if is_final:
         code += ".final()"
@@ -93,11 +94,19 @@ def window(
         "code": code,
         "key_type": "window",
         "shape": "window_of_delayed" if source.is_delayed else "",
-        "late_rows": late_rows or None,
+        "late_rows": late_rows,
+        "late_topic": late_topic,
     }
     if is_final:
+        results = aggregate_windows(rows_in_time, windows, fold)
         return Stream(**shared, rows=results, keeps_order=True, is_delayed=True)
-    return Table(**shared, get_rows=keep_last(results), is_timed=False)
+
+    def get_rows(time_ms: int) -> dict[WindowedKey[Any], int]:
+        earlier_rows = [row for row in rows_in_time if row.ms <= time_ms]
+        return {result.key: result.value for result in aggregate_windows(earlier_rows, windows, fold)}
+
+    is_timed = not scope.program.disorder_ms
+    return Table(**shared, get_rows=get_rows, is_timed=is_timed)
 
 
 @rule(Stream, weight=8)
