@@ -6,11 +6,14 @@ orders.group_by_key().windowed_by(tumbling("1m"), late="orders-late").final().co
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from redbroker.streams.delays import Delay
 from redbroker.streams.flow import Flow, K, New, Result, V
 from redbroker.streams.functions import adapt_to_key, check_initial, declares_none, warn_if_return_missing
+from redbroker.streams.functions import adapt_to_key, check_initial, warn_if_return_missing
+from redbroker.streams.joined_windows import compute_joined_retention_ms
 from redbroker.streams.operators.aggregation import Aggregation
 from redbroker.streams.operators.key_windows import KeyWindowView
 from redbroker.streams.operators.sessions import Sessions
@@ -229,9 +232,15 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
             late_topic=self._late_topic,
             takes_none=takes_none,
         )
+
+        def make(task: TaskContext) -> Operator:
+            joined_ms = compute_joined_retention_ms(node, self._app.topology.nodes)
+            retention_ms = max(aggregation.retention_ms, joined_ms)
+            return _make_operator(task, replace(aggregation, retention_ms=retention_ms), windows)
+
         node = self._add_node(
             operation,
-            lambda task: _make_operator(task, aggregation, windows),
+            make,
             name=name,
             stores=(name,),
             topic=self._late_topic,

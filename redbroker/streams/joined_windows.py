@@ -1,0 +1,68 @@
+"""How long the windows of a joined table are needed.
+
+A window is deleted from its store when it has closed, but it is still a row of its table. If the row that it is joined
+with changes after that, the join must still find it. So windows are kept until those that they are joined with close.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from redbroker.streams.delays import Delay, compute_input_delays
+
+if TYPE_CHECKING:
+    from redbroker.streams.topology import Node
+
+
+def compute_joined_retention_ms(windows: Node, nodes: Sequence[Node]) -> int:
+    """Return the retention that joins need of a windowed table. It is 0 if no windows of a partner close later."""
+    delays = compute_input_delays(nodes)
+
+    def get_delay_ms(node: Node) -> int:
+        return delays.get(node, Delay()).max_ms
+
+    retention_ms = 0
+    for _, tables in _list_joins(nodes):
+        if windows in tables:
+            close_ms = max(table.arguments["open"] + get_delay_ms(table) for table in tables if _is_windowed(table))
+            retention_ms = max(retention_ms, close_ms - get_delay_ms(windows))
+    return retention_ms if retention_ms > windows.arguments["open"] else 0
+
+
+def list_window_join_warnings(nodes: Sequence[Node]) -> list[str]:
+    """Return a warning, with its fix, for each join that may need a window at any time after it has closed."""
+    warnings = []
+    for join, tables in _list_joins(nodes):
+        names = sorted(table.name for table in tables if _is_windowed(table))
+        if names and len(names) < len(tables):
+            warnings.append(
+                f"{join.name} joins the windows of {', '.join(names)} with rows that can change after these windows are"
+                " deleted. Its results then lack the window. Fix: join a copy that is kept, as in"
+                " windows.to_stream().to_table()"
+            )
+    return warnings
+
+
+def _list_joins(nodes: Sequence[Node]) -> Iterator[tuple[Node, set[Node]]]:
+    """Yield each operation that joins rows of tables, with the nodes that store or deliver these rows."""
+    for node in nodes:
+        is_table_join = node.operation == "join" and not node.stores
+        if is_table_join or node.operation == "answer":  # `answer` reads the other table of a foreign-key join
+            yield node, _find_stored_tables(node)
+
+
+def _find_stored_tables(join: Node) -> set[Node]:
+    """Return the nearest nodes before a join that have a store, or read a topic."""
+    tables = set()
+    upstream = list(join.parents)
+    for node in upstream:  # the loop appends the parents of nodes that only compute their rows
+        if node.stores or not node.parents:
+            tables.add(node)
+        else:
+            upstream += [parent for parent in node.parents if parent not in upstream]
+    return tables
+
+
+def _is_windowed(node: Node) -> bool:
+    return node.format is not None and bool(node.format.window)
