@@ -147,6 +147,20 @@ async def test_a_record_gives_one_change_and_no_row_that_never_existed(app: RedB
         assert await t.sent("out") == [b"Ann in Rome", b"Bob in Oslo", None]
 
 
+@pytest.mark.parametrize("batch_size", [1, 9])
+async def test_a_table_is_not_read_while_it_is_half_changed(app: RedBroker, engine: Engine, batch_size: int) -> None:
+    groups = app.stream("a").group_by_key()
+    first, between, last = (groups.count() for _ in range(3))
+    differences = first.join(last, lambda one, other: one - other).filter(lambda difference: difference != 0)
+    driver = Batches(engine, app, between.join(differences, lambda count, difference: [difference], how="left"))
+    await driver.start()
+    for time_ms in range(3):
+        driver.add("a", "x", 1, time_ms)
+    await driver.run(batch_size)
+    results_by_key, _ = driver.results()
+    assert [result for result, _ in results_by_key["x"]] == [[None]] * 3
+
+
 @pytest.mark.parametrize("options", [{"ttl": ms(100)}, {"history": ms(1_000)}])
 async def test_groups_follow_a_table_with_options_that_is_joined_with_itself(app: RedBroker, options: Any) -> None:
     users = app.table("users", partitions=1, **options)

@@ -34,9 +34,9 @@ class Network(Driver):
     async def write(self, topic: str, key: str, value: int | None) -> None:
         await self._receive(self._record(topic, TEXT.encode(key), JSON.encode(value), 0))
 
-    async def deliver(self, random: Random) -> bool:
-        """Deliver the first record of any queue. Return False if all are empty."""
-        queues = [queue for queue in self.queues.values() if queue]
+    async def deliver(self, random: Random, kind: str = "") -> bool:
+        """Deliver the first record of any queue whose topic has `kind` in its name. Return False if all are empty."""
+        queues = [queue for (topic, _), queue in self.queues.items() if queue and kind in topic]
         if queues:
             await self._receive(random.choice(queues).popleft())
         return bool(queues)
@@ -102,6 +102,35 @@ async def test_any_order_of_messages_ends_at_the_result_of_the_query(shape: str,
             while await network.deliver(random):
                 pass
             assert network.get_rows() == query(tables, shape, how), number
+
+
+RACES: dict[str, list[Any]] = {
+    "the row changes while its partner is deleted": [("right", 7), ("left", 1), "", ("right", None), ("left", 4)],
+    "the row comes back with the same value": [
+        ("right", 7),
+        ("left", 1),
+        ("left", None),
+        "subscription",
+        ("right", None),
+        ("left", 1),
+    ],
+    "the row comes back with a missing partner": [("right", 7), ("left", 1), "", ("left", None), ("left", 2)],
+}
+"""Changes of the key `x`. A string delivers the messages of the topics that have it in their name."""
+
+
+@pytest.mark.parametrize("race", RACES)
+async def test_a_row_without_a_partner_is_removed(app: RedBroker, engine: Engine, race: str) -> None:
+    network = Network(engine, app, build_join(app, "two tables", "inner"))
+    await network.start()
+    for step in [*RACES[race], ""]:
+        if isinstance(step, str):
+            while await network.deliver(Random(0), kind=step):
+                pass
+        else:
+            topic, value = step
+            await network.write(topic, "x", value)
+    assert network.get_rows() == {}
 
 
 async def test_a_row_that_never_has_a_partner_gets_no_tombstone_when_it_changes(app: RedBroker) -> None:
