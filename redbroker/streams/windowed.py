@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 from redbroker.streams.delays import Delay
 from redbroker.streams.flow import Flow, K, New, Result, V
 from redbroker.streams.functions import adapt_to_key, check_initial, declares_none, warn_if_return_missing
-from redbroker.streams.functions import adapt_to_key, check_initial, warn_if_return_missing
 from redbroker.streams.joined_windows import compute_joined_retention_ms
 from redbroker.streams.operators.aggregation import Aggregation
 from redbroker.streams.operators.key_windows import KeyWindowView

@@ -56,7 +56,8 @@ class DiamondJoin(TableJoin):
             await getattr(super(), port)(records)
             return
         ports = [port for port, records in collected for _ in records.keys]
-        changes = Records.from_rows([row for _, records in collected for row in zip(*records, strict=True)])
+        batches: list[Any] = [records for _, records in collected]  # changes have all columns, also `old`
+        changes = Records.from_rows([row for columns in batches for row in zip(*columns, strict=True)])
         await self.join_together(ports, changes, causes=[0] * len(ports), lookups=changes)
 
     async def join_together(

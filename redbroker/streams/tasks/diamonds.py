@@ -1,4 +1,4 @@
-"""Tells each `DiamondJoin` when it has all changes that one record causes.
+"""Flushes each `DiamondJoin` when it has all changes that one record causes.
 
 An operator passes a record to one branch after the other. As long as a later branch leads to a join, the join is held.
 After the last branch that leads to it, the join is flushed, also if this branch has dropped the record.

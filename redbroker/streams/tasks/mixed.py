@@ -240,7 +240,7 @@ class MixedBatches:
             self._task.reads.written = None
 
     async def _run_diamond_join(self, join: DiamondJoin, arrivals: list[PortRecords]) -> None:
-        """Let a join process the changes of both its sides together, and tell it which record has caused each.
+        """Let a join process the changes of both its sides together, each with the record that has caused it.
 
         The results of a record have the position of its last change. A table that has not changed is read as it is
         after the whole record: before that, it can be half changed.
