@@ -48,6 +48,9 @@ class TaskContext(Protocol):
     partition: int
     time: StreamTime
 
+    def find_copy(self, table: str) -> str | None:
+        """Return the store of this task's copy of the table with this node name; None if the task has no copy of it."""
+
     def report_failed_timer(self, store: str, key: Any, state: Any, error: Exception) -> None:
         """Handle an error of an `on_timer` function, as the `on_failure` setting of the source topics says.
 

@@ -26,8 +26,20 @@ from redbroker.streams.stateful_nodes import (
     match_nodes,
     may_be_renamed,
 )
+from redbroker.streams.topology import Cuts
 
 D = TypeVar("D", bound=Described)
+
+
+def list_possible_cuts(previous: Application) -> list[Cuts]:
+    """Return which cycles an app can cut that has the `previous`, stored description, with the best choice first.
+
+    Stores cannot move to another subtopology. So an app that has run without copies gets none, and an app with copies
+    may have to keep some that it does not need any more.
+    """
+    if any(operation.arguments.get("is_copy") for operation in previous.operations()):
+        return ["needed", "all"]
+    return ["none"] if previous.parts else ["needed"]
 
 
 def adopt_topics(previous: Application, current: Application) -> tuple[dict[str, str], dict[str, bool]]:
@@ -142,6 +154,9 @@ def _adopt_stores(previous: Application, current: Application, warn: Callable[[s
     for old, new in pairs:  # `old` is None, or a node of the previous topology or of a still earlier one
         _check_change(current.id, old, new, unmatched)
         was_in_previous = old in previous_nodes
+        original = new.arguments.get("copy_of")
+        if original is not None and was_in_previous != (original in continued_names):
+            raise build_refusal(current.id, f"a join needs a copy of {original!r}, which would not have the same rows")
         # For an aggregate of a grouped table, `rows` names the stores that have the rows of this table.
         groups_existing_rows = not continued_names.isdisjoint(new.rows)
         if groups_existing_rows and not was_in_previous:

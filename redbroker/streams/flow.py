@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeAlias
 from typing_extensions import TypeVar
 
 from redbroker.streams.operator import Operator
+from redbroker.streams.operators.copy_sink import CopySink
 from redbroker.streams.operators.sink import Sink
 from redbroker.streams.topology import Node, Source, StoreFormat, Topology, build_topology_error, detect_encoding
 from redbroker.streams.values.own_types import Types
@@ -55,6 +56,8 @@ class Flow(Generic[K, V]):
         self._key = key
         self._value = value
         self._rekeyed = rekeyed
+        if node.add_copy is None:  # the first flow of a node is the stream or table of its results
+            node.add_copy = self._add_copy
 
     @property
     def _types(self) -> Types:
@@ -102,6 +105,17 @@ class Flow(Generic[K, V]):
         node.arguments = {"topic": topic, "encodings": [detect_encoding(key), detect_encoding(value)]}
         self._app.topology.internal[topic] = node, partitions
         return topic
+
+    def _add_copy(self, is_looked_up: bool) -> Node:
+        """Add the nodes that bring these records to another subtopology, and return the last one: `Node.add_copy`."""
+        return self._send_to_copy_topic(self._app.topology.new_name("copy"), is_table=False)
+
+    def _send_to_copy_topic(self, label: str, *, is_table: bool) -> Node:
+        """Add an internal topic that gets all records in the partitions that they have now. Return its source node."""
+        topic = self._send_to_internal_topic(label, self._key, self._value, partitions=self._node, sink=CopySink)
+        sink, _ = self._app.topology.internal[topic]
+        sink.arguments["is_copy"] = True
+        return add_source(self._app, topic, self._key, self._value, name=label, internal=True, is_table=is_table)
 
 
 def add_source(

@@ -9,7 +9,7 @@ that come after their time, such as those of closed windows.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import product
 from typing import TYPE_CHECKING
@@ -32,18 +32,33 @@ class TableStore:
     delays_ms: dict[str, int]
 
 
-def plan_lookup(topology: Topology, lookup: Node, stores: Sequence[TableStore]) -> None:
-    """Prepare the topology for a new lookup in a table that reads these `stores`.
+def list_table_stores(table: Node) -> list[TableStore]:
+    """Return the stores from which the rows of a table are read or computed, except stores of windows."""
+    if table.stores:
+        return [] if table.table_store is None else [table.table_store]
+    stores = [store for parent in table.parents for store in list_table_stores(parent)]
+    return list(dict.fromkeys(stores))
 
-    This changes the `delays_ms` of the stores, `is_timed` of the lookup, and the `priority` of sources.
+
+def plan_lookups(topology: Topology) -> None:
+    """Prepare a topology for its lookups, once it is certain which task has each operation.
+
+    This sets the `delays_ms` of the stores and the `priority` of sources, and can set `is_timed` of lookups.
     """
-    _, table = lookup.parents
-    delay_ms = _compute_delays(topology)[lookup]
-    if delay_ms is not None:
-        for store in stores:
-            store.delays_ms[lookup.name] = delay_ms
-    lookup.is_timed |= any(_get_own_delay_ms(node) is not None for node in _list_in_task(table))
+    for node in topology.nodes:
+        if node.table_store is not None:
+            node.table_store.delays_ms.clear()
+    for source in topology.sources.values():
+        source.priority = 0
+    delays_ms = _compute_delays(topology)
     lookups = _list_lookups(topology)
+    for lookup in lookups:
+        _, table = lookup.parents
+        delay_ms = delays_ms[lookup]
+        if delay_ms is not None:
+            for store in list_table_stores(table):
+                store.delays_ms[lookup.name] = delay_ms
+        lookup.is_timed |= any(_get_own_delay_ms(node) is not None for node in _list_in_task(table))
     for _ in lookups:  # in rounds, because the stream of one lookup can feed the table of another
         for node in lookups:
             _put_table_first(topology, node)
@@ -103,7 +118,7 @@ def _put_table_first(topology: Topology, lookup: Node) -> None:
     table_sources = _list_sources(topology, table)
     stream_sources = [source for source in _list_sources(topology, stream) if source not in table_sources]
     for table_source, stream_source in product(table_sources, stream_sources):
-        if (table_source.priority, table_source.is_table) <= (stream_source.priority, stream_source.is_table):
+        if table_source.precedence <= stream_source.precedence:
             table_source.priority = stream_source.priority + 1
 
 

@@ -16,7 +16,9 @@ from typing import NamedTuple
 from redbroker.streams.changes import find_broken_rule
 from redbroker.streams.description import Application, Operation, StatefulNode, SubtopologyDescription
 
-NUMBERED = re.compile(r"(count|reduce|aggregate|process|table|table_lookup|(foreign-)?join|repartition)-\d+(-\w+)?")
+NUMBERED = re.compile(
+    r"(count|reduce|aggregate|process|table|table_lookup|(foreign-)?join|repartition|copy)-\d+(-\w+)?"
+)
 KEY_MAKING_OPERATIONS = ("source", "select_key", "group_by", "refer")
 TABLE_SENDING_OPERATIONS = ("group_by", "refer", "answer")
 """They send changes of a table to an internal topic. `refer` and `answer` are the two halves of a foreign-key join."""

@@ -31,7 +31,7 @@ from redbroker.streams.functions import (
 )
 from redbroker.streams.global_table import GlobalRows, GlobalTable
 from redbroker.streams.joins import How, Joiner, JoinWindow, build_join_window, check_join_arguments
-from redbroker.streams.lookups import plan_lookup
+from redbroker.streams.lookups import list_table_stores
 from redbroker.streams.operator import Operator, Transform
 from redbroker.streams.operators.aggregate import Aggregate
 from redbroker.streams.operators.branch import Branch
@@ -464,9 +464,8 @@ class Stream(Flow[K, V]):
         - If a record comes after its window has closed, it is late: earlier partners may be forgotten.
         - Each partition of a left or outer join has its own time. If one gets few records, its results can be too late
           for windows behind the join. Then call `repartition()` on both streams: it shares their time.
-        - To join a topic a second time after `select_key`, join a copy: `clicks.repartition()`, or
-          `cards.to_stream().repartition().to_table()`. Otherwise a replay can join later records, and a warning says
-          so.
+        - If a topic is joined before and after `select_key` or `group_by`, the app sends a copy of it through an
+          internal topic.
         - A missing topic without `partitions=` gets as many partitions as the other one.
         """
         window = {"within": within, "before": before, "after": after, "grace": grace}
@@ -559,10 +558,13 @@ class Stream(Flow[K, V]):
             make = partial(DelayedLookup, name=label, is_left_join=is_left_join, serdes=serdes, grace_ms=grace_ms)
         else:
             raise build_topology_error('grace= needs a table that knows earlier rows. Fix: app.table(…, history="10m")')
-        node = stream._add_node(
+        node: Node = stream._add_node(
             "table_lookup",
             lambda task: make(
-                task, rows=rows.view(task), joiner=task.left_out.wrap_joiner(label, joiner), stores=rows._stores
+                task,
+                rows=rows.view(task),
+                joiner=task.left_out.wrap_joiner(label, joiner),
+                stores=list_table_stores(node.parents[1]),
             ),
             name=label,
             other_parents=(rows._node,),
@@ -573,7 +575,6 @@ class Stream(Flow[K, V]):
             node.delay = Delay(0, grace_ms, is_ordered=False)
         node.is_timed = grace_ms is not None  # a lookup that is due must run before later records are processed
         node.arguments = {"types": [detect_encoding(self._key), detect_encoding(self._value)]}
-        plan_lookup(self._app.topology, node, rows._stores)
         return Stream(self._app, node, stream._key, self._types.value)
 
     def _join_global(

@@ -7,9 +7,11 @@ users.filter(lambda user: user["active"]).to("active-users")
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, cast, overload
 
 from redbroker.base.durations import Span
+from redbroker.streams.copied_rows import ReferringRows
 from redbroker.streams.delays import Delay
 from redbroker.streams.flow import App, Flow, K, MakeOperator, New, Result, V, add_source
 from redbroker.streams.functions import adapt_to_key, call_for_each_row, check_initial, warn_if_return_missing
@@ -69,9 +71,10 @@ class Table(Flow[K, V]):
 
     def __init__(self, app: App, node: Node, key: Serde, value: Serde, view: Callable[[TaskContext], View]) -> None:
         super().__init__(app, node, key, value)
-        self.view = view
+        self.view = self._choose_view
+        self._make_view = view
+        self._copies: dict[str, Table[K, V]] = {}  # by their stores: see cycles.py
         self.with_old = False
-        self._stores: list[TableStore] = []  # those that `view` reads, except stores of windows
         self._stored_copy: Table[K, V] | None = None
 
     @overload
@@ -262,13 +265,18 @@ class Table(Flow[K, V]):
         """
         self.to_stream().to(topic, name=name)
 
+    def _choose_view(self, task: TaskContext) -> View:
+        """Create the object with which an operator of a task looks up rows: in this table, or in the task's copy."""
+        store = task.find_copy(self._node.name) if self._copies else None
+        return self._make_view(task) if store is None else self._copies[store].view(task)
+
     def readable(self) -> Table[K, V]:
         """Return a table whose rows other operations can look up: this one, or a stored copy of it.
 
         The result of a foreign-key join is only a sequence of changes, and has no stored rows. For such a table, the
         first call adds a stored copy to the topology.
         """
-        if self.view is not raise_unreadable:
+        if self._make_view is not raise_unreadable:
             return self
         if self._stored_copy is None:
             self._stored_copy = add_table(self, store=None)
@@ -284,6 +292,30 @@ class Table(Flow[K, V]):
         table = self.readable()
         table.with_old = True
         return table
+
+    def _add_copy(self, is_looked_up: bool) -> Node:
+        """Add a stored copy of this table for another subtopology, and return its node.
+
+        With `is_looked_up`, it has the table's `history`. Its rows are deleted only by the tombstones of this table,
+        but lookups do not see those whose `ttl` has passed.
+        """
+        label = self._app.topology.new_name("copy")
+        key = self._key
+        value = self._value
+        history_ms = self._node.arguments.get("history") if is_looked_up else None
+        ttl_ms = self._node.arguments.get("ttl")
+        # A versioned table passes on only its latest rows, so a copy of its history needs the records before it.
+        sender = self._node if history_ms is None else self._node.parents[0]
+        source = Flow(self._app, sender, key, value)._send_to_copy_topic(label, is_table=True)
+        records: Flow[K, V] = Flow(self._app, source, key, value)
+        if history_ms is None:
+            make = partial(TableSource, store=label, key=key, value=value, with_old=self.with_old)
+            copy = add_stored_table(records, "table", make, value, store=label, hidden_after_ms=ttl_ms)
+        else:
+            copy = add_versioned_table(records, label, history_ms)
+        copy._node.arguments["copy_of"] = self._node.name
+        self._copies[label] = copy
+        return copy._node
 
     def _join_by_key(self, other: Table[Any, Any], join: RowJoiner, name: str | None) -> Table[K, Any]:
         """Add an operation that joins the rows with the same key, and return its table, which is not stored.
@@ -304,9 +336,7 @@ class Table(Flow[K, V]):
 
         node = self._add_node("join", make, name=name, other_parents=(other._node,), ports=("left", "right"))
         node.row_serdes = self._key, self._types.value
-        joined: Table[K, Any] = Table(self._app, node, self._key, self._types.value, make_view)
-        joined._stores = list(dict.fromkeys(self._stores + other._stores))
-        return joined
+        return Table(self._app, node, self._key, self._types.value, make_view)
 
     def _join_by_foreign_key(
         self, other: Table[Any, Any], join: RowJoiner, on: Callable[[Any, Any], Any], name: str | None
@@ -355,13 +385,17 @@ class Table(Flow[K, V]):
         )
         # The stored fingerprint of the next operation is that of `join` alone. Fingerprints do not look into this.
         foreign_key = ForeignKey(on, other_key)
-        joining = Flow(app, responses)._add_node(
+        rows = ReferringRows(self, self.view, referring, make_response_serde(other_value))
+        joining: Node = Flow(app, responses)._add_node(
             "join",
-            lambda task: Responses(self.view(task), key, value, join, foreign_key),
+            lambda task: rows.make_operator(
+                task, joining.parents[1], lambda view: Responses(view, key, value, join, foreign_key)
+            ),
             name=label,
             other_parents=(self._node,),
-            ports=("process",) if left_join else ("process", "change"),
+            ports=("process", "change"),
         )
+        joining.add_own_copy = rows.add_copy
         return Table(app, joining, key, self._types.value, raise_unreadable)
 
     def _derive(
@@ -394,9 +428,9 @@ class Table(Flow[K, V]):
             )
 
         node = table._add_node(operation, lambda task: Transform(map_changes), name=name)
+        node.is_derived = True
         result = Table(self._app, node, self._key, value, lambda task: MappedView(table.view(task), change))
         result.is_versioned = table.is_versioned
-        result._stores = table._stores
         return result
 
 
@@ -527,15 +561,22 @@ def raise_unreadable(task: TaskContext) -> View:
 
 
 def add_stored_table(
-    flow: Flow[K, Any], operation: str, make: MakeOperator, value: Serde, store: str, ttl: Span | None = None
+    flow: Flow[K, Any],
+    operation: str,
+    make: MakeOperator,
+    value: Serde,
+    store: str,
+    ttl: Span | None = None,
+    hidden_after_ms: int | None = None,
 ) -> Table[K, Any]:
     """Add an operator that keeps one value per key in `store`, and return the table of these values.
 
     `make` creates the operator, which must store each value with its timestamp as a prefix. With `ttl`, rows that are
-    not updated for so long are deleted.
+    not updated for so long are deleted. With `hidden_after_ms`, they stay, but lookups do not see them.
     """
     key = flow._key
     ttl_ms = None if ttl is None else parse_duration_ms("ttl", ttl, min_ms=1)
+    visible_ms = ttl_ms or hidden_after_ms
     delays_ms: dict[str, int] = {}  # later lookups add theirs
 
     def make_operator(task: TaskContext) -> Operator:
@@ -550,14 +591,14 @@ def add_stored_table(
     def make_view(task: TaskContext) -> View:
         rows = task.state.get_store(store)
         if delays_ms:
-            return ReplacingView(rows, key, value, ttl_ms, task.state.get_replaced_rows(store, delays_ms))
-        return StoredView(rows, key, value, ttl_ms)
+            return ReplacingView(rows, key, value, visible_ms, task.state.get_replaced_rows(store, delays_ms))
+        return StoredView(rows, key, value, visible_ms)
 
     node = flow._add_node(operation, make_operator, name=store, stores=(store,), format=StoreFormat(key, value))
     node.arguments = {"ttl": ttl_ms, "history": None}
     node.delay = None if ttl_ms is None else Delay()
     table: Table[K, Any] = Table(flow._app, node, key, value, make_view)
-    table._stores = [TableStore(table.view, delays_ms)]
+    node.table_store = TableStore(make_view, delays_ms)
     return table
 
 
@@ -579,7 +620,7 @@ def add_versioned_table(flow: Flow[K, V], name: str, kept_ms: int) -> Table[K, V
     )
     node.arguments = {"ttl": None, "history": kept_ms}
     table = Table(flow._app, node, key, value, make_view)
-    table._stores = [TableStore(table.view, delays_ms)]
+    node.table_store = TableStore(make_view, delays_ms)
     table.is_versioned = True
     return table
 

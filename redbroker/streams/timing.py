@@ -88,6 +88,8 @@ def _uses_order(subtopology: Subtopology) -> bool:
     for node in subtopology.nodes:
         if node.operation == "table_lookup" or has_timers(node):
             return True
+        if node.add_own_copy is not None and node.parents[1].original is not None:  # responses meet copied rows
+            return True
         has_mixed_input = not mixing.isdisjoint(node.parents)
         if node.operation == "table" and has_mixed_input:
             return True

@@ -4,22 +4,25 @@
     └────────── subtopology `orders` ─────────┘              └─ subtopology `spend-repartition` ─┘
 
 Nodes that are connected form a subtopology. A task is one partition of it: it reads this partition of all its source
-topics, and has its own state. Only internal topics connect subtopologies.
+topics, and has its own state. Only internal topics connect subtopologies. Where these would form a cycle, and results
+depend on time, the start adds copies that cut it: see `cycles.py`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal
 
 from redbroker.base.durations import DurationError, Span, span_to_ms
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import check_topic_argument
+from redbroker.streams.cycles import connect, find_cyclic, plan_cuts
 from redbroker.streams.delays import Delay, set_source_delays
 from redbroker.streams.description import Application, Operation, StoredState, SubtopologyDescription
 from redbroker.streams.fingerprint import compute_fingerprint
+from redbroker.streams.lookups import TableStore, plan_lookups
 from redbroker.streams.timing import Timing
 from redbroker.streams.values.own_types import Types
 from redbroker.streams.values.serdes import Serde
@@ -31,6 +34,8 @@ if TYPE_CHECKING:
 
 
 OnFailure = Literal["raise", "skip", "dead-letter"]
+Cuts = Literal["none", "needed", "all"]
+"""Which cycles are cut: none, those on whose order results depend, or all."""
 
 
 @dataclass(frozen=True)
@@ -63,6 +68,13 @@ class Node:
                     `Topology.subtopologies` sets it
     row_serdes      the serdes of its keys and values. They are set if a task can leave out a single change of a row
                     after a failure: see tasks/left_out.py
+    table_store     its store, if it is a table without windows that has one
+    add_copy        adds the nodes that bring its records to another subtopology, and returns the last of them. Its
+                    argument says whether streams look up rows in the copy
+    add_own_copy    adds a copy of its second parent that no other node reads, and returns it. It takes the place of
+                    that parent's `add_copy`
+    is_derived      whether it is a table without a store, whose rows are computed from those of its only parent
+    original        the node for which it stands in, if it is a copy
     """
 
     name: str
@@ -81,6 +93,27 @@ class Node:
     arguments: dict[str, Any] = field(default_factory=dict)  # what `changes.py` compares between versions
     joined_key: Serde | None = None  # for a join of streams: the serde of the keys under which it stores records
     row_serdes: tuple[Serde, Serde] | None = None
+    table_store: TableStore | None = None
+    add_copy: Callable[[bool], Node] | None = None
+    add_own_copy: Callable[[], Node] | None = None
+    is_derived: bool = False
+    original: Node | None = None
+
+    def get_underived(self) -> Node:
+        """Return the table from which a derived table is computed. Any other node is returned itself."""
+        return self.parents[0].get_underived() if self.is_derived else self
+
+    def get_declared(self) -> Node:
+        """Return the node of the application for which a copy stands in. Any other node is returned itself."""
+        return self if self.original is None else self.original.get_declared()
+
+    @property
+    def depends_on_time(self) -> bool:
+        """Whether its results depend on the stream time, or on the order of the records of different topics."""
+        has_windows = self.format is not None and bool(self.format.window)
+        is_stream_join = self.joined_key is not None
+        has_ttl = self.arguments.get("ttl") is not None
+        return has_windows or is_stream_join or has_ttl or self.operation in ("table_lookup", "process")
 
     @property
     def naming_argument(self) -> str:
@@ -119,6 +152,11 @@ class Source:
     is_global: bool = False
     is_read_twice: bool = False  # as a stream and as a table
     has_row_changes: bool = False  # an internal topic with changes of groups, or the messages of a foreign-key join
+
+    @property
+    def precedence(self) -> tuple[int, bool, bool]:
+        """Among records with the same time, those of the source with the largest precedence come first."""
+        return self.priority, self.is_table, self.has_row_changes
 
     def add_second_reader(self, is_table: bool, is_global: bool, **options: Any) -> None:
         """Let the app read this topic a second time, for example as a stream and as a table.
@@ -217,6 +255,9 @@ class Topology:
     """
     stored: Application = field(default_factory=Application)
     """The description that Redis has since the app started."""
+    _copies: set[Node] = field(default_factory=set, init=False)
+    """The nodes that `_lay_out` has added."""
+    _is_laid_out: bool = field(default=False, init=False)
 
     def add(self, node: Node) -> Node:
         """Add a node and return it.
@@ -247,6 +288,7 @@ class Topology:
                     f" {node.naming_argument}=…"
                 )
         self.nodes.append(node)
+        self._is_laid_out = False
         return node
 
     def new_name(self, operation: str) -> str:
@@ -273,12 +315,13 @@ class Topology:
         self.internal = {moved[topic]: entry for topic, entry in self.internal.items()}
 
     def subtopologies(self) -> list[Subtopology]:
-        """Return the groups of connected nodes, sorted by name. Sets `Source.is_awaited` and `Node.feeds_windows`."""
-        groups: list[set[Node]] = []
-        for node in self.nodes:  # each node merges the groups of its parents into one
-            connected = [group for group in groups if not group.isdisjoint(node.parents)]
-            groups = [group for group in groups if group.isdisjoint(node.parents)]
-            groups.append({node}.union(*connected))
+        """Return the groups of connected nodes, sorted by name. Sets `Source.is_awaited` and `Node.feeds_windows`.
+
+        If the app has not started yet, this first adds the copies that it would get without stored state.
+        """
+        if not self._is_laid_out:
+            self._lay_out("needed")
+        groups = connect(self.nodes).list_all()
         subtopologies = sorted(map(self._build_subtopology, groups), key=lambda subtopology: subtopology.name)
         self._choose_awaited(subtopologies)
         set_source_delays(self.nodes, subtopologies, self._get_sinks_by_source())
@@ -289,7 +332,7 @@ class Topology:
         """Set `is_awaited` for the source of each internal topic, and `feeds_windows` for its sink.
 
         A topic is awaited if its readers keep their stream time behind that of its senders. That is the normal case.
-        The exception is a cycle, as in a foreign-key join: the reader is upstream of itself, and would wait for itself.
+        The exception is a cycle that is not cut: the reader is upstream of itself, and would wait for itself.
         """
         subtopology_of = {node: subtopology for subtopology in subtopologies for node in subtopology.nodes}
 
@@ -317,26 +360,129 @@ class Topology:
         return {source.node: self._get_sink(source.topic) for source in self.sources.values() if source.internal}
 
     def uncertain(self) -> list[str]:
-        """Return the internal topics whose records may be processed in another order in a replay.
+        """Return the internal topics whose records may be processed in another order in a replay, where that matters.
 
-        These topics are part of a cycle, so their readers cannot wait for their senders. The topics of foreign-key
-        joins (written by `refer` and `answer`) are left out, because such joins do not depend on the order.
+        These topics are part of a cycle that was not cut, so their readers cannot wait for their senders.
         """
-        topics = []
-        for subtopology in self.subtopologies():
-            for source in subtopology.sources:
-                if source.internal and not source.is_awaited:
-                    sender = self._get_sink(source.topic).parents[0]
-                    if sender.operation not in ("refer", "answer"):
-                        topics.append(source.topic)
-        return topics
+        sources = [source for subtopology in self.subtopologies() for source in subtopology.sources]
+        cyclic = self._find_cyclic(self._list_time_dependent())
+        return [
+            source.topic for source in sources if source.internal and not source.is_awaited and source.node in cyclic
+        ]
 
-    def _build_subtopology(self, group: set[Node]) -> Subtopology:
+    def _build_subtopology(self, group: frozenset[Node]) -> Subtopology:
         """Make a subtopology of connected nodes. It is named after its first topic, unless Redis has another name."""
         nodes = tuple(node for node in self.nodes if node in group)
         sources = tuple(source for source in self.sources.values() if source.node in group)
         first_topic = min(source.topic for source in sources)
         return Subtopology(self.names.get(first_topic, first_topic), sources, nodes, self.stored.stored_as())
+
+    def _list_joined_topics(self) -> list[list[str]]:
+        """Return the groups of topics that need equal numbers of partitions.
+
+        A subtopology reads the same partition of all its topics, and a copy keeps each record in its partition.
+        """
+        groups = connect(self.nodes)
+        for sink, source in self._list_internal_topics():
+            if sink in self._copies:
+                groups.merge(sink, source)
+        return [
+            [topic for topic, source in self.sources.items() if source.node in group] for group in groups.list_all()
+        ]
+
+    # --- cycles --------------------------------------------------------------------------------------------------
+
+    def _lay_out(self, cuts: Cuts) -> None:
+        """Cut cycles with copies, after removing those of an earlier call. Declared nodes keep their names."""
+        self._remove_copies()
+        declared_nodes = list(self.nodes)
+        protected_nodes = {"none": [], "needed": self._list_time_dependent(), "all": declared_nodes}[cuts]
+        plan = plan_cuts(declared_nodes, self._list_internal_topics(), self._find_cyclic(protected_nodes))
+        for connections in plan.values():
+            copies: dict[Node, Node] = {}  # by their originals. All nodes of a subtopology share them
+            looked_up = {parent.get_underived() for parent, child in connections if child.operation == "table_lookup"}
+            for parent, child in connections:
+                if child.add_own_copy is None:
+                    copy = self._add_copy(parent, copies, is_looked_up=parent.get_underived() in looked_up)
+                else:
+                    copy = child.add_own_copy()
+                child.parents = tuple(copy if node is parent else node for node in child.parents)
+        self._copies = set(self.nodes) - set(declared_nodes)
+        self._sort_nodes()
+        plan_lookups(self)
+        self._is_laid_out = True
+
+    def _sort_nodes(self) -> None:
+        """Move each node before the first one that gets its records, if it is not there yet."""
+        sinks = self._get_sinks_by_source()
+        sorted_nodes: dict[Node, None] = {}
+
+        def insert(node: Node) -> None:
+            if node not in sorted_nodes:
+                for sender in [sinks[node]] if node in sinks else node.parents:
+                    insert(sender)
+                sorted_nodes[node] = None
+
+        for node in self.nodes:
+            insert(node)
+        self.nodes = list(sorted_nodes)
+
+    def _add_copy(self, node: Node, copies: dict[Node, Node], *, is_looked_up: bool) -> Node:
+        """Return the copy of a node from `copies`. If it is missing, add it there and to the topology.
+
+        A derived table is computed again from the copy of its parent. So its rows need not be encoded, and it keeps the
+        `history` and `ttl` of that parent.
+        """
+        if node in copies:
+            return copies[node]
+        if node.is_derived:
+            parent = self._add_copy(node.parents[0], copies, is_looked_up=is_looked_up)
+            copy = self.add(replace(node, name=f"{parent.name}-{node.name}", parents=(parent,)))
+        else:
+            assert node.add_copy is not None
+            copy = node.add_copy(is_looked_up)
+        copy.original = node
+        copies[node] = copy
+        return copy
+
+    def _remove_copies(self) -> None:
+        """Make the topology what the application has declared."""
+        self.nodes = [node for node in self.nodes if node not in self._copies]
+        for node in self.nodes:
+            node.parents = tuple(parent.get_declared() for parent in node.parents)
+        self.sources = {topic: source for topic, source in self.sources.items() if source.node not in self._copies}
+        self.internal = {topic: entry for topic, entry in self.internal.items() if topic in self.sources}
+        self._copies = set()
+
+    def _list_internal_topics(self) -> list[tuple[Node, Node]]:
+        """Return the sink and the source node of each internal topic."""
+        return [(sink, source) for source, sink in self._get_sinks_by_source().items()]
+
+    def _list_time_dependent(self) -> list[Node]:
+        """Return the nodes whose results can depend on when records arrive. Those of other nodes end up the same.
+
+        Besides those that use the time, these are the stores behind `merge` and `to_stream`, where order matters.
+        """
+        sinks = self._get_sinks_by_source()
+        order_sensitive: set[Node] = set()
+        for node in self.nodes:
+            senders = [sinks[node]] if node in sinks else node.parents
+            if node.operation in ("merge", "to_stream") or not order_sensitive.isdisjoint(senders):
+                order_sensitive.add(node)
+        return [node for node in self.nodes if node.depends_on_time or (node.stores and node in order_sensitive)]
+
+    def _find_cyclic(self, upstream_of: list[Node]) -> set[Node]:
+        """Return the nodes of each subtopology that is in a cycle, and has or reaches one of these nodes."""
+        return find_cyclic(self.nodes, self._list_internal_topics(), upstream_of)
+
+    def _list_uncut_joins(self) -> list[str]:
+        """Return the names of the operations that close the cycles of the `uncertain` topics."""
+        cyclic = self._find_cyclic(self._list_time_dependent())
+        plan = plan_cuts(self.nodes, self._list_internal_topics(), cyclic)
+        children = {child for connections in plan.values() for _, child in connections}
+        # The name of a foreign-key join is that of the store of its step `answer`.
+        names = (node.stores[0] if node.operation == "answer" else node.name for node in children)
+        return sorted(set(names))
 
     # --- description ---------------------------------------------------------------------------------------------
 
@@ -349,10 +495,11 @@ class Topology:
 
         print(app.topology.describe())
         """
+        subtopologies = self.subtopologies()  # first, because it can add copies
         origins = self._find_origins()
         partition_counts = partitions or {}
         parts = []
-        for subtopology in self.subtopologies():
+        for subtopology in subtopologies:
             topics = sorted(source.topic for source in subtopology.sources)
             stores = {}
             for node in subtopology.nodes:

@@ -111,9 +111,11 @@ class StreamRunner(Runner, RebalanceListener):
         self.failures = StreamFailures(topology, application_id, clock, config.timestamp_after_max_ms)
         if uncertain := topology.uncertain():
             log.warning(
-                "In a replay, records of %s can meet later ones, because a topic is joined before and after they get a"
-                " new key. Fix: join a copy the second time: table.to_stream().repartition().to_table()",
+                "In a replay, records of %s can be processed after later ones, so results can differ. The stored state"
+                " keeps the join or merge %s in a task that cannot wait for them. Fix: `redbroker streams reset %s`.",
                 ", ".join(uncertain),
+                ", ".join(topology._list_uncut_joins()),
+                application_id,
             )
         self._engine = require_redis(connection.engine)
         self._upstream = Upstream(self._engine, application_id, subtopologies, clock.now_ms)

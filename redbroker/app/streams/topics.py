@@ -16,8 +16,9 @@ from redbroker.app.topics.own_topics import (
     add_missing_work_configs,
     build_dead_letter_configs,
 )
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.streams.applications import Applications
-from redbroker.streams.continuation import adopt, adopt_topics
+from redbroker.streams.continuation import adopt, adopt_topics, list_possible_cuts
 from redbroker.streams.description import Application, read_application
 from redbroker.streams.topology import Node, Topology, build_topology_error
 
@@ -34,13 +35,13 @@ async def create_joined_topics(engine: Engine, topology: Topology, declared: Map
 
     The cluster's `num.partitions` may have changed since those were created.
     """
-    for subtopology in topology.subtopologies():
+    for joined_topics in topology._list_joined_topics():
         missing_names = []
         partition_counts = set()
-        for source in subtopology.sources:
-            topic = await engine.topics.find(source.topic)
+        for name in joined_topics:
+            topic = await engine.topics.find(name)
             if topic is None:
-                missing_names.append(source.topic)
+                missing_names.append(name)
             else:
                 partition_counts.add(topic.partitions)
         if len(partition_counts) != 1:
@@ -59,14 +60,28 @@ async def prepare(engine: Engine, application_id: str, topology: Topology) -> No
     """
     partition_counts: dict[str, int] = {}
     warnings: list[str] = []
-    tables = sorted(name for name, source in topology.sources.items() if source.is_table and not source.is_read_twice)
+    own_sources = [source for source in topology.sources.values() if not source.internal]
+    tables = sorted(source.topic for source in own_sources if source.is_table and not source.is_read_twice)
 
     async def adopt_stored(stored: bytes | None) -> bytes:
-        """Check the topology against the `stored` description, adopt its names, and return the description to store.
+        """Cut the topology's cycles so that it fits the `stored` description, and return the description to store.
 
         This is called again if another process changes the description meanwhile.
         """
+        refusals = []
         previous = Application(id=application_id) if stored is None else read_application(application_id, stored)
+        for cuts in list_possible_cuts(previous):
+            topology._lay_out(cuts)
+            try:
+                return await adopt_previous(previous.model_copy(deep=True))
+            except KafkaError as error:
+                if error.code is not ErrorCode.STREAMS_INVALID_TOPOLOGY:
+                    raise
+                refusals.append(error)
+        raise refusals[0]
+
+    async def adopt_previous(previous: Application) -> bytes:
+        """Check the topology against the `previous` one, adopt its names, and return the description to store."""
         topology.names = {}
         internal_topics, must_be_empty = adopt_topics(previous, topology.describe(application_id))
         topology.move_topics(internal_topics)
@@ -131,8 +146,8 @@ def _check_partition_counts(topology: Topology, partition_counts: Mapping[str, i
 
     Return a warning for each `partitions=` that has no effect, because its internal topic exists with another number.
     """
-    for subtopology in topology.subtopologies():
-        joined_counts = {source.topic: partition_counts[source.topic] for source in subtopology.sources}
+    for joined_topics in topology._list_joined_topics():
+        joined_counts = {name: partition_counts[name] for name in joined_topics}
         if len(set(joined_counts.values())) > 1:
             numbers = ", ".join(f"{name} has {count}" for name, count in joined_counts.items())
             raise build_topology_error(
@@ -175,9 +190,9 @@ async def _plan_partition_counts(engine: Engine, topology: Topology) -> dict[str
             else:  # None, or a node whose records must be in the same partitions
                 partition_counts[node.topic] = largest_source[declared or node]
                 flexible_topics.add(node.topic)
-    # Topics that one subtopology reads are joined, so its flexible topics get the same number as its fixed ones.
-    for subtopology in topology.subtopologies():
-        topics = {source.topic for source in subtopology.sources}
+    # Flexible topics get the same number as the fixed ones with which they are joined.
+    for joined_topics in topology._list_joined_topics():
+        topics = set(joined_topics)
         fixed_topics = topics - flexible_topics
         shared_count = max(partition_counts[topic] for topic in fixed_topics or topics)
         partition_counts |= dict.fromkeys(topics & flexible_topics, shared_count)

@@ -53,6 +53,8 @@ ALREADY_REMOVED = -2
 """Stands for the hash of a row that its own task has removed from the result. It matches no row."""
 FOREIGN_KEY_HEADER = "rb-foreign-key"
 """The header in which an empty response has its encoded foreign key. RedBroker 0.8 neither sends nor reads it."""
+CHANGE_NUMBER_HEADER = "rb-change"
+"""The header with the number of a change, if the join reads a copy of the table: see `early_responses.py`."""
 BEFORE_FIRST_REFERENCE: Reference = (-1, b"")
 UNSENT_FIELD = b"rest"
 PAGE = 1_000
@@ -254,8 +256,14 @@ class Referenced(Operator):
                 put_reference(field, ROW_PARTITION.pack(partition) + subscriber_key, None if is_deletion else digest)
                 row = self._view.get(foreign_key)
             lacks_required_row = instruction == Instruction.RESPOND_IF_FOUND and row is None
-            if instruction == Instruction.DELETE_SILENTLY or lacks_required_row:
+            if instruction == Instruction.DELETE_SILENTLY:
                 continue
+            if lacks_required_row:
+                if not headers or CHANGE_NUMBER_HEADER not in dict(headers):
+                    continue
+                # The number must come back before later responses. This one matches no row and no foreign key.
+                digest = ALREADY_REMOVED
+                field = None
             value = None if row is None or is_deletion else self._value.encode(row.value)
             keys.append(subscriber_key)
             responses.append(Response(partition, digest, value))
@@ -344,7 +352,7 @@ class ResponseSink(Sink):
 class Responses(Operator):
     """Joins the responses with the rows that they were made for, if these have not changed since.
 
-    In an inner join, it also gets the changes of these rows.
+    It also gets the changes of these rows, which only an inner join needs.
     """
 
     def __init__(self, view: View, key: Serde, value: Serde, joiner: RowJoiner, foreign_key: ForeignKey) -> None:
@@ -360,6 +368,8 @@ class Responses(Operator):
 
         A left join forwards nothing, because each change gets a response there.
         """
+        if self._joiner.keeps_left:
+            return
         if self._joiner.keeps_left:
             return
         assert records.old is not None

@@ -95,7 +95,8 @@ class DeadLetters:
         """
         # A resent record gets the current time. That is wrong for windows if the time came from the original's value.
         needs_time = self._task.subtopology.reaches_windows(source) and any(origin.timestamp for origin in origins)
-        if source.has_row_changes or needs_time or len(record.value or b"") > VALUE_BYTES_MAX:
+        # The copy of a table must get no row that the table does not get.
+        if source.has_row_changes or source.is_table or needs_time or len(record.value or b"") > VALUE_BYTES_MAX:
             return KEPT_HEADERS
         return list(zip(RESUME_HEADERS, (source.topic.encode(), record.key, record.value), strict=True))
 

@@ -51,6 +51,13 @@ class OperatorContext:
         self.has_marks = self.failures.continues
         self.dead_letters = DeadLetters(self, self.failures)
 
+    def find_copy(self, table: str) -> str | None:
+        """Return the store of this task's copy of the table with this node name; None if the task has no copy of it."""
+        for node in self.subtopology.nodes:
+            if node.stores and node.original is not None and node.original.name == table:
+                return node.stores[0]
+        return None
+
     def report_failed_timer(self, store: str, key: Any, state: Any, error: Exception) -> None:
         """Skip a failed timer or make a dead letter of it, as the sources say. Raises if the app must stop."""
         node = next(node for node in self.subtopology.nodes if store in node.stores)

@@ -1,0 +1,68 @@
+"""The nodes with which a foreign-key join reads a copy of its own table: see `cycles.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from redbroker.streams.flow import Flow
+from redbroker.streams.operators.early_responses import Numbering, OrderedResponses
+from redbroker.streams.operators.table_source import TableSource
+from redbroker.streams.stores.view import StoredView
+from redbroker.streams.topology import StoreFormat
+
+if TYPE_CHECKING:
+    from redbroker.streams.context import TaskContext
+    from redbroker.streams.operator import Operator
+    from redbroker.streams.operators.foreign_key import Responses
+    from redbroker.streams.stores.view import View
+    from redbroker.streams.topology import Node
+    from redbroker.streams.values.serdes import Serde
+
+
+@dataclass
+class ReferringRows:
+    """Where the last step of a foreign-key join finds the rows that refer to others: in their table, or in a copy.
+
+    make_view   creates the view of the table itself
+    referring   the node that sends the subscriptions
+    response    the serde of the responses
+    """
+
+    table: Flow[Any, Any]
+    make_view: Callable[[TaskContext], View]
+    referring: Node
+    response: Serde
+
+    def add_copy(self) -> Node:
+        """Number the changes of the table before they are subscribed, and add a stored copy of them. Return that."""
+        table = self.table
+        label = table._app.topology.new_name("copy")
+        key = table._key
+        value = table._value
+        numbering: Node = table._add_node(
+            "number", lambda task: Numbering(task, str(source.topic)), name=f"{label}-number"
+        )
+        numbering.original = table._node
+        self.referring.parents = (numbering,)
+        source = Flow(table._app, numbering, key, value)._send_to_copy_topic(label, is_table=True)
+        copy = Flow(table._app, source)._add_node(
+            "table",
+            lambda task: TableSource(task, label, key, value, with_old=True),
+            name=label,
+            stores=(label,),
+            format=StoreFormat(key, value),
+        )
+        copy.original = numbering
+        copy.arguments = {"copy_of": table._node.get_underived().name}
+        return copy
+
+    def make_operator(self, task: TaskContext, rows: Node, make_responses: Callable[[View], Responses]) -> Operator:
+        """Create the operator that joins the responses with the table of the node `rows`, which may be the copy."""
+        if rows.original is None:
+            return make_responses(self.make_view(task))
+        key = self.table._key
+        view = StoredView(task.state.get_store(rows.stores[0]), key, self.table._value)
+        [source] = rows.parents
+        return OrderedResponses(task, str(source.topic), make_responses(view), key, self.response)
