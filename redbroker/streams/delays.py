@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
-    from redbroker.streams.topology import Node, Subtopology
+    from redbroker.streams.topology import Node, Subtopology, Topology
 
 
 class Delay(NamedTuple):
@@ -110,7 +110,17 @@ def compute_disorder_ms(delay: Delay) -> int:
     return 0 if delay.is_ordered else delay.max_ms - delay.min_ms
 
 
-def find_unordered_state(nodes: Iterable[Node], sinks: Mapping[Node, Node]) -> list[Node]:
+def list_order_warnings(topology: Topology) -> list[str]:
+    """Return a warning, with its fix, for each operation that needs the order of time, and does not get it."""
+    return [
+        f"{node.name} depends on the order of its records, but some come after later ones: a merge or join before it"
+        " passes on delayed results and others. Fix: if the order matters, use an aggregate that does not depend on"
+        " it: a window in place of timers or ttl, and in place of to_table a reduce that keeps the later value"
+        for node in _find_unordered_state(topology.nodes, topology._get_sinks_by_source())
+    ]
+
+
+def _find_unordered_state(nodes: Iterable[Node], sinks: Mapping[Node, Node]) -> list[Node]:
     """Return the operations that depend on the order of their records, and get delayed records mixed with others.
 
     These are `process`, `to_table` and stores with `ttl`, behind an outer join, or behind a merge or join of streams

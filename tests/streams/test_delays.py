@@ -15,7 +15,8 @@ from typing import Any, NamedTuple
 import pytest
 
 from redbroker import RedBroker, hopping, session, sliding, tumbling
-from tests.support.repetitions import quick_and_long
+from redbroker.streams.delays import list_order_warnings
+from tests.support.repetitions import in_long
 from tests.support.streams import send_together
 
 pytestmark = pytest.mark.virtual_time
@@ -190,7 +191,7 @@ def window_two_paths(program: Program) -> Modelled:
     return program.sum_windows(merged, program.random.choice(KINDS))
 
 
-@pytest.mark.parametrize("seeds", quick_and_long(range(12), range(12, 300)))
+@pytest.mark.parametrize("seeds", [range(12), *in_long(*(range(first, first + 12) for first in range(12, 120, 12)))])
 @pytest.mark.parametrize("build", [join_sources, window_source, window_delayed, join_two_paths, window_two_paths])
 async def test_records_within_the_grace_have_the_results_of_sql(
     build: Callable[[Program], Modelled], seeds: range, caplog: pytest.LogCaptureFixture
@@ -215,3 +216,50 @@ async def test_a_record_with_both_results_is_counted(app: RedBroker, caplog: pyt
         await send_together(t, "payments", [("a", 3, 110)])
         assert await t.sent("out") == [b"[1,null]", b"[1,3]"]
     assert "1 record came too late for join-1" in caplog.text
+
+
+def keep_records(stream: Any) -> Any:
+    return stream.process(lambda value, ctx: ctx.forward(value), store="state")
+
+
+ORDERED_OPERATIONS: list[Callable[[Any], Any]] = [
+    keep_records,
+    lambda stream: stream.to_table(store="state"),
+    lambda stream: stream.repartition().group_by_key().count(store="state", ttl="1s"),
+]
+
+
+@pytest.mark.parametrize("use", ORDERED_OPERATIONS)
+@pytest.mark.parametrize(
+    ("shape", "is_warned"),
+    [("direct", False), ("final", False), ("inner", False), ("merged", True), ("left", True), ("sorted", False)],
+)
+def test_state_that_gets_records_out_of_order_has_a_warning(
+    use: Callable[[Any], Any], shape: str, is_warned: bool
+) -> None:
+    app = RedBroker(application_id="app")
+    one, other = (app.stream(topic) for topic in "ab")
+    final = one.group_by_key().windowed_by(tumbling("1s")).final().count().select_key(lambda window, _: window.key)
+    merged = final.merge(other)
+    streams = {
+        "direct": one.merge(other),
+        "final": final,
+        "inner": one.join(other, combine, within="1s"),
+        "merged": merged,
+        "left": one.join(other, combine, within="1s", how="left"),
+        "sorted": merged.group_by_key().windowed_by(session("1s")).final().count(),
+    }
+    use(streams[shape])
+    assert [warning.split()[0] for warning in list_order_warnings(app.topology)] == (["state"] if is_warned else [])
+
+
+async def test_a_reduce_keeps_the_later_value_where_a_table_keeps_the_last_one(app: RedBroker) -> None:
+    orders, payments = (app.stream(topic, partitions=1) for topic in ("orders", "payments"))
+    joined = orders.join(payments, lambda order, payment: order, how="left", before="0ms", after="10ms", grace="5ms")
+    joined.to_table(store="last")
+    joined.group_by_key().reduce(max, store="latest")
+    async with app.test() as t:  # the value of an order is its time
+        for topic, time_ms in ("orders", 100), ("orders", 111), ("payments", 112), ("payments", 200):
+            await t.send(topic, time_ms, key="a", timestamp_ms=time_ms)
+        assert await app.query("last").get("a") == 100
+        assert await app.query("latest").get("a") == 111

@@ -52,7 +52,6 @@ class DelayedLookup(TableLookup):
         self._timers = task.state.get_timers(name)
         self._key, self._value = serdes
         self._grace_ms = grace_ms
-        self.delay_ms = grace_ms
 
     async def ignore(self, records: Records) -> None:
         """Count the changes of the table that come after the grace of a record that should have seen them."""
