@@ -8,7 +8,7 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test coverage lowest newest through thin servers earlier release check check-types check-rest bench faults simulate containers clients suites format docs site dashboards clean
+.PHONY: help demo test coverage lowest newest through thin servers earlier release check check-types check-rest bench faults simulate streams containers clients suites format docs site dashboards clean
 
 help:            ## show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -89,6 +89,9 @@ faults: .venv/.test  ## test with real faults for MINUTES=30; SEED: repeat a run
 
 simulate: .venv/.test ## test with faults on virtual time; SEED=7 RUNS=1: repeat a run; MINUTES=10: draw seeds
 	@PYTHONHASHSEED=0 $(PY) -m tests.simulation $(if $(SEED),--seed $(SEED)) $(if $(RUNS),--runs $(RUNS)) $(if $(MINUTES),--minutes $(MINUTES)) $(ARGS)
+
+streams: .venv/.test ## compare drawn stream applications with their queries; SEED=2000-2999: other seeds
+	@$(PY) -m tests.streams.results --shrink --seeds $(or $(SEED),1000-1299) --modes single,backlog,live,faults $(ARGS)
 
 containers: .venv/.test ## test the image and the compose file in a separate Docker Engine; needs root on Debian
 	@$(PY) -m tests.system.containers

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import logging
+import os
 import sys
 from collections.abc import Iterator
 from itertools import islice
@@ -108,6 +109,8 @@ def report_failure(program: Program, mode: str, verdict: Verdict, *, shrinks: bo
 
 def main() -> int:
     arguments = parse_arguments()
+    if os.environ.get("PYTHONHASHSEED") != "0":  # the order of sets must not change a run
+        os.execve(sys.executable, sys.orig_argv, {**os.environ, "PYTHONHASHSEED": "0"})
     sys.stdout.reconfigure(line_buffering=True)
     logging.basicConfig(handlers=[logging.StreamHandler() if arguments.show else logging.NullHandler()])
     group_size = 1 if all(map(is_repeatable, arguments.modes)) else PROGRAMS_PER_SERVER

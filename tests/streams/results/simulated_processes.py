@@ -23,7 +23,8 @@ URL = f"redis://{MASTER}:{PORT}"
 PRELOADED = ("redbroker.engine.redis.storage", "redbroker.app.streams.runner")
 LATENCIES_S = (0, 0, 0.02, 0.2)
 """Some processes are much slower than others, as on a busy machine."""
-WRITES_MAX = 30
+WRITE_LIMITS = (10, 40, 120)
+"""A fault comes within so many writes of its process."""
 BUSY_WAIT_S = 3.0
 
 
@@ -52,7 +53,7 @@ class SimulatedProcess:
         """Return after some writes of this process, so that a fault comes between two steps of its work."""
         caller = asyncio.get_running_loop()
         is_busy = asyncio.Event()
-        missing_count = random.randint(1, WRITES_MAX)
+        missing_count = random.randint(1, random.choice(WRITE_LIMITS))
 
         def count_write() -> None:
             nonlocal missing_count
