@@ -23,7 +23,7 @@ from redbroker.client.differences import describe_difference
 from redbroker.client.errors import DeserializationError
 from redbroker.client.types import ConsumerRecord
 from redbroker.streams.values.any_value import decode_value, remove_schema_ids
-from redbroker.streams.values.serdes import SchemaSerde, Serde, StringSerde
+from redbroker.streams.values.serdes import SchemaSerde, Serde, StringSerde, decode_string
 from redbroker.streams.values.windowed_key import WindowedKey, make_windowed_serde
 
 BY_ALIAS_OR_NAME: dict[str, Any] = {} if VERSION.startswith("2.10.") else {"by_alias": True, "by_name": True}
@@ -60,7 +60,7 @@ def _encode_string(value: Any) -> bytes | None:
 
 
 BYTES = Serde(_check_bytes, lambda data: data)
-STR = StringSerde(_encode_string, lambda data: None if data is None else data.decode())
+STR = StringSerde(_encode_string, decode_string)
 
 
 def make_verified_serializer(read: Callable[[bytes], Any], *writers: Callable[[Any], bytes]) -> Serde:

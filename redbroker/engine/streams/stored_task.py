@@ -82,7 +82,8 @@ class Changes:
         A larger value is the state of one key with very many records. Every commit that changes it has all of it, so
         processing fewer records per commit would not help.
         """
-        return sum(min(len(argument), VALUE_BYTES) for argument in self.script_args if isinstance(argument, bytes))
+        sizes = [len(argument) for argument in self.script_args if isinstance(argument, bytes)]
+        return sum([size if size < VALUE_BYTES else VALUE_BYTES for size in sizes])  # `min` would take twice as long
 
 
 class StoredTask:

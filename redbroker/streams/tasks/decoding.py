@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from itertools import groupby, repeat
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +14,7 @@ from redbroker.streams.stream_time import remove_internal_headers
 from redbroker.streams.timestamps import convert_to_epoch_ms
 from redbroker.streams.tombstones import NONE_ERRORS
 from redbroker.streams.values.any_value import ANY, decode_untyped_column, decode_value, remove_schema_ids
-from redbroker.streams.values.serdes import SchemaSerde
+from redbroker.streams.values.serdes import SchemaSerde, decode_string
 from redbroker.wire.schema_ids import prepend_header_id
 
 if TYPE_CHECKING:
@@ -156,6 +157,9 @@ def _compute_time_order(runs: Sequence[Run], order: Sequence[Input]) -> list[int
 def _decode_column(part: str, decode: Callable[[bytes | None], Any], data: Sequence[bytes | None]) -> list[Any]:
     """Decode all keys or all values; `part` says which. If one is not UTF-8, raises a ValueError that names the fix."""
     try:
+        if decode is decode_string:
+            with suppress(TypeError):  # one is None. Otherwise, no Python code runs for each record
+                return call_for_each_row(bytes.decode, data)
         return call_for_each_row(decode, data)
     except UnicodeDecodeError as error:
         raise ValueError(

@@ -146,8 +146,13 @@ def _encode_text(value: Any) -> bytes | None:
     raise TypeError(f"a key is text, not {type(value).__name__}. Fix: return str(…)")
 
 
+def decode_string(data: bytes | None) -> str | None:
+    """Decode UTF-8. None stays None."""
+    return None if data is None else data.decode()
+
+
 JSON = Serde(encode_json, _decode_json)
-TEXT = StringSerde(_encode_text, lambda data: None if data is None else data.decode())
+TEXT = StringSerde(_encode_text, decode_string)
 BYTES = Serde(lambda value: value, lambda data: data)
 """Bytes stay what they are."""
 
