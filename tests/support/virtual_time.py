@@ -28,7 +28,8 @@ ITERATION_S = 0.00001
 class VirtualLoop(asyncio.SelectorEventLoop):
     """The loop. A test may change `wall_s`: then `time.time` jumps."""
 
-    def __init__(self) -> None:
+    def __init__(self, iteration_s: float = ITERATION_S) -> None:
+        self.iteration_s = iteration_s
         self.now_s = START_S
         self.wall_s = WALL_S
         super().__init__(_Skipping(self))
@@ -56,7 +57,7 @@ class _Skipping(selectors.DefaultSelector):
 
     def select(self, timeout: float | None = None) -> Any:
         ready = super().select(None if timeout is None else 0)
-        self._loop.now_s += ITERATION_S + (0 if ready else timeout or 0)
+        self._loop.now_s += self._loop.iteration_s + (0 if ready else timeout or 0)
         return ready
 
 

@@ -65,6 +65,8 @@ def draw_program(seed: int, limits: Limits = Limits()) -> Program:
         has_idle="idle" in features,
         settings=settings,
     )
+    if seed % 5 == 4:
+        program = favor_one_topic(random, program)
     for _ in range(random.randint(min(3, limits.steps), limits.steps)):
         extends_chain = bool(program.steps) and random.random() < 0.8
         for _ in range(ATTEMPTS_MAX):
@@ -106,6 +108,25 @@ def draw_records(random: Random, count: int, features: Collection[str]) -> tuple
     return tuple(records)
 
 
+def favor_one_topic(random: Random, program: Program) -> Program:
+    """Make one long backlog, mostly in the first topic, which needs many fetches. The other topics take a detour.
+
+    So the tasks upstream are done long before a task has read its own topic.
+    """
+    busy_topic, *other_topics = (*STREAM_TOPICS, *TABLE_TOPICS)
+    records = []
+    for record in program.records:
+        is_moved = record.topic in other_topics and random.random() < 0.8
+        records.append(record._replace(topic=busy_topic if is_moved else record.topic, part=0))
+    return replace(
+        program,
+        records=tuple(records),
+        partitions=random.choice([1, 1, 2]),
+        settings={**program.settings, "max_partition_fetch_bytes": 1},
+        detours=tuple(other_topics),
+    )
+
+
 def draw_value(random: Random, features: Collection[str]) -> int | None:
     return None if "tombstones" in features and random.random() < 0.15 else random.randrange(97)
 
@@ -121,7 +142,9 @@ def add_step(random: Random, program: Program, without: Collection[str], *, exte
     inputs = tuple(choose_input(random, steps, program, input_type) for input_type in RULES[kind].input_types)
     require(not extends_chain or program.steps[-1].name in inputs)
     steps.append(draw_step(random, f"n{len(steps)}", kind, inputs))
-    relations = evaluate(program.replace_steps(steps))
+    candidate = program.replace_steps(steps)
+    require({record.topic for record in candidate.records} == set(candidate.topics))
+    relations = evaluate(candidate)
     require(not any(relation.shape in without for relation in relations.values()))
     result = relations[steps[-1].name]
     require(not isinstance(result, Stream) or 0 < len(result.rows) <= ROWS_MAX)

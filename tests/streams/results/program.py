@@ -53,7 +53,8 @@ class Program:
     """The steps of an app, its settings, and its records in the order in which they are written.
 
     has_idle   the last windows close because of `idle=`. Otherwise a last record in each partition closes them
-    settings   of the app. No result may depend on them, or on `partitions`
+    settings   of the app. No result may depend on them, on `partitions`, or on `detours`
+    detours    the topics whose records first pass through an internal topic
     """
 
     seed: int
@@ -62,6 +63,7 @@ class Program:
     partitions: int
     has_idle: bool
     settings: Mapping[str, int]
+    detours: tuple[str, ...] = ()
 
     @property
     def topics(self) -> list[str]:

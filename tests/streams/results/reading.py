@@ -22,6 +22,8 @@ Pair = tuple[str | None, Any]
 START = datetime(2026, 1, 1, tzinfo=UTC)
 START_MS = int(START.timestamp() * 1000)
 ALL_BYTES = 1 << 30
+ITERATION_S = 0.0003
+"""Work takes about as long as in real time. Otherwise each backlog would be fetched before any wait has ended."""
 WINDOW_BOUND = re.compile(r"(?<=[@/])\d+")
 
 
@@ -88,5 +90,5 @@ def decode(key: bytes | None, value: bytes | None) -> Pair:
 
 def run_on_virtual_time(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine in a loop that never waits. So a busy machine does not change what happens."""
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+    with asyncio.Runner(loop_factory=lambda: VirtualLoop(ITERATION_S)) as runner:
         return runner.run(work)

@@ -71,11 +71,12 @@ def remove_records(program: Program) -> Iterator[Program]:
 
 
 def simplify_settings(program: Program) -> Iterator[Program]:
-    """Yield the program with fewer partitions, stops, settings or outputs, and without `ttl` or `idle`."""
+    """Yield the program with fewer partitions, stops, settings or outputs, and without `ttl`, `idle` or detours."""
     for partitions in range(1, program.partitions):
         yield replace(program, partitions=partitions)
     yield replace(program, records=tuple(record._replace(part=0) for record in program.records))
     yield replace(program, has_idle=False)
+    yield replace(program, detours=())
     for removed in program.settings:
         yield replace(program, settings={name: value for name, value in program.settings.items() if name != removed})
     for changed in program.steps:

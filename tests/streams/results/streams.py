@@ -15,10 +15,15 @@ def read_topic(scope: Scope, topic: str) -> list[Row]:
     return [Row(record.key, record.value, record.ms) for record in records if record.topic == topic]
 
 
+def format_source(scope: Scope, topic: str) -> str:
+    """Return the code for the stream of a topic."""
+    code = f'app.stream("{topic}", partitions={scope.program.partitions})'
+    return f"{code}.repartition()" if topic in scope.program.detours else code
+
+
 @rule(topic=STREAM_TOPICS)
 def stream(scope: Scope, *, topic: str) -> Stream:
-    code = f'app.stream("{topic}", partitions={scope.program.partitions})'
-    return Stream(code=code, key_type="str", rows=read_topic(scope, topic), keeps_order=True)
+    return Stream(code=format_source(scope, topic), key_type="str", rows=read_topic(scope, topic), keeps_order=True)
 
 
 def derive(source: Stream, call: str, rows: list[Row]) -> Stream:

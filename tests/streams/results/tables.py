@@ -20,7 +20,7 @@ from tests.streams.results.relations import (
     sort_by_time,
 )
 from tests.streams.results.rules import FACTORS, KEY_TYPES, TTLS_MS, Scope, rule
-from tests.streams.results.streams import read_topic
+from tests.streams.results.streams import format_source, read_topic
 
 TABLE_TOPICS = ("c", "d")
 GLOBAL_TOPIC = "g"
@@ -47,8 +47,12 @@ def table(scope: Scope, *, topic: str, ttl_ms: int | None, has_history: bool) ->
         arguments.append('history="1m"')
         late_rows = [change for change in changes if change.is_late]
         changes = sort_by_time(change for change in changes if not change.is_late)
+    if topic in scope.program.detours and not has_history:
+        code = f"{format_source(scope, topic)}.to_table({', '.join(arguments)})"
+    else:
+        code = f'app.table("{topic}", partitions={scope.program.partitions}, {", ".join(arguments)})'
     return Table(
-        code=f'app.table("{topic}", partitions={scope.program.partitions}, {", ".join(arguments)})',
+        code=code,
         key_type="str",
         shape="ttl" if ttl_ms else "",
         get_rows=keep_last(changes, ttl_ms),
