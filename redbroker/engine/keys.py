@@ -122,6 +122,9 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
                           seen       largest time of a record        cause      "<time> <the record that has it>"
                           partitioner              which explains its keys, see streams/tasks/partitioners.py
                           due        stream time of its next delayed results for an internal topic
+                          wanted     time of a record that waits for the delayed results of other tasks
+                          held <topic>             "<commit> <due> <delay>" of the results that it holds back for an
+                                                   internal topic. Only valid while that is the last commit
                           in <topic>               next offset to read
                           epoch <topic>            leader epoch of the record before
                           order <topic>            which records after it are done, see streams/tasks/sorted_input.py

@@ -462,8 +462,6 @@ class Stream(Flow[K, V]):
         orders.join(payments, lambda order, payment: {**order, **payment}, within="10m")
 
         - If a record comes after its window has closed, it is late: earlier partners may be forgotten.
-        - Each partition of a left or outer join has its own time. If one gets few records, its results can be too late
-          for windows behind the join. Then call `repartition()` on both streams: it shares their time.
         - If a topic is joined before and after `select_key` or `group_by`, the app sends a copy of it through an
           internal topic.
         - A missing topic without `partitions=` gets as many partitions as the other one.

@@ -10,6 +10,10 @@ task upstream which has more to process:
     orders:1 ─► task 1, at 09:30 ─┼─► internal topic ─► this task: 09:30, although 12:05 is there
     orders:2 ─► task 2, at its end ─┘
 
+The rule: a task's time passes T, and it takes a record with the time T, only when each of its inputs is known to have
+nothing earlier, as of a moment after that T was written. For an internal topic, that includes the results that its
+senders hold back (`tasks/senders.py`).
+
 Whether a record is late depends on the task upstream that first read it, and on what is closed already. So a replay
 drops no record that was in time in the live run.
 """
@@ -17,7 +21,7 @@ drops no record that was in time in the live run.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -36,6 +40,26 @@ The reader sorts by it. A record that must not pass an earlier one of its sender
 which decides whether it is late, then with the time of that earlier record.
 """
 INTERNAL_HEADERS = frozenset((STREAM_TIME_HEADER, *MARKS))
+IDLE_CAUSE = "the clock, because of idle="
+
+
+class Held(NamedTuple):
+    """The first of the results that tasks upstream hold back, such as those of open windows. Infinite without any.
+
+    time_ms      none of them has an earlier time. So nothing after this time is due in the task that will get them
+    release_ms   the first one is sent when a task that it meets has this time
+    """
+
+    time_ms: float = math.inf
+    release_ms: float = math.inf
+
+    @staticmethod
+    def find_first(all_held: Iterable[Held]) -> Held:
+        """Return the earliest `time_ms` and the earliest `release_ms`."""
+        first = Held()
+        for held in all_held:
+            first = Held(min(first.time_ms, held.time_ms), min(first.release_ms, held.release_ms))
+        return first
 
 
 class Limit(NamedTuple):
@@ -44,15 +68,18 @@ class Limit(NamedTuple):
     It limits how far this task may move its stream time.
 
     slowest_ms   the stream time of the slowest task upstream that has more to process; infinite if there is none
-    fastest_ms   the stream time of the fastest task upstream. This task may have got none of that task's records
+    fastest_ms   the stream time of the fastest task upstream. This task may have got none of that task's records.
+                 If this task must follow the shared time, and that is later, then it is that
     ends         the end offset of each internal topic at that moment, in this task's partition
-    latest_ms    the latest time of a record that this task had read before that moment; -1 if there is none
+    latest_ms    the latest time that this task had read or seen before that moment; -1 if there is none
+    held         the results that they held back
     """
 
     slowest_ms: float
     fastest_ms: int
     ends: Mapping[str, int]
     latest_ms: int = -1
+    held: Held = Held()
 
 
 class StreamTime:
@@ -63,8 +90,10 @@ class StreamTime:
     now_ms     all timers and windows that are due up to this time are done. It never goes back
     seen_ms    the largest time of a record, of this task or of one upstream
     limit_ms   all records before this time have arrived, as far as the tasks upstream know. Infinite without such tasks
-    held_ms    the earliest time among the records that are read, but must wait behind a record with a later time, to
-               keep the order of their sender. Nothing after this time is due until they are processed
+    held_ms    the earliest time among the results that tasks upstream hold back (`held_upstream`), and the records that
+               are read, but must wait behind a later one to keep the order of their sender. Nothing after it is due
+    wanted_ms  the task has a record with this time, which waits for results that are held back upstream. The senders
+               find it in the task's commit, and follow it
     causes     for messages: what has moved the stream time (here or upstream) to a time, by that time
     """
 
@@ -77,6 +106,9 @@ class StreamTime:
         self.seen_ms = int(fields.get("seen", -1))
         self.limit_ms = self.now_ms if internal else math.inf
         self.held_ms = math.inf
+        self.held_upstream = Held()
+        self.wanted_ms = -1
+        self.released_ms: float = -1  # records before this time did not wait for tasks upstream: there were too many
         self._arrival_clock_ms = 0  # the clock when the last records arrived
         self._seen_clock_ms = 0  # the clock when `seen_ms` was up to date
         self.fastest_upstream_ms = -1  # the largest stream time of a task upstream
@@ -158,7 +190,7 @@ class StreamTime:
         """Move `seen_ms` forward by the clock time since its last update. Call it when all inputs are idle."""
         self.seen_ms += clock_ms - self._seen_clock_ms
         self._seen_clock_ms = clock_ms
-        self.causes = {self.seen_ms: "the clock, because of idle="}
+        self.causes = {self.seen_ms: IDLE_CAUSE}
 
     # --- tasks upstream ------------------------------------------------------------------------------------------
 
@@ -168,7 +200,7 @@ class StreamTime:
         return self._pending_limit is not None
 
     def set_limit(self, limit: Limit) -> bool:
-        """Remember how far the tasks upstream were, if this lets the stream time advance. Return whether it does.
+        """Remember how far the tasks upstream were, if this changes what the task can do. Return whether it does.
 
         The limit is only pending at first. `apply_pending_limit` applies it when the records that were sent before it
         have been read.
@@ -177,7 +209,10 @@ class StreamTime:
         # If these then advance and have nothing more to process, our time can follow although `limit_ms` stays.
         is_upstream_later = limit.slowest_ms == math.inf and limit.fastest_ms > self.fastest_upstream_ms
         is_limit_later = self._compute_limit_ms(limit) > self.limit_ms
-        if not is_limit_later and not is_upstream_later:
+        must_ask = limit.latest_ms >= limit.held.release_ms and limit.latest_ms > self.wanted_ms
+        if must_ask:
+            self.wanted_ms = limit.latest_ms
+        if not (is_limit_later or is_upstream_later or must_ask or limit.held != self.held_upstream):
             return False
         self._pending_limit = limit
         return True
@@ -194,29 +229,35 @@ class StreamTime:
             return
         self.fastest_upstream_ms = max(self.fastest_upstream_ms, limit.fastest_ms)
         self.limit_ms = max(self.limit_ms, self._compute_limit_ms(limit))
+        self.held_upstream = limit.held
         self._pending_limit = None
 
     def _compute_limit_ms(self, limit: Limit) -> float:
         """Return the time before which all records have been sent, according to `limit`.
 
         That is the stream time of the slowest task upstream that has more to process. If there is no such task, it is 1
-        ms after the latest time that is known here or upstream.
+        ms after the latest time that was known here or upstream. It is never after the time that releases a result.
         """
-        if limit.slowest_ms < math.inf:
-            return limit.slowest_ms
-        return max(limit.latest_ms, limit.fastest_ms, self.seen_ms) + 1
+        limit_ms = limit.slowest_ms
+        if limit_ms == math.inf:
+            limit_ms = max(limit.latest_ms, limit.fastest_ms) + 1
+        return min(limit_ms, limit.held.release_ms)
 
     def advance(self, next_record_ms: float = math.inf) -> int:
         """Move `now_ms` as far as the tasks upstream allow, but not past the next record, and return it.
 
-        `next_record_ms` is the time of the next record that is read but not processed. Even `seen_ms` can be later than
+        `next_record_ms` is the earliest time that an unprocessed record can have. Even `seen_ms` can be later than
         that, because earlier versions of RedBroker did not process records in the order of time.
         """
         upstream_ms = int(min(self.fastest_upstream_ms, self.limit_ms, next_record_ms))
         self.seen_ms = max(self.seen_ms, upstream_ms)
-        reachable_ms = int(min(self.seen_ms, next_record_ms))
-        self.now_ms = max(self.now_ms, self.cap_due_time(reachable_ms))
+        self.now_ms = self.compute_reachable_ms(next_record_ms)
         return self.now_ms
+
+    def compute_reachable_ms(self, next_record_ms: float) -> int:
+        """Return the time to which `advance` would move `now_ms`."""
+        known_ms = max(self.seen_ms, self.fastest_upstream_ms)
+        return max(self.now_ms, self.cap_due_time(int(min(known_ms, next_record_ms))))
 
 
 def read_cause(stored: bytes | None) -> dict[int, str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -14,12 +14,14 @@ class Timing:
 
     def __init__(self, subtopologies: Sequence[Subtopology]) -> None:
         self.subtopologies = subtopologies
-        self.sender_by_topic: dict[str, Subtopology] = {}
+        self._sources = {source.topic: source for part in subtopologies for source in part.sources if source.internal}
+        self.sender_by_topic: dict[str, Subtopology] = {}  # of internal topics
         for subtopology in subtopologies:
             for node in subtopology.nodes:
-                if node.topic and node.operation == "sink":
+                if node.topic in self._sources and node.operation == "sink":
                     self.sender_by_topic[node.topic] = subtopology
         self._upstream = {subtopology: self._find_upstream(subtopology) for subtopology in subtopologies}
+        self._peers = {subtopology: self._find_peers(subtopology) for subtopology in subtopologies}
 
     def _find_upstream(self, reader: Subtopology) -> list[Subtopology]:
         """Return a subtopology, and all whose records reach it through internal topics."""
@@ -30,19 +32,37 @@ class Timing:
                     upstream.append(self.sender_by_topic[source.topic])
         return upstream
 
-    def get_upstream(self, reader: Subtopology) -> list[Subtopology]:
-        """Return a subtopology, and all whose records reach it."""
-        return self._upstream[reader]
+    def list_internal_outputs(self, sender: Subtopology) -> list[str]:
+        """Return the internal topics to which a subtopology sends."""
+        return [topic for topic, subtopology in self.sender_by_topic.items() if subtopology is sender]
+
+    def is_timed_topic(self, topic: str) -> bool:
+        """Return whether the readers of an internal topic wait for the results that its senders hold back."""
+        source = self._sources[topic]
+        return source.is_awaited and source.depends_on_time
+
+    def find_needed(self, senders: Iterable[Subtopology]) -> set[Subtopology]:
+        """Return the subtopologies whose state says how far these are: all upstream of them, and the peers of those."""
+        needed: set[Subtopology] = set()
+        pending = set(senders)
+        while pending:
+            subtopology = pending.pop()
+            needed.add(subtopology)
+            pending |= {*self._upstream[subtopology], *self._peers[subtopology]} - needed
+        return needed
 
     def list_downstream(self, sender: Subtopology) -> list[Subtopology]:
         """Return a subtopology, and all that its records reach."""
         return [reader for reader in self.subtopologies if sender in self._upstream[reader]]
 
-    def find_peers(self, sender: Subtopology) -> set[Subtopology]:
+    def get_peers(self, sender: Subtopology) -> set[Subtopology]:
         """Return the subtopologies whose records meet the results that `sender` holds back, where time matters.
 
         It is one of them. The set is empty if it holds nothing back, or if nothing behind it depends on time.
         """
+        return self._peers[sender]
+
+    def _find_peers(self, sender: Subtopology) -> set[Subtopology]:
         peers: set[Subtopology] = set()
         if any(map(_has_due_work, sender.nodes)):
             for reader in self.list_downstream(sender):

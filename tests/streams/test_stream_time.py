@@ -42,11 +42,19 @@ def test_a_limit_applies_when_the_records_before_it_are_read() -> None:
     time.apply_pending_limit(read_to(3))
     assert time.advance() == 7
     assert not time.set_limit(Limit(2, 9, {"in": 3}))  # never back
-    assert time.set_limit(Limit(math.inf, 9, {"in": 3}))
+    assert time.set_limit(Limit(math.inf, 9, {"in": 3}, latest_ms=12))
     time.apply_pending_limit(read_to(3))
     assert time.advance() == 12
     time.observe_internal_records([20], [()])
     assert time.advance() < 20  # a task may have fallen behind since
+
+
+def test_a_limit_does_not_cover_a_live_record_that_came_after_it() -> None:
+    time = StreamTime({}, internal=True)
+    time.set_limit(Limit(math.inf, 9, {"in": 3}, latest_ms=9))
+    time.observe_internal_records([20], [()])
+    time.apply_pending_limit(read_to(4))
+    assert time.advance() == 10
 
 
 def test_a_task_without_records_goes_by_the_others() -> None:
@@ -82,7 +90,7 @@ def test_time_goes_on_with_the_clock_after_a_pause() -> None:
 def test_a_new_owner_continues() -> None:
     time = StreamTime({"time": b"7", "seen": b"12"}, internal=True)
     assert time.advance() == 7
-    time.set_limit(Limit(math.inf, -1, {}))
+    time.set_limit(Limit(math.inf, -1, {}, latest_ms=12))
     time.apply_pending_limit(read_to(0))
     assert time.advance() == 12
 

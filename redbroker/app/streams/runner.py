@@ -28,7 +28,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.base.progress import STALLED_S, DueStep, RerunCause
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
-from redbroker.client.clock import Clock
+from redbroker.client.clock import Clock, ManualClock
 from redbroker.client.connection import Connection
 from redbroker.client.consumer.config import RebalanceListener
 from redbroker.client.consumer.consumer import Consumer
@@ -42,6 +42,7 @@ from redbroker.streams.batch_size import Turns
 from redbroker.streams.continuation import check_partition
 from redbroker.streams.counts import COMMITS, Counts
 from redbroker.streams.stores.cache import CacheLimit
+from redbroker.streams.tasks.inputs import LIVE_MS
 from redbroker.streams.tasks.purge import purge_regularly
 from redbroker.streams.tasks.sizes import StoreSizes
 from redbroker.streams.tasks.task import Task
@@ -118,7 +119,8 @@ class StreamRunner(Runner, RebalanceListener):
                 application_id,
             )
         self._engine = require_redis(connection.engine)
-        self._upstream = Upstream(self._engine, application_id, subtopologies, clock.now_ms)
+        in_flight_ms = 0 if isinstance(clock, ManualClock) else LIVE_MS  # the clock of a test stands still meanwhile
+        self._upstream = Upstream(self._engine, application_id, subtopologies, clock.now_ms, in_flight_ms)
         self.consumer = Consumer(
             storage=connection,
             group_id=application_id,
@@ -241,7 +243,7 @@ class StreamRunner(Runner, RebalanceListener):
         if commit_numbers != self._list_idle_commit_numbers():  # one task may have sent records to another
             return False
         # A task that waits for the tasks upstream may be able to continue once it learns how far they are.
-        can_go_on = await self._upstream.refresh([task for task in self.tasks.values() if task.awaited_topics])
+        can_go_on = await self._upstream.refresh(list(self.tasks.values()))
         return not can_go_on
 
     def _list_idle_commit_numbers(self) -> list[int | None]:
@@ -339,6 +341,8 @@ class StreamRunner(Runner, RebalanceListener):
             tasks = list(self.tasks.values())
             if not is_full_refresh:
                 tasks = [task for task in tasks if task.backoff_s < UPSTREAM_IDLE_S and task.waits_for_others]
+                if tasks:  # they may wait for a quiet task, which must follow the time of the others
+                    tasks += [task for task in self.tasks.values() if task.holds_results and task not in tasks]
             with contextlib.suppress(KafkaError):  # the next round tries again
                 await self._upstream.refresh(tasks)
             await asyncio.sleep(max(BLOCKED_MIN_DELAY_S, DELAY_PER_TASK_S * self._upstream.task_count))

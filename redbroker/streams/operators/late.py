@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.units import format_count
 from redbroker.streams.operators.sink import Sink
 from redbroker.streams.records import Records
+from redbroker.streams.stream_time import IDLE_CAUSE
 from redbroker.streams.timestamps import format_time
 
 if TYPE_CHECKING:
@@ -29,14 +30,27 @@ def count_late(task: TaskContext, operation: str, records: Records, is_late: Seq
     task.counts.warn(
         ("late", operation),
         "%s came too late for %s in partition %d. The first has the time %s, and the stream time was moved to %s by %s."
-        " Fix: correct the clock of its producer, or allow more time with grace= or history=.",
+        " Fix: %s.",
         format_count(late_count, "record"),
         operation,
         task.partition,
         format_time(records.times_ms[first_index]),
         format_time(now_ms),
-        task.time.describe_cause(now_ms) or "a record with that time",
+        *_explain(task, now_ms),
     )
+
+
+def _explain(task: TaskContext, now_ms: int) -> tuple[str, str]:
+    """Return what has moved the stream time to `now_ms`, and how to keep that from making records late."""
+    more_time = "allow more time with grace= or history="
+    if now_ms <= task.time.released_ms:
+        return "records that could not wait any longer for a slower task", f"speed up that task, or {more_time}"
+    cause = task.time.describe_cause(now_ms) or "a record with that time"
+    if cause == IDLE_CAUSE:
+        return cause, f"raise idle=, or {more_time}"
+    if now_ms > task.clock_ms:
+        return cause, f"that time is in the future, so correct the clock of its producer, or {more_time}"
+    return cause, f"send records in the order of their times, or {more_time}"
 
 
 class LateRecords:

@@ -48,6 +48,7 @@ class Commits:
     states      everything that a commit stores, by Redis key
     positions   by topic: where the last commit ends
     time_ms     the stream time of the newest commit
+    wanted_ms   its `StreamTime.wanted_ms`
     """
 
     def __init__(self, engine: Engine, keys: TaskKeys, states: Mapping[bytes, State]) -> None:
@@ -58,6 +59,7 @@ class Commits:
         self._running: asyncio.Task[None] | None = None
         self.positions: Mapping[str, Position] = {}
         self.time_ms = -1
+        self.wanted_ms = -1
         self._entry_count = 0  # how many entries the outbox has had since this process took the task
         self._trimmed_count = 0  # how many of them are deleted
         self._undelivered: deque[UndeliveredCommit] = deque()
@@ -108,16 +110,18 @@ class Commits:
         outputs: Outputs,
         sink_delays: Mapping[str, int],
         next_due_ms: float,
+        result_due_ms: Mapping[str, float],
     ) -> int:
         """Begin a commit of everything that was accepted, as soon as the one before has ended.
 
         Return the size of the commit in bytes, without waiting for it: it runs in the background. If an earlier commit
         or the delivery of its outputs has failed, that error is raised.
 
-        positions     where the next owner reads each topic
-        orders        for internal topics: which records after the position are done (`SortedInput.encode_order`)
-        sink_delays   how far the records for each internal topic can be behind the stream time
-        next_due_ms   the stream time at which the operators have work again
+        positions       where the next owner reads each topic
+        orders          for internal topics: which records after the position are done (`SortedInput.encode_order`)
+        sink_delays     how far the records for each internal topic can be behind the stream time
+        next_due_ms     the stream time at which the operators have work again
+        result_due_ms   by internal topic: the stream time at which the next result for it is due
         """
         await self.wait_until_stored()
         await self._delivery.catch_up()
@@ -131,6 +135,12 @@ class Commits:
         self.time_ms = time.now_ms
         # Other tasks need the due time only if this one sends delayed results to an internal topic.
         fields = _build_progress_fields(positions, orders, time, next_due_ms if any(sink_delays.values()) else None)
+        for topic, due_ms in result_due_ms.items():
+            stored_due_ms = -1 if due_ms == math.inf else int(max(0, due_ms))
+            fields += f"held {topic}", f"{self.number + 1} {stored_due_ms} {sink_delays[topic]}"
+        if time.wanted_ms > self.wanted_ms:
+            fields += "wanted", time.wanted_ms
+            self.wanted_ms = time.wanted_ms
         self._entry_count += len(outputs.entries)
         self._undelivered.append(UndeliveredCommit(self._entry_count, time.now_ms, self.number + 1))
         # Find the newest commit whose outputs are all in their topics.

@@ -31,8 +31,11 @@ class Committer:
 
     @property
     def must_report_time(self) -> bool:
-        """Whether the stream time has moved since the last commit, and tasks downstream wait for it."""
-        return self._context.time.now_ms > self.commits.time_ms and bool(self.ahead.topics)
+        """Whether a time has moved since the last commit that tasks downstream wait for, or those upstream follow."""
+        time = self._context.time
+        if time.wanted_ms > self.commits.wanted_ms:
+            return True
+        return time.now_ms > self.commits.time_ms and bool(self.ahead.topics)
 
     async def begin_commit(self) -> None:
         """Begin a commit of everything that was accepted. It waits for the commit before, but not for this one."""
@@ -45,6 +48,7 @@ class Committer:
             outputs=context.outputs,
             sink_delays=sink_delays,
             next_due_ms=self._pipeline.next_due_ms,
+            result_due_ms=self._pipeline.held_results.compute_due_ms(),
         )
         # Count these outputs toward the limit on how far this task may run ahead of the other senders.
         longest_delay_ms = max(sink_delays.values(), default=0)

@@ -6,9 +6,11 @@ topics. If a topic has no record here, but more in its log, the task waits for t
     orders   3  5  6  │  9      the next run is 3 5 6, because customers continues at 7
     customers         7  8
 
+The consumer knows where a topic ended at its last fetch, which can be before a record of another topic was written. So
+if results depend on time, a record is taken only after the ends were loaded again (`known_ends`).
+
 Other tasks send to an internal topic, and may be behind. So no record passes the slowest of them
-(`StreamTime.limit_ms`). Live records do not wait: if all tasks upstream have processed what was there a moment ago, the
-order of arrival counts.
+(`StreamTime.limit_ms`). If their order changes no result, live records do not wait while all tasks upstream keep up.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ import logging
 import math
 from bisect import bisect_right
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from heapq import merge
 from itertools import chain, groupby, islice, repeat
@@ -69,6 +71,7 @@ class Input:
     """One source topic of a task: the records that were read and not processed, in the order of its log.
 
     offset       the next record to process; None if none was processed yet
+    last_taken   the last record that was taken in the order of the log; None if there is none
     operator     receives the records
     one_by_one   each record goes through all operators before the next one (`Subtopology.is_one_by_one`)
     rank         decides which of two records with equal timestamps comes first: that of a table, then by topic
@@ -76,12 +79,23 @@ class Input:
                  `TimestampGuard.iter_turn_times`
     """
 
-    __slots__ = ("_in_progress", "_records", "offset", "one_by_one", "operator", "rank", "source", "turn_times")
+    __slots__ = (
+        "_in_progress",
+        "_records",
+        "last_taken",
+        "offset",
+        "one_by_one",
+        "operator",
+        "rank",
+        "source",
+        "turn_times",
+    )
 
     def __init__(self, source: Source, operator: Operator, offset: int | None, one_by_one: bool = False) -> None:
         self.source = source
         self.operator = operator
         self.offset = offset
+        self.last_taken: ConsumerRecord | None = None
         self.one_by_one = one_by_one
         self._records: deque[ConsumerRecord] = deque()
         self._in_progress: Sequence[ConsumerRecord] = ()  # taken, and not done
@@ -167,7 +181,7 @@ class Input:
 
     def get_latest_ms(self) -> int:
         """Estimate the latest time of the waiting records cheaply, from the first and the last one."""
-        return max(self.get_time_ms(self._records[0]), self.get_time_ms(self._records[-1]))
+        return max(self.turn_times((self._records[0], self._records[-1])))
 
     def get_middle_ms(self) -> int:
         """Return the time of the waiting record in the middle. Only an input that can be full needs this."""
@@ -193,6 +207,7 @@ class Input:
                     count = index
                     break
         self._in_progress = [records.popleft() for _ in range(count)]
+        self.last_taken = self._in_progress[-1]
         return self._in_progress
 
     def mark_done(self, records: Sequence[ConsumerRecord]) -> None:
@@ -228,7 +243,10 @@ class Input:
 class Inputs:
     """All source topics of a task. It decides which records come next.
 
-    at_end          returns whether all records of a topic were read
+    at_end          returns whether all records were read that a topic had at its last fetch
+    read_to         returns the offset up to which a topic was read
+    known_ends      where topics of the application ended when that was last asked. Until a topic is read so far, it is
+                    not at its end. `confirm_ends` sets them; or `Upstream`, with each limit, if the task awaits a topic
     live_until_ms   until then, live records do not wait, because the tasks upstream had read what was there a moment
                     ago. `Upstream` sets it again and again. While it cannot, such as in a failover, they wait
     checkpoint      a moment, and the time of the latest record that was here then. This record stops waiting when the
@@ -236,13 +254,24 @@ class Inputs:
     """
 
     def __init__(
-        self, inputs: Sequence[Input], at_end: Callable[[str], bool], time: StreamTime, clock: Callable[[], int]
+        self,
+        inputs: Sequence[Input],
+        at_end: Callable[[str], bool],
+        time: StreamTime,
+        clock: Callable[[], int],
+        read_to: Callable[[str], int] = lambda topic: -1,
     ) -> None:
         self.by_topic = {task_input.source.topic: task_input for task_input in inputs}
-        self._at_end = at_end
+        self._is_fetched = at_end
+        self._read_to = read_to
+        self.known_ends: dict[str, int] = {}
         self._time = time
         self._clock = clock
         self._has_awaited_topic = any(task_input.source.is_awaited for task_input in inputs)
+        self._depends_on_order = any(task_input.source.depends_on_order for task_input in inputs)
+        depends_on_time = any(task_input.source.depends_on_time for task_input in inputs)
+        self.confirms_ends = depends_on_time and len(inputs) > 1 and not self._has_awaited_topic
+        self._confirmed_counts = Counter[Input]()  # how many waiting records were read before `known_ends`
         self.live_until_ms = -1
         self.checkpoint: tuple[float, int] = (-math.inf, -1)
 
@@ -251,8 +280,54 @@ class Inputs:
 
     @property
     def is_live(self) -> bool:
-        """Whether the tasks upstream had caught up a moment ago, so that recent records need not wait for them."""
-        return self._clock() <= self.live_until_ms
+        """Whether recent records need not wait: their order does not matter, and the tasks upstream keep up."""
+        return not self._depends_on_order and self._clock() <= self.live_until_ms
+
+    def _at_end(self, topic: str) -> bool:
+        """Return whether all records of a topic were read, as far as is known."""
+        return self._is_fetched(topic) and max(0, self._read_to(topic)) >= self.known_ends.get(topic, 0)
+
+    @property
+    def needs_ends(self) -> bool:
+        """Whether a topic's next record was read after the ends were loaded, so it must wait for `confirm_ends`."""
+        if not self.confirms_ends:
+            return False
+        return any(not self._confirmed_counts[task_input] for task_input in self._get_non_empty())
+
+    def count_waiting(self) -> Counter[Input]:
+        """Return how many records of each topic wait."""
+        return Counter({task_input: len(task_input) for task_input in self.by_topic.values()})
+
+    def confirm_ends(self, counts: Counter[Input], ends: Mapping[str, int]) -> None:
+        """Let the first `counts` records of each topic be taken. They were here before `ends` were loaded."""
+        self._confirmed_counts = counts
+        self.known_ends.update(ends)
+
+    def _count_confirmed(self, task_input: Input) -> int:
+        """Return how many records of a topic need not wait for `confirm_ends`."""
+        return self._confirmed_counts[task_input] if self.confirms_ends else len(task_input)
+
+    def _take(self, task_input: Input, max_count: int, until_ms: float) -> Run:
+        """Take records of one topic as `Input.take` does, but only confirmed ones."""
+        records = task_input.take(min(max_count, self._count_confirmed(task_input)), until_ms)
+        if self.confirms_ends:
+            self._confirmed_counts[task_input] -= len(records)
+        return task_input, records
+
+    @property
+    def next_ms(self) -> float:
+        """The earliest time that the next record can have, also if it is not read yet; infinite if there is none.
+
+        A topic of the application continues at the time of its last record. Unread records of awaited topics do not
+        count, because the limit of the stream time covers them.
+        """
+        next_ms = self.first_ms
+        for topic, task_input in self.by_topic.items():
+            source = task_input.source
+            if source.depends_on_time and not source.is_awaited and not len(task_input) and not self._at_end(topic):
+                last_ms = -1 if task_input.last_taken is None else task_input.get_time_ms(task_input.last_taken)
+                next_ms = min(next_ms, last_ms, self._time.seen_ms)
+        return next_ms
 
     @property
     def first_ms(self) -> float:
@@ -302,7 +377,7 @@ class Inputs:
             second_ms, second_rank, _ = candidates[1]
             wins_ties = rank < second_rank
             until_ms = min(until_ms, second_ms if wins_ties else second_ms - 1)
-        return earliest, earliest.take(max_count, until_ms)
+        return self._take(earliest, max_count, until_ms)
 
     def take_interleaved(self, max_count: int) -> list[Run]:
         """Take the next records of all topics in the order of time, at most `max_count`, as one run per topic.
@@ -318,8 +393,10 @@ class Inputs:
         for index, task_input in enumerate(inputs):
             # If the log of a topic has unread records, the batch must end after its last record here, because the next
             # one could be earlier than those of other topics. A marker with the index -1 ends the loop below.
-            stop_marker = [] if self._at_end(task_input.source.topic) else [(-1, -1)]
-            turns_by_input.append(chain(zip(task_input.iter_times_ms(), repeat(index)), stop_marker))
+            count = self._count_confirmed(task_input)
+            is_complete = count == len(task_input) and self._at_end(task_input.source.topic)
+            stop_marker = [] if is_complete else [(-1, -1)]
+            turns_by_input.append(chain(zip(islice(task_input.iter_times_ms(), count), repeat(index)), stop_marker))
         order = []
         for time_ms, index in islice(merge(*turns_by_input), max_count):
             if index < 0 or time_ms > until_ms:
@@ -327,7 +404,7 @@ class Inputs:
             order.append(inputs[index])
         runs = Interleaved()
         for task_input, count in Counter(order).items():
-            runs.append((task_input, task_input.take(count, until_ms=math.inf)))
+            runs.append(self._take(task_input, count, until_ms=math.inf))
         runs.order = order
         return runs
 
@@ -336,10 +413,13 @@ class Inputs:
         """Whether the task must read more before it takes a record, because the earliest one may not be here yet."""
         # An input that is catching up reads again what the previous owner of the task had read. It waits even at the
         # end of its topic, because the high watermark can be lower now than it was for that owner.
-        return any(
-            task_input.is_catching_up or (not len(task_input) and not self._at_end(topic))
-            for topic, task_input in self.by_topic.items()
-        )
+        for topic, task_input in self.by_topic.items():
+            if task_input.is_catching_up:
+                return True
+            is_known = self._count_confirmed(task_input) if len(task_input) else self._at_end(topic)
+            if not is_known:
+                return True
+        return False
 
     def count_ready(self, task_input: Input) -> int:
         """Return how many records of a topic need not wait for tasks upstream."""
@@ -352,14 +432,13 @@ class Inputs:
         """Return the latest time that a record can have without having to wait for slower tasks upstream.
 
         That is normally just before the stream time's `limit_ms`. If the next record would have to wait, there are two
-        exceptions, and both raise `limit_ms`. A recent (live) record does not wait while the tasks upstream keep up:
-        then the result is infinite. And if too many records wait, the first half is released, with a warning.
+        exceptions. A recent record does not wait while `is_live`: then the result is infinite. The limit stays, so such
+        a record makes no other one late. And if too many records wait, the limit is raised over the first half, with a
+        warning.
         """
         time = self._time
         if next_record_ms >= time.limit_ms:
-            live_ms = self._clock() - LIVE_MS
-            if self.is_live and next_record_ms >= live_ms:
-                time.limit_ms = max(time.limit_ms, live_ms)  # older ones would be late
+            if self.is_live and next_record_ms >= self._clock() - LIVE_MS:
                 return math.inf
             for task_input in self.by_topic.values():
                 if task_input.is_full:
@@ -370,4 +449,5 @@ class Inputs:
                         len(task_input),
                     )
                     time.limit_ms = task_input.get_middle_ms() + 1
+                    time.released_ms = time.limit_ms
         return time.limit_ms - 1

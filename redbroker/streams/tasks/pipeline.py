@@ -12,6 +12,7 @@ from redbroker.streams.delays import Delay, compute_disorder_ms, compute_input_d
 from redbroker.streams.operator import Transform
 from redbroker.streams.operators.sink import Sink
 from redbroker.streams.tasks.diamonds import connect_diamonds
+from redbroker.streams.tasks.held_results import HeldResults
 from redbroker.streams.tasks.mixed import MixedBatches
 
 if TYPE_CHECKING:
@@ -30,6 +31,7 @@ class Pipeline:
 
     sources       the operators that get the records of each topic
     sink_delays   how far the records for each internal topic can be behind the stream time, in ms
+    held_results  when the next delayed result for each internal topic is due
     mixed         processes all topics and branches together, if that is possible
     idle_ms       after so long without records, the stream time goes on with the clock; infinite if no operator needs
                   it
@@ -42,6 +44,7 @@ class Pipeline:
         self._delays: dict[Operator, int] = {}  # how far the input of each can be behind the stream time, in ms
         self.sink_delays: dict[str, int] = {}
         self._set_delays(operators)
+        self.held_results = HeldResults(operators, self._delays)
         task.left_out.install_guards(operators)
         self.sources = {source.topic: operators[source.node] for source in subtopology.sources}
         self.mixed = MixedBatches.create_if_possible(subtopology, operators, task)

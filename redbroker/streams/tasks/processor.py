@@ -232,7 +232,7 @@ class Processor:
         """Update the stream time's limits: by the tasks upstream, and by the records that wait behind later ones."""
         time = self._context.time
         time.apply_pending_limit(self._buffer.read_to)
-        time.held_ms = self._context.inputs.held_ms
+        time.held_ms = min(self._context.inputs.held_ms, time.held_upstream.time_ms)
 
     def advance_time(self, taken_ms: int | None = None) -> int:
         """Move the stream time as far as the tasks upstream and the waiting records allow, and return it.
@@ -240,10 +240,12 @@ class Processor:
         `taken_ms` is the time of a record that was taken from the inputs, and is not processed yet.
         """
         self.apply_upstream_limits()
-        next_record_ms = self._context.inputs.first_ms if self._has_awaited_topic else math.inf
+        time = self._context.time
+        follows_others = self._has_awaited_topic or time.fastest_upstream_ms > time.seen_ms
+        next_record_ms = self._context.inputs.next_ms if follows_others else math.inf
         if taken_ms is not None and taken_ms >= 0:  # before the first record, the stream time is -1
             next_record_ms = min(next_record_ms, taken_ms)
-        return self._context.time.advance(next_record_ms)
+        return time.advance(next_record_ms)
 
     async def advance(self, taken_ms: int | None = None) -> None:
         """Do all that is due by time, such as timers and closing windows, in chunks, and begin a commit after each.

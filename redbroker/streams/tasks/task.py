@@ -113,6 +113,11 @@ class Task:
         return [source.topic for source in self.subtopology.sources if source.is_awaited]
 
     @property
+    def holds_results(self) -> bool:
+        """Whether it holds back results for an internal topic, so that it may have to follow the time of others."""
+        return any(due_ms < math.inf for due_ms in self._pipeline.held_results.compute_due_ms().values())
+
+    @property
     def inputs(self) -> Inputs:
         """The records that were read and not processed."""
         return self.context.inputs
@@ -173,7 +178,7 @@ class Task:
         self._cache.store_count += self._cached_store_count
 
         inputs = [self._create_input(source, fields) for source in self.subtopology.sources]
-        context.inputs = Inputs(inputs, at_end, context.time, self._clock.now_ms)
+        context.inputs = Inputs(inputs, at_end, context.time, self._clock.now_ms, read_to)
         topics = context.inputs.by_topic
         leader_epochs = {topic: int(fields.get(f"epoch {topic}", -1)) for topic in topics}
         task_count = max(self._list_partition_counts(topics))
@@ -316,6 +321,9 @@ class Task:
         while True:
             if self._has_lost_commits:
                 raise make_lost_commits_error()
+            for _ in context.inputs.by_topic:  # during the request, a topic that had no records can get some
+                if context.inputs.needs_ends:
+                    await self._waiter.confirm_ends()
             max_count = context.batch.max_records
             processed_count = 0
             began_s = time.monotonic()

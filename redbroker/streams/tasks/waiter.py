@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.streams.tasks.inputs import LIVE_MS
+from redbroker.streams.tasks.log_ends import load_end_offsets
 
 if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
@@ -75,6 +76,18 @@ class Waiter:
         """Note that the task has made progress, so that `backoff_s` begins at 0 again."""
         self._blocked_since_s = math.inf
 
+    async def confirm_ends(self) -> None:
+        """Load where the task's topics end, so that it can take the records that are here now.
+
+        If that fails, they go on waiting.
+        """
+        context = self._context
+        counts = context.inputs.count_waiting()
+        logs = [(topic, context.partition) for topic in context.inputs.by_topic]
+        with contextlib.suppress(KafkaError):
+            ends = await load_end_offsets(context.engine, logs)
+            context.inputs.confirm_ends(counts, {topic: end for (topic, _), end in ends.items()})
+
     async def wait(self, on_blocked: Callable[[], None], flush: Callable[[], Awaitable[None]]) -> None:
         """Wait until there may be work.
 
@@ -108,7 +121,7 @@ class Waiter:
         ends, the stream time is moved if the inputs are confirmed to be idle. Otherwise the wait begins again.
         """
         time = self._context.time
-        idle_deadline_ms = math.inf if self.is_held_back else self._compute_idle_deadline()
+        idle_deadline_ms = self._compute_idle_deadline()
         self.is_working = False
         self._wake_clock_ms = min(idle_deadline_ms, self._pipeline.next_due_clock_ms)
         waits: list[asyncio.Task[Any]] = [asyncio.create_task(self._woken.wait())]
@@ -130,8 +143,17 @@ class Waiter:
             time.follow_clock(clock_ms)
 
     def _compute_idle_deadline(self) -> float:
-        """Return the time of the clock at which the stream time should follow it; infinite without `idle=`."""
-        return self._context.time.compute_idle_deadline(self._pipeline.next_due_ms, self._pipeline.idle_ms)
+        """Return the time of the clock at which the stream time should follow it; infinite without `idle=`.
+
+        If tasks upstream hold the time back, the clock helps only by making the results due that they hold.
+        """
+        time = self._context.time
+        due_ms = self._pipeline.next_due_ms
+        if self.is_held_back:
+            due_ms = time.held_upstream.release_ms
+            if due_ms <= time.seen_ms:
+                return math.inf
+        return time.compute_idle_deadline(due_ms, self._pipeline.idle_ms)
 
     async def _confirm_idle(self) -> bool:
         """Return whether the inputs are really idle: producers can write, and all that they have written is processed.
@@ -180,6 +202,9 @@ class Waiter:
         await self._committer.commits.finish()
         if self._committer.commits.can_trim:
             await self._committer.begin_commit()
+        inputs = self._context.inputs
+        if inputs.confirms_ends and self.backoff_s >= BLOCKED_MAX_DELAY_S:
+            await self.confirm_ends()  # a failover can lose records, so that the last ends are never reached
         for name, task_input in self._context.inputs.by_topic.items():
             topic = engine.topics.get(name) if task_input.is_catching_up else None
             if topic is None:

@@ -89,18 +89,18 @@ async def test_tasks_that_wait_long_for_another_ask_rarely_and_continue_soon(mon
     go = asyncio.Event()
     counts = list[int]()
     asked = list[str]()
-    find = Upstream._load_progress
+    find = Upstream._load_snapshots
 
-    async def finds(upstream: Upstream, topic: str, reached: Any) -> Any:
-        asked.extend({topic} - reached.keys())
-        return await find(upstream, topic, reached)
+    async def finds(upstream: Upstream, subtopology: Any) -> Any:
+        asked.append(subtopology.name)
+        return await find(upstream, subtopology)
 
     async def slow(value: int) -> int:
         if value == 0:
             await go.wait()
         return value
 
-    monkeypatch.setattr(Upstream, "_load_progress", finds)
+    monkeypatch.setattr(Upstream, "_load_snapshots", finds)
     app.stream("in", partitions=2).map_async(slow).group_by(lambda _: "all").count().to_stream().peek(counts.append)
     async with app.test():
         for partition in 0, 1:

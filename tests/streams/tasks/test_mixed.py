@@ -112,6 +112,7 @@ class Batches(Driver):
         while task := next((each for each in tasks if len(each.inputs)), None):
             if most == 1:
                 task._pipeline.mixed = None
+            task.inputs.confirm_ends(task.inputs.count_waiting(), ends={})
             while runs := task._take_runs(most):
                 await task._processor.process(runs)
             await task._processor.advance()

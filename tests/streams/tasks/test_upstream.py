@@ -13,12 +13,15 @@ import orjson
 import pytest
 
 from redbroker import Producer, RedBroker, WindowedKey, tumbling
+from redbroker.client.clock import Clock
 from redbroker.engine import Engine
 from redbroker.engine.keys import TaskKeys
 from redbroker.engine.log.log import Append
 from redbroker.settings.config import Settings
 from redbroker.streams.outputs.ahead import AHEAD_RECORDS
-from redbroker.streams.tasks.upstream import STUCK_S, CatchUpTracker, Upstream
+from redbroker.streams.tasks.senders import STUCK_S, CatchUpTracker
+from redbroker.streams.tasks.task import Task
+from redbroker.streams.tasks.upstream import Upstream
 from redbroker.wire.records import Record, build_batch
 from tests.support.apps import instance_of
 from tests.support.servers import Server
@@ -57,16 +60,25 @@ async def test_a_task_is_behind_until_its_results_are_sent() -> None:
         call = engine.storage.call
         keys = TaskKeys("rb", "app", "orders", 0)
         topic = await engine.topics.ensure("orders", 1)
-        upstream = Upstream(engine, "app", app.topology.subtopologies(), lambda: 0)
-        assert (await upstream._load_progress("app-by-order", {})).get_slowest_ms() == math.inf  # there are no records
+        subtopologies = app.topology.subtopologies()
+        await engine.topics.ensure("app-by-order", 1)
+        upstream = Upstream(engine, "app", subtopologies, lambda: 0)
+        reader = Task(engine, "app", subtopologies[0], 0, Clock())
+        await reader.open("test", lambda topic: True)
+
+        async def load_slowest_ms() -> float:
+            survey = await upstream._load_survey([reader], [])
+            return survey.compute_progress("app-by-order").get_slowest_ms()
+
+        assert await load_slowest_ms() == math.inf  # there are no records
 
         await engine.log.append([Append.of(topic, 0, build_batch([Record(0, 7, b"k", b"v")]))], acks=1, timeout_ms=1000)
-        assert (await upstream._load_progress("app-by-order", {})).get_slowest_ms() == -1
+        assert await load_slowest_ms() == -1
         await call(keys.task, "HSET", keys.task, "in orders", 1, "sent app-by-order", 5)
         await call(keys.outbox, "RPUSH", keys.outbox, "the result")
-        assert (await upstream._load_progress("app-by-order", {})).get_slowest_ms() == 5
+        assert await load_slowest_ms() == 5
         await call(keys.outbox, "DEL", keys.outbox)
-        assert (await upstream._load_progress("app-by-order", {})).get_slowest_ms() == math.inf
+        assert await load_slowest_ms() == math.inf
 
 
 async def test_a_replay_closes_no_window_early() -> None:
