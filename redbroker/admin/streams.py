@@ -9,21 +9,35 @@ from redbroker.admin.reports import catalog
 from redbroker.admin.reports.applications import get_application_store, load_application
 from redbroker.base.errors import value_or_raise
 from redbroker.engine.streams.stored_state import delete_state
-from redbroker.streams.description import Application
+from redbroker.streams.description import Application, RecordId
 
 if TYPE_CHECKING:
     from redbroker.admin.over_redis import OverRedis
 
 
-async def reset_application(cluster: OverRedis, name: str, to: Position) -> dict[str, list[int]]:
+async def reset_application(
+    cluster: OverRedis, name: str, to: Position, *, skipped: dict[str, list[RecordId]] | None = None
+) -> dict[str, list[int]]:
     """Delete the state of a stream application without members, and let it begin anew at a position.
 
-    Return the offsets at which it will begin: topic -> the offset of each partition. Topics that it reads as tables
-    begin at their start instead of at `to`, because a table also needs the rows that were last changed before `to`.
+    Return the offsets at which it will begin, as `resolve_starts` does. It will not process the records in `skipped`.
     """
     application = await load_application(cluster.engine, name)
-    # This description replaces the stored one. It has no subtopologies, only the offsets at which to begin.
-    reset = Application(id=name, tables=application.tables)
+    starts = await resolve_starts(cluster, application, to)
+    # This description replaces the stored one. It has no subtopologies, only says what to read.
+    reset = Application(id=name, tables=application.tables, starts=starts, skipped=skipped or {})
+    await _delete_state(cluster, application, audited_as="reset stream application")
+    await get_application_store(cluster.engine).change(name, lambda _: reset.model_dump_json().encode())
+    return starts
+
+
+async def resolve_starts(cluster: OverRedis, application: Application, to: Position) -> dict[str, list[int]]:
+    """Return where an application begins after a reset to a position: topic -> the offset of each partition.
+
+    Topics that it reads as tables begin at their start instead of at `to`, because a table also needs the rows that
+    were last changed before `to`.
+    """
+    starts = {}
     source_topics = set(application.starts)
     for subtopology in application.parts:
         source_topics |= set(subtopology.topics) - set(subtopology.internal)
@@ -31,10 +45,8 @@ async def reset_application(cluster: OverRedis, name: str, to: Position) -> dict
         if topic := cluster.get_topics().get(topic_name):
             position = Position("start") if topic_name in application.tables else to
             offsets = await resolve_position(cluster, topic, position, range(topic.partitions))
-            reset.starts[topic_name] = list(offsets.values())
-    await _delete_state(cluster, application, audited_as="reset stream application")
-    await get_application_store(cluster.engine).change(name, lambda _: reset.model_dump_json().encode())
-    return reset.starts
+            starts[topic_name] = list(offsets.values())
+    return starts
 
 
 async def delete_application(cluster: OverRedis, name: str) -> None:

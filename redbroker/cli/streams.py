@@ -115,7 +115,7 @@ def reset(
     This deletes its stores, its internal topics and its offsets. Records that it has sent stay. Tables are read
     from their start, unless their topic is also a stream.
     """
-    from redbroker.admin.streams import reset_application
+    from redbroker.operations.dead_letters.duplicates import reset_without_duplicates
 
     position = Position.parse(to)
     settings = load_redis_settings(storage)
@@ -125,11 +125,15 @@ def reset(
             "app.table and app.global_table are read from their start; other state gets only the records from there"
         )
     print_note(
-        "records that failed are read again: do not resend their old dead letters. Those that were resent come twice"
+        "records that failed are read again: do not resend their old dead letters. Those that were resent count once,"
+        " unless their dead letter is deleted, was resent by name a second time, or is of another group"
     )
     sentence = f"{_describe_deletion(settings, name)}, and continue at {to}"
     if confirm(sentence, yes=yes, dry_run=dry_run, output=output):
-        starts = run_over_redis(settings, lambda cluster: reset_application(cluster, name, position))
+        outcome = run_over_redis(settings, lambda cluster: reset_without_duplicates(cluster, name, position))
+        for warning in outcome.warnings:
+            print_note(warning)
+        starts = outcome.starts
         print_result(output, f"deleted the state of {escape_controls(name)}", {"reset": name, "starts": starts})
 
 

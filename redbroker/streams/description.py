@@ -22,6 +22,9 @@ RENAMED = "a store of another name"
 Version 0.7 cannot find such a store. The placeholder makes that version refuse to start.
 """
 
+RecordId = tuple[int, int, int]
+"""The partition, offset and timestamp of a record. A later record at the same offset has another timestamp."""
+
 
 class Described(BaseModel):
     """The base class of the parts of an application's description.
@@ -172,6 +175,7 @@ class Application(Described):
     id          the `application_id`
     parts       its subtopologies
     starts      where tasks without a position begin to read: the offset of each partition, by topic. A reset sets them
+    skipped     the records that tasks do not process, sorted, by topic. A reset sets them, for resent records
     tables      the topics that it reads only as tables. After a reset, these are always read from their start
     is_sorted   whether the process that started last sorts internal topics. Earlier versions remove this field
     unused      the stores and internal topics that only earlier topologies had
@@ -181,6 +185,7 @@ class Application(Described):
     id: str = ""
     parts: list[SubtopologyDescription] = []
     starts: dict[str, list[int]] = {}
+    skipped: dict[str, list[RecordId]] = {}
     tables: list[str] = []
     is_sorted: bool = False
     unused: list[StatefulNode] = []

@@ -42,6 +42,10 @@ class Failures:
         """
         return False
 
+    def remove_duplicates(self, records: Sequence[ConsumerRecord]) -> Sequence[ConsumerRecord]:
+        """Return the records of one partition without those that a reset skips, because they were resent."""
+        return records
+
     def handle(
         self, origins: Sequence[Source], record: ConsumerRecord, error: Exception, name: str = ""
     ) -> DeadLetter | None:

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Container, Sequence
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from redbroker import Connection, RedBroker
+from redbroker import Connection, RedBroker, tumbling
+from redbroker.operations.dead_letters import duplicates
 from tests.support.command import as_json, command, failure, own_process
 from tests.support.notes import noted
 from tests.support.servers import Server
@@ -138,3 +142,56 @@ def test_late_records_and_the_lag_of_each_input_are_shown(storage: Server) -> No
     assert "lag 13 records 3 late records" in text
     assert "customers 4, orders 2" in text
     assert "orders-source 0 1 0 per-minute 3 0 0" in text
+
+
+def sum_orders(
+    storage: Server, orders: Sequence[int] = (), *, failing: Container[int] = (), timed: bool = False
+) -> int:
+    """Run an app that fails for some orders, send `orders`, and return the total. With `timed`, that of its windows."""
+
+    def check(order: int) -> int:
+        if order in failing:
+            raise ValueError("wrong order")
+        return order
+
+    async def run() -> int:
+        app = RedBroker(storage.unix_url, application_id="shop")
+        timestamp = (lambda order: order * 1_000) if timed else None
+        grouped: Any = app.stream("orders", partitions=1, dlq="dead", timestamp=timestamp).map(check).group_by_key()
+        if timed:
+            grouped = grouped.windowed_by(tumbling("1s"), retention="1h")
+        grouped.reduce(lambda total, order: total + order, store="total")
+        async with app:
+            for order in orders:
+                await app.send("orders", order, key="a")
+            await until_settled(app)
+            return sum([total async for _, total in app.query("total").items()])
+
+    return asyncio.run(run())
+
+
+@pytest.mark.parametrize("timed", [False, True])
+def test_a_resent_record_counts_once_after_each_reset(storage: Server, timed: bool) -> None:
+    assert sum_orders(storage, [1, 10, 100], failing={10}, timed=timed) == 101
+    assert command("dlq", "resend", "dead", "--all", "--yes").code == 0
+    for reset_count in (1, 2):
+        for _ in range(reset_count):
+            assert command("streams", "reset", "shop", "--yes").code == 0
+        assert sum_orders(storage, timed=timed) == 111
+
+
+def test_a_corrected_record_replaces_its_original(storage: Server, tmp_path: Path) -> None:
+    assert sum_orders(storage, [1, 10, 100, 1_000], failing={10, 1_000}) == 101
+    corrected = tmp_path / "value.json"
+    corrected.write_text("20")
+    assert command("dlq", "resend", "dead", "0:0", "--value", str(corrected), "--yes").code == 0
+    assert command("streams", "reset", "shop", "--yes").code == 0
+    assert sum_orders(storage) == 1_121, "the record that was not resent is read again"
+
+
+def test_a_reset_says_how_many_it_cannot_skip(storage: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(duplicates, "SKIPPED_MAX", 1)
+    assert sum_orders(storage, [1, 10], failing={1, 10}) == 0
+    assert command("dlq", "resend", "dead", "--all", "--yes").code == 0
+    assert "processes 1 resent record twice" in command("streams", "reset", "shop", "--yes").err
+    assert sum_orders(storage) == 21

@@ -194,6 +194,44 @@ async def test_a_table_behind_any_functions_has_the_last_row_of_each_key(app: Re
         assert count_skipped(app) == 0
 
 
+@pytest.mark.parametrize("options", [{}, {"history": "1h"}, {"ttl": "1h"}, {"dlq": "dead"}])
+@pytest.mark.parametrize("is_backlog", [False, True])
+async def test_a_deletion_has_its_place_among_times_in_values(app: RedBroker, options: Any, is_backlog: bool) -> None:
+    rows = app.table("rows", partitions=1, timestamp=lambda row: row["ms"], store="rows", **options)
+    orders = app.stream("orders", partitions=1)
+    orders.join(rows, lambda order, row: row["ms"] if row else 0, how="left").to("out")
+    written_later_ms = 86_400_000
+    changes = [("a", {"ms": 1_000}, 1_000), ("a", None, 3_000), ("a", {"ms": 5_000}, 5_000), ("a", None, 7_000)]
+    async with app.test() as t:
+
+        async def send_all() -> None:
+            for key, row, time_ms in changes:
+                await t.send("rows", row, key=key, timestamp_ms=time_ms + written_later_ms)
+                await t.send("orders", 1, key=key, timestamp_ms=time_ms + 1_000)
+
+        if is_backlog:
+            async with t.backlog():
+                await send_all()
+        else:
+            await send_all()
+        assert await t.sent("out") == [b"1000", b"0", b"5000", b"0"]
+        assert await app.query("rows").get("a") is None
+
+
+@pytest.mark.parametrize(("value", "row"), [(Row, Row(1)), (int, 1), (str, "one"), (bytes, b"one"), (dict, {"n": 1})])
+@pytest.mark.parametrize("kind", ["table", "global_table", "stream_and_table"])
+async def test_each_kind_of_table_and_value_deletes(app: RedBroker, kind: str, value: Any, row: Any) -> None:
+    options: Any = {} if kind == "global_table" else {"timestamp": lambda row: row and 1}
+    declare = app.global_table if kind == "global_table" else app.table
+    declare("rows", value=value, partitions=1, store="rows", **options)
+    if kind == "stream_and_table":
+        app.stream("rows").group_by_key().count()
+    async with app.test() as t:
+        for key, sent in (("a", row), ("b", row), ("a", None)):
+            await t.send("rows", sent, key=key)
+        assert [key async for key, _ in app.query("rows").items()] == ["b"]
+
+
 async def test_a_deletion_is_not_before_its_row_in_a_topic_out_of_order(app: RedBroker) -> None:
     app.table("rows", partitions=1, timestamp=lambda row: row["ms"], store="rows", history="1h")
     async with app.test() as t:

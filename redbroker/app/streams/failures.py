@@ -7,6 +7,7 @@ sends them again.
 from __future__ import annotations
 
 import logging
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -90,6 +91,19 @@ class StreamFailures(Failures):
         self._clock = clock
         self.after_max_ms = after_max_ms
         self.continues = any(source.on_failure != "raise" for source in topology.sources.values())
+
+    def remove_duplicates(self, records: Sequence[ConsumerRecord]) -> Sequence[ConsumerRecord]:
+        """Return the records of one partition without those that a reset skips, because they were resent."""
+        skipped = self._topology.stored.skipped.get(records[0].topic)
+        if not skipped:
+            return records
+        partition = records[0].partition
+        start = bisect_left(skipped, (partition, records[0].offset))
+        end = bisect_left(skipped, (partition, records[-1].offset + 1))
+        if start == end:
+            return records
+        record_ids = set(skipped[start:end])
+        return [record for record in records if (partition, record.offset, record.timestamp_ms) not in record_ids]
 
     def find_upstream(self, node: Node) -> dict[Node, Source | None]:
         """Return a node and all nodes that lead to it, also through internal topics.

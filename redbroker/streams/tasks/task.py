@@ -39,6 +39,7 @@ from redbroker.streams.tasks.partitioners import PartitionerCheck
 from redbroker.streams.tasks.pipeline import Pipeline
 from redbroker.streams.tasks.processor import Processor, Spans
 from redbroker.streams.tasks.sorted_input import SortedInput
+from redbroker.streams.tasks.timed_input import TimedInput
 from redbroker.streams.tasks.waiter import Waiter
 
 if TYPE_CHECKING:
@@ -241,6 +242,8 @@ class Task:
         stored_offset = fields.get(f"in {source.topic}")
         offset = None if stored_offset is None else int(stored_offset)
         one_by_one = self.subtopology.is_one_by_one(source)
+        if source.timestamp is not None:
+            return TimedInput(source, operator, offset, one_by_one)
         if not source.is_awaited:
             return Input(source, operator, offset, one_by_one)
         order = fields.get(f"order {source.topic}", b"").decode()
@@ -277,7 +280,9 @@ class Task:
 
     def add(self, topic: str, records: Sequence[ConsumerRecord]) -> bool:
         """Add records that were read, and wake the task. Return False if it has enough of this topic for now."""
-        self._buffer.add(topic, records)
+        records = self._failures.remove_duplicates(records)
+        if records:
+            self._buffer.add(topic, records)
         self.time.note_arrival(self._clock.now_ms())
         self.wake()
         return self._buffer.has_room(self.inputs.by_topic[topic])
