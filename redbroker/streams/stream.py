@@ -31,7 +31,7 @@ from redbroker.streams.functions import (
 )
 from redbroker.streams.global_table import GlobalRows, GlobalTable
 from redbroker.streams.joins import How, Joiner, JoinWindow, build_join_window, check_join_arguments
-from redbroker.streams.lookups import list_table_stores
+from redbroker.streams.lookups import list_table_stores, plan_lookups
 from redbroker.streams.operator import Operator, Transform
 from redbroker.streams.operators.aggregate import Aggregate
 from redbroker.streams.operators.branch import Branch
@@ -573,6 +573,7 @@ class Stream(Flow[K, V]):
             node.delay = Delay(0, grace_ms, is_ordered=False)
         node.is_timed = grace_ms is not None  # a lookup that is due must run before later records are processed
         node.arguments = {"types": [detect_encoding(self._key), detect_encoding(self._value)]}
+        self._app.topology._planners.add(plan_lookups)
         return Stream(self._app, node, stream._key, self._types.value)
 
     def _join_global(

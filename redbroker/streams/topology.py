@@ -22,7 +22,6 @@ from redbroker.streams.cycles import connect, find_cyclic, plan_cuts
 from redbroker.streams.delays import Delay, set_source_delays
 from redbroker.streams.description import Application, Operation, StoredState, SubtopologyDescription
 from redbroker.streams.fingerprint import compute_fingerprint
-from redbroker.streams.lookups import TableStore, plan_lookups
 from redbroker.streams.timing import Timing
 from redbroker.streams.values.own_types import Types
 from redbroker.streams.values.serdes import Serde
@@ -93,7 +92,7 @@ class Node:
     arguments: dict[str, Any] = field(default_factory=dict)  # what `changes.py` compares between versions
     joined_key: Serde | None = None  # for a join of streams: the serde of the keys under which it stores records
     row_serdes: tuple[Serde, Serde] | None = None
-    table_store: TableStore | None = None
+    table_store: Any = None  # a `TableStore`, whose module knows the topology and so cannot be imported here
     add_copy: Callable[[bool], Node] | None = None
     add_own_copy: Callable[[], Node] | None = None
     is_derived: bool = False
@@ -257,6 +256,8 @@ class Topology:
     """The description that Redis has since the app started."""
     _copies: set[Node] = field(default_factory=set, init=False)
     """The nodes that `_lay_out` has added."""
+    _planners: set[Callable[[Topology], None]] = field(default_factory=set, init=False)
+    """The functions that `_lay_out` calls once it is certain which task has each operation."""
     _is_laid_out: bool = field(default=False, init=False)
 
     def add(self, node: Node) -> Node:
@@ -409,7 +410,8 @@ class Topology:
                 child.parents = tuple(copy if node is parent else node for node in child.parents)
         self._copies = set(self.nodes) - set(declared_nodes)
         self._sort_nodes()
-        plan_lookups(self)
+        for plan_operations in self._planners:
+            plan_operations(self)
         self._is_laid_out = True
 
     def _sort_nodes(self) -> None:

@@ -15,6 +15,7 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Position
 from redbroker.admin.streams import delete_application, reset_application
 from redbroker.base.errors import KafkaError
+from redbroker.streams.operators import foreign_key
 from redbroker.streams.operators.copy_sink import CopySink
 from redbroker.streams.records import Records
 from tests.support.servers import Server
@@ -84,12 +85,12 @@ class Event(NamedTuple):
 
 
 def draw_events(seed: int) -> list[Event]:
-    """Return changes of `a` and `b`, and `clicks`, in the order of time."""
+    """Return changes of `a` and `b`, and `clicks`, in the order of time. Many have the same time."""
     generator = random.Random(seed)
     events = []
     time_ms = START_MS
     for number in range(90):
-        time_ms += generator.choice([1, 1, 1, 1000, 100_000])
+        time_ms += generator.choice([0, 0, 1, 1000, 100_000])
         topic = generator.choice(["a", "b", "clicks"])
         value = number if topic == "clicks" else generator.choice([None, *range(8)])
         events.append(Event(topic, generator.choice(KEYS), value, time_ms))
@@ -138,6 +139,16 @@ async def test_a_stream_sees_a_table_as_of_its_time(shape: str, seed: int, caplo
     assert "In a replay" not in caplog.text
 
 
+async def test_a_stream_waits_for_changes_that_are_sent_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(foreign_key, "PART_BYTES", 1)
+    monkeypatch.setattr(foreign_key, "PAGE", 1)
+    events = [Event("a", key, 0, START_MS) for key in KEYS]
+    for number in range(1, 30):
+        events.append(Event("b", refer(0) or "", number, START_MS + number))
+        events.append(Event("clicks", KEYS[number % 5], number, START_MS + number))
+    assert await run_backlog(build_lookup("inner"), events) == look_up_clicks("inner", events)
+
+
 @pytest.mark.parametrize(
     ("options", "rows"), [({}, [12, 12]), ({"history": "1h"}, [11, 12]), ({"ttl": "10s"}, [12, None])]
 )
@@ -158,6 +169,18 @@ async def test_the_copy_of_a_table_has_its_history_and_ttl(options: dict[str, An
     seen = await run_backlog(app, events)
     assert [seen[0], seen[1]] == rows
     assert "copy-1" in str(app.topology.describe())
+
+
+async def test_a_stream_is_joined_with_its_own_count() -> None:
+    app = RedBroker(application_id="shop")
+    clicks = app.stream("clicks", partitions=3)
+    clicks.join(clicks.group_by(refer).count(), attach, how="left").to("seen")
+    events = [event for event in draw_events(0) if event.topic == "clicks"]
+    expected = {}
+    for _, key, click, time_ms in events:
+        counted = [event for event in events if event.time_ms <= time_ms and refer(event.value or 0) == key]
+        expected[click] = len(counted) or None
+    assert await run_backlog(app, events) == expected
 
 
 def test_tables_alone_get_no_copies_and_declared_names_stay() -> None:

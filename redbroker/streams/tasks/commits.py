@@ -142,7 +142,9 @@ class Commits:
             fields += "wanted", time.wanted_ms
             self.wanted_ms = time.wanted_ms
         self._entry_count += len(outputs.entries)
-        self._undelivered.append(UndeliveredCommit(self._entry_count, time.now_ms, self.number + 1))
+        # If work is left, later commits have more results of the same records. Readers must wait for these, too.
+        if next_due_ms > -math.inf:
+            self._undelivered.append(UndeliveredCommit(self._entry_count, time.now_ms, self.number + 1))
         # Find the newest commit whose outputs are all in their topics.
         last_delivered = None
         while self._undelivered and self._undelivered[0].entry_count <= delivered:

@@ -74,7 +74,7 @@ class Input:
     last_taken   the last record that was taken in the order of the log; None if there is none
     operator     receives the records
     one_by_one   each record goes through all operators before the next one (`Subtopology.is_one_by_one`)
-    rank         decides which of two records with equal timestamps comes first: that of a table, then by topic
+    rank         decides which of two records with equal timestamps comes first: by `Source.precedence`, then by topic
     turn_times   returns the times by which some next records take turns with those of other topics. The task sets it to
                  `TimestampGuard.iter_turn_times`
     """
@@ -100,7 +100,7 @@ class Input:
         self._records: deque[ConsumerRecord] = deque()
         self._in_progress: Sequence[ConsumerRecord] = ()  # taken, and not done
         self.turn_times: Callable[[Iterable[ConsumerRecord]], Iterator[int]] = partial(map, self.get_time_ms)
-        self.rank = (not source.is_table, source.topic)
+        self.rank = (*(-part for part in source.precedence), source.topic)
 
     def __len__(self) -> int:
         return len(self._records)
