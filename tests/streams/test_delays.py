@@ -9,6 +9,7 @@ import json
 import random
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -147,11 +148,9 @@ class Program:
         ends = [(topic, Row("end", 0, time_ms)) for time_ms in (END_MS, 2 * END_MS) for topic in "ab"]
         async with self.app.test() as t:
             for batch in self.split([*self.inputs, *ends]):
-                async with t.backlog():
+                async with t.backlog() if len(batch) > 1 else nullcontext():
                     for topic, row in batch:
                         await t.send(topic, row.value, key=row.key, timestamp_ms=row.time_ms)
-                    for topic in "ab":  # no topic is quiet
-                        await t.send(topic, 0, key="end", timestamp_ms=max(row.time_ms for _, row in batch))
             found = Counter(tuple(json.loads(value)) for value in await t.sent("out"))
         assert found == Counter((row.key, row.value) for row in result.rows), str(self.app.topology.describe())
 
@@ -199,10 +198,7 @@ async def test_records_within_the_grace_have_the_results_of_sql(
     for seed in seeds:
         print(f"seed {seed}")
         program = Program(seed)
-        result = build(program)
-        if program.app.topology.uncertain():  # the start warns of these
-            continue
-        await program.check(result)
+        await program.check(build(program))
         assert "too late" not in caplog.text
 
 
