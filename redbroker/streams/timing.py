@@ -62,6 +62,10 @@ class Timing:
         """
         return self._peers[sender]
 
+    def has_delayed_input(self, reader: Subtopology) -> bool:
+        """Return whether a subtopology upstream holds results back that later ones wait for."""
+        return any(self._peers[sender] for sender in self._upstream[reader] if sender is not reader)
+
     def _find_peers(self, sender: Subtopology) -> set[Subtopology]:
         peers: set[Subtopology] = set()
         if any(map(_has_due_work, sender.nodes)):

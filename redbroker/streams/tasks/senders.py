@@ -280,7 +280,11 @@ class Survey:
         delay_ms = self._compute_own_delay_ms(sender, topic)
         input_delay_ms = self._compute_input_delay_ms(sender)
         all_held = [Held(held_upstream.time_ms - delay_ms, held_upstream.release_ms)]
-        for snapshot in self.snapshots[sender]:
+        passes_on_delayed = self._timing.has_delayed_input(sender)
+        for partition, snapshot in enumerate(self.snapshots[sender]):
+            if passes_on_delayed and (snapshot.outbox_size or not self._is_at_end(sender, partition)):
+                # A result that an earlier task has released is still on its way.
+                all_held.append(Held(snapshot.sent_ms[topic], release_ms=math.inf))
             if topic in snapshot.delayed:
                 due_ms = self._get_due_ms(snapshot, topic)
                 time_ms = snapshot.sent_ms[topic] if snapshot.outbox_size else due_ms - delay_ms
