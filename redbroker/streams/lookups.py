@@ -137,6 +137,11 @@ def list_lookup_warnings(topology: Topology) -> list[str]:
                 " that have come, and a replay also later ones. Fix: join the results as a stream, with before=,"
                 " after= and grace="
             )
+        if delays_ms[lookup] is not None and _reads_windows(table):
+            warnings.append(
+                f"The records of {lookup.name} come after their time, and get windows as they are then, or none that"
+                " has closed. Fix: add final() to these windows, and join their results as a stream, with within="
+            )
         if _passes_own_change(topology, lookup):
             warnings.append(
                 f"The records of {lookup.name} also change its table, and are joined before they do, because their"
@@ -144,6 +149,13 @@ def list_lookup_warnings(topology: Topology) -> list[str]:
                 " value, use process()"
             )
     return warnings
+
+
+def _reads_windows(table: Node) -> bool:
+    """Return whether the rows of a table are read or computed from a store of windows, which keeps no earlier ones."""
+    if table.stores:
+        return table.table_store is None
+    return any(map(_reads_windows, table.parents))
 
 
 def _passes_own_change(topology: Topology, lookup: Node) -> bool:

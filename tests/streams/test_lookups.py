@@ -129,6 +129,7 @@ TABLES = {
         lambda app: app.table("rows", ttl=f"{TTL_MS}ms", partitions=2),
         lambda changes, key, time_ms: find_row(changes, key, time_ms, TTL_MS),
     ),
+    "count": TableShape(lambda app: app.stream("rows", partitions=2).group_by_key().count(), count_changes),
     "view": TableShape(lambda app: build_view(app.table("rows", partitions=2)), model_view),
     "view-of-history": TableShape(lambda app: build_view(app.table("rows", history="1s", partitions=2)), model_view),
     "joined": TableShape(build_joined, model_joined),
@@ -213,11 +214,29 @@ async def test_a_delayed_table_has_each_row_from_when_it_comes(
     assert await run(app, events, is_backlog=is_backlog) == expected
 
 
-async def test_a_table_of_final_results_has_a_warning(app: RedBroker) -> None:
+@pytest.mark.parametrize("is_backlog", [False, True])
+@pytest.mark.parametrize("is_final", [False, True])
+async def test_final_results_that_look_up_windows_have_a_warning_whose_fix_works(
+    app: RedBroker, is_final: bool, is_backlog: bool
+) -> None:
+    windows = read_input(app).group_by_key().windowed_by(tumbling(f"{WAIT_MS}ms"))
+    counts = windows.final().count()
+    if is_final:
+        counts.join(windows.final().reduce(max), lambda count, largest: [count, largest], within=f"{WAIT_MS}ms").to(
+            "out"
+        )
+        events: list[Event] = [("in", "a", 7, START_MS), ("in", "a", 5, START_MS + 1)]
+        assert await run(app, events, is_backlog=is_backlog) == [[2, 7]]
+    else:
+        counts.join(windows.reduce(max), lambda count, largest: [count, largest]).to("out")
+    assert len(list_lookup_warnings(app.topology)) == (0 if is_final else 1)
+
+
+async def test_a_table_of_final_results_has_a_warning(app: RedBroker, caplog: pytest.LogCaptureFixture) -> None:
     counts = build_final_counts(app, app.stream("rows")).to_table()
     app.stream("in").join(counts, describe, name="usual")
-    [warning] = list_lookup_warnings(app.topology)
-    assert warning.startswith("The table of usual is made of results that come after their time")
+    async with app.test():
+        assert caplog.text.count("The table of usual is made of results that come after their time") == 1
 
 
 @pytest.mark.parametrize("is_backlog", [False, True])

@@ -41,6 +41,7 @@ from redbroker.engine.streams.stored_task import LOST
 from redbroker.streams.batch_size import Turns
 from redbroker.streams.continuation import check_partition
 from redbroker.streams.counts import COMMITS, Counts
+from redbroker.streams.lookups import list_lookup_warnings
 from redbroker.streams.stores.cache import CacheLimit
 from redbroker.streams.tasks.inputs import LIVE_MS
 from redbroker.streams.tasks.purge import purge_regularly
@@ -118,6 +119,8 @@ class StreamRunner(Runner, RebalanceListener):
                 ", ".join(topology._list_uncut_joins()),
                 application_id,
             )
+        for warning in list_lookup_warnings(topology):
+            log.warning("%s", warning)
         self._engine = require_redis(connection.engine)
         in_flight_ms = 0 if isinstance(clock, ManualClock) else LIVE_MS  # the clock of a test stands still meanwhile
         self._upstream = Upstream(self._engine, application_id, subtopologies, clock.now_ms, in_flight_ms)
