@@ -34,6 +34,7 @@ MAPS = {
             "pending",
             "redis_elections",
             "revoking",
+            "skipped",
             "starts",
             "tags",
             "target",
