@@ -83,7 +83,7 @@ class ReplacingView(StoredView):
     async def look_up(self, records: Records) -> list[Any]:
         """Return the row for each record as it was at the record's time; None if it was missing or expired."""
         await self._replaced.forget_outdated(len(records.keys))
-        values = []
+        values: list[Any] = []
         for row, time_ms in zip(await self._load_rows(records), records.times_ms, strict=True):
             if row is None or (self._ttl_ms is not None and TIME.unpack_from(row)[0] + self._ttl_ms <= time_ms):
                 values.append(None)
