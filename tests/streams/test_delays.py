@@ -202,13 +202,6 @@ async def test_records_within_the_grace_have_the_results_of_sql(
         assert "too late" not in caplog.text
 
 
-async def test_a_direct_record_waits_for_a_result_between_two_internal_topics() -> None:
-    program = Program(seed=23)
-    result = window_two_paths(program)
-    assert len(program.app.topology.internal) == 2
-    await program.check(result)
-
-
 async def test_a_record_with_both_results_is_counted(app: RedBroker, caplog: pytest.LogCaptureFixture) -> None:
     orders, payments = (app.stream(topic, partitions=1) for topic in ("orders", "payments"))
     orders.join(payments, lambda order, payment: [order, payment], how="left", within="10ms", grace="5ms").to("out")

@@ -141,3 +141,27 @@ def test_the_time_passes_no_result_and_all_that_are_due_arrive(seed: int) -> Non
     due = [time_ms for time_ms in written if time_ms + world.delay_ms <= world.clock_ms]
     assert sorted(world.internal_log) == sorted(due)
     assert world.time.now_ms >= max(written, default=-1) - world.delay_ms
+
+
+def test_a_result_is_held_until_the_task_in_between_has_passed_it_on() -> None:
+    app = RedBroker(application_id="app")
+    results = app.stream("sales").process(lambda value, ctx: None)
+    results.repartition(name="first").repartition(name="all").process(lambda value, ctx: None)
+    subtopologies = app.topology.subtopologies()
+    last, between, first = subtopologies
+    timing = Timing(subtopologies)
+    idle = Sender(0, now_ms=50).take_snapshot()._replace(delayed={})
+
+    def compute_held_ms(offset: int, outbox_size: int) -> float:
+        snapshots = {
+            first: [idle._replace(sent_ms={"app-first": 50})],
+            between: [idle._replace(sent_ms={TOPIC: 40}, offsets=[offset], outbox_size=outbox_size)],
+            last: [idle],
+        }
+        ends = {("sales", 0): 0, ("app-first", 0): 1}
+        survey = Survey(timing, snapshots, ends, defaultdict(CatchUpTracker), began_s=0)
+        return survey.compute_held(last).time_ms
+
+    assert compute_held_ms(offset=0, outbox_size=0) == 40
+    assert compute_held_ms(offset=1, outbox_size=1) == 40
+    assert compute_held_ms(offset=1, outbox_size=0) == math.inf
