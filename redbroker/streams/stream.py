@@ -461,7 +461,9 @@ class Stream(Flow[K, V]):
         orders.join(customers, lambda order, customer: {**order, **customer})
         orders.join(payments, lambda order, payment: {**order, **payment}, within="10m")
 
-        - If a record comes after its window has closed, it is late: earlier partners may be forgotten.
+        - Both limits of the window are inclusive. A record within `grace` meets each of its partners once.
+        - A later record still meets the partners that are kept. It is counted as late if some may be forgotten, or if
+          it or a partner may be both in a pair and in a result without a partner.
         - If a topic is joined before and after `select_key` or `group_by`, the app sends a copy of it through an
           internal topic.
         - A missing topic without `partitions=` gets as many partitions as the other one.

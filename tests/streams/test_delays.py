@@ -249,7 +249,9 @@ def test_state_that_gets_records_out_of_order_has_a_warning(
     assert [warning.split()[0] for warning in list_order_warnings(app.topology)] == (["state"] if is_warned else [])
 
 
-async def test_a_reduce_keeps_the_later_value_where_a_table_keeps_the_last_one(app: RedBroker) -> None:
+async def test_a_reduce_keeps_the_later_value_where_a_table_keeps_the_last_one(
+    app: RedBroker, caplog: pytest.LogCaptureFixture
+) -> None:
     orders, payments = (app.stream(topic, partitions=1) for topic in ("orders", "payments"))
     joined = orders.join(payments, lambda order, payment: order, how="left", before="0ms", after="10ms", grace="5ms")
     joined.to_table(store="last")
@@ -259,3 +261,5 @@ async def test_a_reduce_keeps_the_later_value_where_a_table_keeps_the_last_one(a
             await t.send(topic, time_ms, key="a", timestamp_ms=time_ms)
         assert await app.query("last").get("a") == 100
         assert await app.query("latest").get("a") == 111
+    assert "last depends on the order" in caplog.text
+    assert "latest depends" not in caplog.text

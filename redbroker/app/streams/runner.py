@@ -41,6 +41,8 @@ from redbroker.engine.streams.stored_task import LOST
 from redbroker.streams.batch_size import Turns
 from redbroker.streams.continuation import check_partition
 from redbroker.streams.counts import COMMITS, Counts
+from redbroker.streams.delays import list_order_warnings
+from redbroker.streams.joined_windows import list_window_join_warnings
 from redbroker.streams.lookups import list_lookup_warnings
 from redbroker.streams.stores.cache import CacheLimit
 from redbroker.streams.tasks.inputs import LIVE_MS
@@ -119,7 +121,10 @@ class StreamRunner(Runner, RebalanceListener):
                 ", ".join(topology._list_uncut_joins()),
                 application_id,
             )
-        for warning in list_lookup_warnings(topology):
+        warnings = list_lookup_warnings(topology)
+        warnings += list_order_warnings(topology)
+        warnings += list_window_join_warnings(topology.nodes)
+        for warning in warnings:
             log.warning("%s", warning)
         self._engine = require_redis(connection.engine)
         in_flight_ms = 0 if isinstance(clock, ManualClock) else LIVE_MS  # the clock of a test stands still meanwhile
