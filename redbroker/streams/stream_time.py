@@ -21,8 +21,8 @@ drops no record that was in time in the live run.
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import accumulate
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.types import format_record_position
@@ -123,9 +123,14 @@ class StreamTime:
         """
         if self.seen_ms not in self.causes:  # save the cause of the current time before `_last_batch` is replaced
             self.causes = {self.seen_ms: self.describe_cause(self.seen_ms)}
-        stream_times_ms = list(accumulate(times_ms, max, initial=self.seen_ms))[1:]  # the running maximum
-        self.seen_ms = stream_times_ms[-1]
-        self._last_batch = (times_ms, records)
+        seen_ms = self.seen_ms
+        stream_times_ms = []
+        for time_ms in times_ms:  # this runs for each record, and `accumulate` with `max` takes twice as long
+            if time_ms > seen_ms:
+                seen_ms = time_ms
+            stream_times_ms.append(seen_ms)
+        self.seen_ms = seen_ms
+        self._last_batch = (stream_times_ms, records)
         return stream_times_ms
 
     def describe_cause(self, now_ms: int) -> str:
@@ -133,10 +138,11 @@ class StreamTime:
 
         It is known for the current time, and for the times of the last batch.
         """
-        times_ms, records = self._last_batch
-        if now_ms in self.causes or not records or now_ms not in times_ms:
+        stream_times_ms, records = self._last_batch
+        index = bisect_left(stream_times_ms, now_ms)
+        if now_ms in self.causes or index >= len(records) or stream_times_ms[index] != now_ms:
             return self.causes.get(now_ms, "")
-        record = records[times_ms.index(now_ms)]
+        record = records[index]
         return format_record_position(record.topic, record.partition, record.offset)
 
     def observe_internal_records(self, times_ms: Sequence[int], headers: Sequence[Headers]) -> list[int]:
