@@ -398,7 +398,11 @@ class Topology:
         self._remove_copies()
         declared_nodes = list(self.nodes)
         protected_nodes = {"none": [], "needed": self._list_time_dependent(), "all": declared_nodes}[cuts]
-        plan = plan_cuts(declared_nodes, self._list_internal_topics(), self._find_cyclic(protected_nodes))
+        cyclic = self._find_cyclic(protected_nodes)
+        for node in declared_nodes:
+            if node.arguments.get("ttl"):  # other tasks must get its tombstones before the changes that follow them
+                node.is_timed = node in cyclic
+        plan = plan_cuts(declared_nodes, self._list_internal_topics(), cyclic)
         for connections in plan.values():
             copies: dict[Node, Node] = {}  # by their originals. All nodes of a subtopology share them
             looked_up = {parent.get_underived() for parent, child in connections if child.operation == "table_lookup"}

@@ -171,6 +171,20 @@ async def test_the_copy_of_a_table_has_its_history_and_ttl(options: dict[str, An
     assert "copy-1" in str(app.topology.describe())
 
 
+async def test_a_row_leaves_a_join_by_foreign_key_when_it_expires() -> None:
+    app = RedBroker(application_id="shop", max_partition_fetch_bytes=1 << 20)
+    joined = app.table("a", partitions=1, ttl="10s").join(app.table("b", partitions=1), pair, on=refer)
+    app.stream("clicks", partitions=1).join(joined, attach, how="left").to("seen")
+    events = [
+        Event("b", "k0", 1, START_MS),
+        Event("a", "k1", 0, START_MS),
+        Event("clicks", "k1", 0, START_MS + 5000),
+        Event("clicks", "k1", 1, START_MS + 15_000),
+        Event("a", "k2", 0, START_MS + 20_000),
+    ]
+    assert await run_backlog(app, events) == {0: pair(0, 1), 1: None}
+
+
 async def test_a_stream_is_joined_with_its_own_count() -> None:
     app = RedBroker(application_id="shop")
     clicks = app.stream("clicks", partitions=3)
