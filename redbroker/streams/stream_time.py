@@ -180,6 +180,13 @@ class StreamTime:
         self._arrival_clock_ms = clock_ms
         self._seen_clock_ms = clock_ms
 
+    def note_followed(self, moved_ms: int, clock_ms: int) -> None:
+        """Note that `seen_ms` has followed other tasks by `moved_ms`, so that `follow_clock` does not add that again.
+
+        Otherwise the stream time would get ahead of the clock, and live records would be late.
+        """
+        self._seen_clock_ms = min(self._seen_clock_ms + moved_ms, clock_ms)
+
     def compute_idle_deadline(self, next_due_ms: float, idle_ms: float) -> float:
         """Return the wall-clock time at which to call `follow_clock` if no records arrive.
 

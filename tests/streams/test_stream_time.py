@@ -87,6 +87,20 @@ def test_time_goes_on_with_the_clock_after_a_pause() -> None:
     assert time.compute_idle_deadline(55, idle_ms=30) == 1_045  # no second pause
 
 
+def test_the_clock_does_not_add_what_a_task_has_followed_already() -> None:
+    time = StreamTime({}, internal=False)
+    time.note_arrival(1_000)
+    time.observe_records([1_000])
+    time.seen_ms = 1_030
+    time.note_followed(30, clock_ms=1_035)
+    time.follow_clock(1_050)
+    assert time.seen_ms == 1_050
+    time.seen_ms = 9_000  # other tasks replay, and are much faster than the clock
+    time.note_followed(7_950, clock_ms=1_060)
+    time.follow_clock(1_070)
+    assert time.seen_ms == 9_010
+
+
 def test_a_new_owner_continues() -> None:
     time = StreamTime({"time": b"7", "seen": b"12"}, internal=True)
     assert time.advance() == 7

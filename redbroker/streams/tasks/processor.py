@@ -65,6 +65,7 @@ class Processor:
         buffer: InputBuffer,
         committer: Committer,
         *,
+        clock: Callable[[], int],
         timestamp_guard: TimestampGuard,
         spans: Spans | None,
         on_progress: Callable[[], None],
@@ -73,6 +74,7 @@ class Processor:
         self._pipeline = pipeline
         self._buffer = buffer
         self._committer = committer
+        self._clock = clock
         self._timestamp_guard = timestamp_guard
         self._spans = spans
         self._on_progress = on_progress
@@ -245,7 +247,11 @@ class Processor:
         next_record_ms = self._context.inputs.next_ms if follows_others else math.inf
         if taken_ms is not None and taken_ms >= 0:  # before the first record, the stream time is -1
             next_record_ms = min(next_record_ms, taken_ms)
-        return time.advance(next_record_ms)
+        seen_before_ms = time.seen_ms
+        now_ms = time.advance(next_record_ms)
+        if time.seen_ms > seen_before_ms:
+            time.note_followed(time.seen_ms - seen_before_ms, self._clock())
+        return now_ms
 
     async def advance(self, taken_ms: int | None = None) -> None:
         """Do all that is due by time, such as timers and closing windows, in chunks, and begin a commit after each.

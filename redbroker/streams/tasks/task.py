@@ -200,6 +200,7 @@ class Task:
             pipeline,
             self._buffer,
             self._committer,
+            clock=self._clock.now_ms,
             timestamp_guard=guard,
             spans=self._spans,
             on_progress=self._waiter.reset_backoff,
