@@ -97,14 +97,18 @@ def _decode_run(task_input: Input, records: Sequence[ConsumerRecord]) -> tuple[R
     Also return the indexes of the tombstones for which `timestamp=` has no time, so that theirs is an estimate.
     """
     source = task_input.source
-    _, _, _, times_ms, raw_keys, raw_values, headers, _ = zip(*records, strict=True)
+    # `zip(*records)` would create an iterator for each record, and so keep the garbage collector busy.
+    times_ms = [record.timestamp_ms for record in records]
+    raw_keys = [record.key for record in records]
+    raw_values = [record.value for record in records]
+    headers = [record.headers for record in records]
     if SchemaSerde in (type(source.key), type(source.value)) and any(headers):
         # The id of a schema can be in a header. Decoders expect it in front of the data.
         if type(source.key) is SchemaSerde:
-            raw_keys = tuple(map(prepend_header_id, raw_keys, headers, repeat("key")))
+            raw_keys = list(map(prepend_header_id, raw_keys, headers, repeat("key")))
         if type(source.value) is SchemaSerde:
-            raw_values = tuple(map(prepend_header_id, raw_values, headers, repeat("value")))
-        headers = tuple(remove_schema_ids(record_headers, source.key, source.value) for record_headers in headers)
+            raw_values = list(map(prepend_header_id, raw_values, headers, repeat("value")))
+        headers = [remove_schema_ids(record_headers, source.key, source.value) for record_headers in headers]
     if source.value.decode is not ANY.decode:
         values = _decode_column("value", source.value.decode, raw_values)
     elif any(headers):  # without a declared type, headers can say how to decode

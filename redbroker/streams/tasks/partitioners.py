@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import zlib
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from redbroker.base.types import format_record_position
@@ -31,6 +32,12 @@ PARTITIONERS: dict[str, Callable[[bytes, int], int]] = {
 FIRST_RECORDS = 2_000
 SAMPLE_STEP = 61
 """Of each topic, so many keys are checked after a start, and then one of `SAMPLE_STEP`."""
+
+
+@lru_cache(maxsize=1_024)
+def _apply_partitioner(name: str, key: bytes, partition_count: int) -> int:
+    """Return the partition of a key. It is cached, because keys repeat, and murmur2 takes as long as a whole record."""
+    return PARTITIONERS.get(name, choose_partition)(key, partition_count)
 
 
 class PartitionerCheck:
@@ -98,7 +105,7 @@ class PartitionerCheck:
 
     def _compute_partition(self, name: str, key: bytes) -> int:
         """Return the partition that the partitioner `name` chooses for a key. An unknown name counts as murmur2."""
-        return PARTITIONERS.get(name, choose_partition)(key, self._partition_count)
+        return _apply_partitioner(name, key, self._partition_count)
 
     def accept(self) -> None:
         """Do nothing. Keys are checked when they are read, so it does not matter whether their batch succeeds."""
