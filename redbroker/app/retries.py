@@ -38,6 +38,7 @@ __all__ = [
     "build_failure_headers",
     "check_job_retry",
     "find_earlier_attempts",
+    "format_origin",
     "parse_history",
     "parse_origin",
 ]
@@ -189,6 +190,11 @@ class History(NamedTuple):
     group: str = ""
 
 
+def format_origin(history: History) -> str:
+    """Return `topic/partition/offset/timestamp` of the original record. Headers and the rows of an inbox store this."""
+    return f"{history.topic}/{history.partition}/{history.offset}/{history.timestamp_ms}"
+
+
 def parse_history(record: ConsumerRecord) -> History:
     """Return the earlier attempts and the origin that the headers of a record name.
 
@@ -247,12 +253,11 @@ def build_failure_headers(
     earlier attempts that the record's headers contain.
     """
     before = before or parse_history(record)
-    origin = f"{before.topic}/{before.partition}/{before.offset}/{before.timestamp_ms}"
     cause = format_error(error)[:CAUSE_LENGTH_MAX]
     failure_headers: dict[str, str] = {
         "attempt": str(before.attempts + 1),
         "group": group,
-        "origin": origin,
+        "origin": format_origin(before),
         "cause": cause,
     }
     if due_ms is not None:

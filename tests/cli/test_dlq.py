@@ -123,9 +123,12 @@ def test_letters_are_resent_once_with_their_key_and_headers(bury: Any) -> None:
     assert as_json("dlq", "resend", "dead", "--all", "--yes")["sent"] == {"orders": 249}
     assert values("orders") == [f"v{number}" for number in range(250)]
     records = [orjson.loads(line) for line in command("consume", "orders", "--format", "json").lines]
-    assert all(
-        record["headers"] == [["trace", "abc"]] and record["timestamp"] > 1_700_000_000_000 for record in records
-    )
+    for record in records:
+        own_header, (name, original) = record["headers"]
+        assert own_header == ["trace", "abc"]
+        assert name == "rb-resent-from"
+        assert original.startswith("orders/1/99/1700000000000/")
+        assert record["timestamp"] > 1_700_000_000_000
     assert len({record["partition"] for record in records}) == 2  # by key
     bury(1, first=250)
     assert command("dlq", "resend", "dead", "--all", "--yes").out == "resent 1 record: 1 to orders\n"

@@ -9,6 +9,7 @@ from redbroker.app.retries import History
 from redbroker.app.sending.blocking_sends import BlockingApp
 from redbroker.app.sending.handler_call import get_app_loop, runs_in_app_loop
 from redbroker.app.topics.declared import TopicOf, get_topic_name
+from redbroker.base.resent_header import remove_resent_header
 from redbroker.client.types import ConsumerRecord, Sent
 
 if TYPE_CHECKING:
@@ -123,4 +124,4 @@ class Context(SendingContext):
     @property
     def headers(self) -> Sequence[tuple[str, bytes | None]]:
         """The record's headers, in order. A name may appear more than once."""
-        return self.record.headers
+        return remove_resent_header(self.record.headers)

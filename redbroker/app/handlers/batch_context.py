@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from redbroker.app.calls.context import SendingContext
 from redbroker.app.calls.log_fields import LogFields, describe_record
 from redbroker.app.retries import History, find_earlier_attempts
+from redbroker.base.resent_header import remove_resent_header
 from redbroker.client.types import ConsumerRecord, Sent
 
 __all__ = ["CURRENT_BLOCK", "BatchContext", "BatchRecord"]
@@ -48,7 +49,7 @@ class BatchRecord:
     @property
     def headers(self) -> Sequence[tuple[str, bytes | None]]:
         """The record's headers, in order. A name may appear more than once."""
-        return self.record.headers
+        return remove_resent_header(self.record.headers)
 
     @property
     def origin(self) -> History:

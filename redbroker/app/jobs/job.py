@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from typing import Any, Protocol
 
 from redbroker.base.durations import Duration, to_ms
+from redbroker.base.resent_header import remove_resent_header
 from redbroker.client.serializers import JSON
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.shares.results import TTL_MS
@@ -60,7 +61,8 @@ class Job:
     @property
     def headers(self) -> Sequence[tuple[str, bytes | None]]:
         """The headers that were passed to `send`, in order."""
-        return [(name, value) for name, value in self.record.headers if name not in RESERVED_HEADERS]
+        headers = remove_resent_header(self.record.headers)
+        return [(name, value) for name, value in headers if name not in RESERVED_HEADERS]
 
     @property
     def sent_at(self) -> datetime:

@@ -18,9 +18,10 @@ from redbroker.app.outbox.events import HEADER
 from redbroker.app.outbox.handler_transaction import TransactionalHandler
 from redbroker.app.outbox.table_schema import ON_SHARED_INBOX
 from redbroker.app.outbox.transaction_sends import check_outbox
-from redbroker.app.retries import parse_origin
+from redbroker.app.retries import format_origin, parse_origin
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
 from redbroker.base.durations import TIMEDELTA_MS_MAX, Duration, to_ms
+from redbroker.base.resent_header import read_original_position
 from redbroker.wire.schema_ids import read_id_prefix
 
 if TYPE_CHECKING:
@@ -244,7 +245,7 @@ def _identify(event: Context | BatchRecord | Job, declared: Declarations) -> byt
     event_id = dict(event.record.headers).get(HEADER) or b""
     if not event_id.startswith((f"{topic}/".encode(), f"{origin.topic}/".encode())):
         # A recreated topic has the same offsets again, but other times.
-        event_id = f"{origin.topic}/{origin.partition}/{origin.offset}/{origin.timestamp_ms}".encode()
+        event_id = read_original_position(record, topic) or format_origin(origin).encode()
     parts = {"key": record.key, "value": record.value}
     schemas = declared.topics[topic].schemas if topic in declared.topics else ()
     for schema in schemas:

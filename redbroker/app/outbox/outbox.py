@@ -125,6 +125,7 @@ class Outbox:
         def insert_row(connection: Any) -> str:
             table = self._database.tenant_tables.insert(connection, insert, row)
             self._check_relay(connection, table)
+            self._relay_watch.check_translated_schema(connection, table)
             return event.event_id
 
         return self._database.call_in_transaction(db, insert_row, strict=self._strict)

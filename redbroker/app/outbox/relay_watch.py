@@ -1,4 +1,4 @@
-"""Lets a process that adds events notice that no relay sends them."""
+"""Lets a process that adds events notice that no relay sends them, or that they miss the relay of their tenant."""
 
 from __future__ import annotations
 
@@ -6,13 +6,11 @@ import logging
 import math
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from redbroker.app.outbox.dialects import execute_in_driver
-from redbroker.app.outbox.table_schema import OUTBOX_TABLES, add_schema
-
-if TYPE_CHECKING:
-    from redbroker.app.outbox.tenant_tables import Table
+from redbroker.app.outbox.table_schema import OUTBOX_TABLES, add_schema, get_translated_schema
+from redbroker.app.outbox.tenant_tables import SERVED_TABLES, Table
 
 log = logging.getLogger("redbroker.app.outbox.relay")
 
@@ -29,6 +27,14 @@ NO_TENANT_RELAY = (
     "An event was added to the outbox in the schema %s, but no relay has served that table in the last minute, so the"
     " event waits. Fix: run the app with connections that find this schema, or move the tenant to a shared outbox."
 )
+HAS_OWN_RELAY = f"""SELECT 1 FROM pg_namespace WHERE nspname = ?
+    AND EXISTS (SELECT 1 FROM pg_class WHERE relname = 'redbroker_outbox' AND relnamespace = pg_namespace.oid)
+    AND EXISTS ({SERVED_TABLES} AND relnamespace = pg_namespace.oid)"""
+"""Takes a schema. Returns a row if it has an outbox that has ever had a relay."""
+MISSES_TENANT_RELAY = (
+    "An event was added to the outbox in the schema %s, although schema_translate_map names %s, whose outbox has its"
+    " own relay. Events in the two tables have no common order. Fix: choose this tenant with `SET LOCAL search_path`."
+)
 
 
 class RelayWatch:
@@ -36,7 +42,7 @@ class RelayWatch:
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
-        self._checked_tables: set[Table] = set()
+        self._checked_tables: set[Table | str] = set()  # a string is a schema of `schema_translate_map`
         self._cleared_s = -math.inf
 
     def check(self, db: Any, table: Table) -> bool:
@@ -59,7 +65,15 @@ class RelayWatch:
             log.warning(NO_TENANT_RELAY, table.schema)
         return True
 
-    def _begin_check(self, table: Table) -> bool:
+    def check_translated_schema(self, db: Any, table: Table) -> None:
+        """Log a warning if the `schema_translate_map` of `db` names a tenant whose own relay does not read `table`."""
+        schema = get_translated_schema(db)
+        if schema is None or table.schema in (None, schema) or not self._begin_check(schema):
+            return
+        if execute_in_driver(db, HAS_OWN_RELAY, (schema,)):
+            log.warning(MISSES_TENANT_RELAY, table.schema, schema)
+
+    def _begin_check(self, table: Table | str) -> bool:
         """Return whether a check of this table is due, and remember it as checked."""
         now_s = self._clock()
         if now_s - self._cleared_s >= CHECK_S:

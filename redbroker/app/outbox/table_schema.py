@@ -17,6 +17,7 @@ from importlib import import_module
 from typing import Any, NamedTuple
 
 from redbroker.app.outbox.dialects import Rows, execute, execute_in_driver, get_dialect, is_of_django
+from redbroker.client.config import warn_once
 
 LIST_SCHEMAS = """SELECT nspname, pg_table_is_visible(pg_class.oid) FROM pg_class
     JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE relname = 'redbroker_outbox'"""
@@ -24,6 +25,11 @@ LIST_SCHEMAS = """SELECT nspname, pg_table_is_visible(pg_class.oid) FROM pg_clas
 OUTBOX_TABLES = "outbox|relay"
 ON_SHARED_INBOX = " /* shared */"
 """A statement that ends with this uses the inbox beside the shared outbox, whatever `search_path` finds."""
+ENGINE_MAP_IS_IGNORED = (
+    "The schema_translate_map of the engine names the schema {translated}, but the outbox and the inbox use the tables"
+    " in {shared}, which a new connection finds. Fix: for the tables in {translated}, set search_path in the engine's"
+    " connect_args. To share those in {shared}, drop {translated}.redbroker_outbox when it is empty."
+)
 
 
 class Layout(NamedTuple):
@@ -47,8 +53,7 @@ class TableSchema:
 
     def __init__(self, source: Any) -> None:
         self._source = source
-        options = {} if isinstance(source, str) else source.get_execution_options()
-        self._translated_schema: str | None = (options.get("schema_translate_map") or {}).get(None)
+        self._translated_schema = get_translated_schema(source)
         # A tenant's inbox needs no relay, and has the rows of what was handled. So `search_path` may choose it.
         self._tables = f"{OUTBOX_TABLES}|inbox" if self._translated_schema else OUTBOX_TABLES
         self._layout = NO_SCHEMAS
@@ -97,8 +102,10 @@ class TableSchema:
         shared_schema = _get_visible_schema(is_visible_by_schema)
         if shared_schema is None or len(schemas) > 1:
             shared_schema = self._find_schema_without_tenant(db)
-        if shared_schema is None and self._translated_schema in schemas:
-            shared_schema = self._translated_schema
+        if self._translated_schema in schemas:
+            shared_schema = shared_schema or self._translated_schema
+            if shared_schema != self._translated_schema:
+                warn_once(ENGINE_MAP_IS_IGNORED.format(translated=self._translated_schema, shared=shared_schema))
         return Layout(shared_schema, has_tenant_tables=schemas != {shared_schema})
 
     def _find_schema_without_tenant(self, db: Any) -> str | None:
@@ -136,6 +143,14 @@ class TableSchema:
                 yield new
         finally:
             pool.dispose()
+
+
+def get_translated_schema(source: Any) -> str | None:
+    """Return the default schema in the `schema_translate_map` of an engine or connection. Django has none."""
+    if not hasattr(source, "get_execution_options"):
+        return None
+    translate_map: dict[str | None, str | None] = source.get_execution_options().get("schema_translate_map") or {}
+    return translate_map.get(None)
 
 
 @functools.cache

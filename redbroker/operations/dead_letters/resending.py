@@ -1,8 +1,10 @@
 """Sends dead letters to the topics that they came from, for `redbroker dlq resend` and the console.
 
-A dead letter is sent with its own key, value and headers, without the headers of its failure. Which ones were sent is
-stored after each chunk, so a killed process repeats at most one chunk. Only one process at a time resends the dead
-letters of a topic, so that two of them never send the same one.
+A dead letter is sent with its own key, value and headers, without the headers of its failure. Unless it is corrected,
+one more header names its original: see `base/resent_header.py`.
+
+Which ones were sent is stored after each chunk, so a killed process repeats at most one chunk. Only one process at a
+time resends the dead letters of a topic, so that two of them never send the same one.
 
 A job of a queue is sent with its `unique` string, unless an unfinished job has the same string.
 """
@@ -17,8 +19,10 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from redbroker.app.retries import format_origin
 from redbroker.base.background import await_shielded
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
+from redbroker.base.resent_header import build_resent_headers, remove_resent_header
 from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS
 from redbroker.base.units import format_count
 from redbroker.client.errors import BrokenBatchError
@@ -36,6 +40,7 @@ from redbroker.operations.dead_letters.letters import (
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
     from redbroker.operations.dead_letters.senders import Sender
+    from redbroker.wire.records import Record
 
 CHUNK_SIZE = 100
 """Dead letters per chunk. As many may be sent twice if the process is killed."""
@@ -197,9 +202,7 @@ class _ResendRun:
         if reason:
             self._outcome.skipped[reason] += 1
             return
-        if corrected is not None:
-            dead_letter = dead_letter._replace(record=dead_letter.record._replace(value=corrected))
-        self.chunk.append(dead_letter)
+        self.chunk.append(dead_letter._replace(record=_build_copy(dead_letter, corrected)))
 
     async def _flush_chunk(self) -> None:
         """Send the chunk, also if the task is cancelled meanwhile. Then report the progress, and begin a new chunk."""
@@ -232,6 +235,18 @@ class _ResendRun:
             if failure.retriable:
                 raise failure
             self._outcome.skipped[str(failure)] += 1
+
+
+def _build_copy(dead_letter: DeadLetter, corrected: bytes | None) -> Record:
+    """Return the record to send. It names its original, unless it is a new record: a corrected one, or a part."""
+    record = dead_letter.record
+    if corrected is not None and corrected != record.value:
+        return record._replace(value=corrected, headers=remove_resent_header(record.headers))
+    if dict(record.headers).get(RESUME_HEADERS[0]):
+        return record
+    history = dead_letter.history
+    headers = build_resent_headers(record, history.topic, format_origin(history).encode())
+    return record._replace(headers=headers)
 
 
 def _extract_failed_part(dead_letter: DeadLetter) -> DeadLetter:

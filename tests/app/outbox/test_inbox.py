@@ -1,5 +1,7 @@
 """Which records the inbox takes for the same event."""
 
+import asyncio
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,6 +15,7 @@ from redbroker import (
     RedBroker,
     Retry,
 )
+from tests.support.command import own_process
 from tests.support.outbox_service import column
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -119,3 +122,74 @@ async def test_an_event_with_the_headers_of_another_is_new(engine: sa.Engine, wa
         for _ in range(2):
             await t.send("orders", "paid", headers={"outbox-id": "orders/1", **letter})
     assert sorted(new) == ["items cup", "items cup", "items paid", "orders paid", "orders shipped"]
+
+
+async def resend(server: Server, *arguments: str) -> None:
+    result = await asyncio.to_thread(own_process, "dlq", "resend", *arguments, "--yes", storage_url=server.unix_url)
+    assert result.code == 0, result.err
+
+
+async def test_a_resent_record_is_its_original_until_it_is_corrected(
+    engine: sa.Engine, valkey: Server, tmp_path: Path
+) -> None:
+    app = RedBroker(valkey.unix_url)
+    inbox = app.inbox(engine)
+    orders = app.topic("orders", key=str, value=str, partitions=1)
+    copies = app.topic("copies", value=str, partitions=1)
+    answers = {"orders": [], "copies": [], "dead": []}
+    first_attempts = []
+
+    def ask(topic: str, ctx: Context) -> None:
+        with engine.begin() as db:
+            answers[topic].append(inbox.is_new(db, ctx))
+
+    @orders.subscribe(group="billing", retry=Retry(attempts=2, backoff_s=0), dlq="dead")
+    async def fail_after_commit(value: str, ctx: Context) -> None:
+        ask("orders", ctx)
+        if ctx.attempt == 1:
+            first_attempts.append(list(ctx.headers))
+            await copies.send(value, headers=ctx.record.headers)
+        raise ValueError
+
+    copies.subscribe(group="billing")(lambda value, ctx: ask("copies", ctx))
+    app.topic("dead", partitions=1).subscribe(group="monitor")(lambda value, ctx: ask("dead", ctx))
+    correction = tmp_path / "value"
+    correction.write_text("corrected")
+    async with app:
+        await orders.send("first", key="k", headers={"trace": "abc"})
+        await until(lambda: len(answers["dead"]) == 1)
+        await resend(valkey, "dead", "--all")
+        await until(lambda: len(answers["dead"]) == 2)
+        await resend(valkey, "dead", "--all")
+        await until(lambda: len(answers["dead"]) == 3)
+        await resend(valkey, "dead", "0:2", "--value", str(correction))
+        await until(lambda: len(answers["dead"]) == 4)
+        await resend(valkey, "dead", "--all")
+        await until(lambda: len(answers["dead"]) == len(answers["copies"]) == 5)
+    assert answers["orders"] == [True, False, False, False, False, False, True, False, False, False]
+    assert answers["copies"] == answers["dead"] == [True] * 5
+    assert first_attempts == [[("trace", b"abc")]] * 5
+
+
+async def test_a_resent_job_is_its_original(engine: sa.Engine, valkey: Server) -> None:
+    app = RedBroker(valkey.unix_url)
+    inbox = app.inbox(engine)
+    queue = app.queue("work", retry=Retry(attempts=1), dlq=True)
+    answers = []
+    dead_letters = []
+
+    @queue.function
+    async def work(job: Job) -> None:
+        with engine.begin() as db:
+            answers.append((inbox.is_new(db, job), job.headers))
+        raise ValueError
+
+    app.topic("work.dlq").subscribe(group="monitor")(lambda value: dead_letters.append(value))
+    async with app:
+        await work.send()
+        await until(lambda: len(dead_letters) == 1)
+        await resend(valkey, "work.dlq", "--all")
+        await until(lambda: len(dead_letters) == 2)
+        await resend(valkey, "work.dlq", "--all")
+        await until(lambda: len(dead_letters) == 3)
+    assert answers == [(True, []), (False, []), (False, [])]

@@ -9,10 +9,12 @@ import sqlalchemy as sa
 
 from redbroker import Context, RedBroker
 from redbroker.app.outbox.database import Database, Statements
-from redbroker.app.outbox.relay_watch import NO_TENANT_RELAY
+from redbroker.app.outbox.relay_watch import MISSES_TENANT_RELAY, NO_TENANT_RELAY
+from redbroker.app.outbox.table_schema import ENGINE_MAP_IS_IGNORED
 from tests.support.outbox_engines import POSTGRES_DRIVERS, AnyEngine, run_django
 from tests.support.outbox_service import METADATA, column
 from tests.support.outbox_tenants import create_tables, start_relay, stop_relay
+from tests.support.waiting import until
 
 TENANT = contextvars.ContextVar("tenant", default="Shared")
 
@@ -124,6 +126,40 @@ async def test_the_translated_schema_of_the_engine_counts_if_search_path_finds_n
             outbox.add(db, orders, b"")
         await t.settle()
     assert len(column(engine, f"SELECT id FROM {used}.redbroker_inbox")) == 1
+
+
+def test_add_warns_if_only_the_map_names_a_tenant_with_a_relay(
+    engine: sa.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    create_tables(engine, "public", "acme", "zenith")
+    start_relay(engine, "public")
+    start_relay(engine, "acme")
+    app = RedBroker()
+    orders = app.topic("orders")
+    outbox = app.outbox(engine)
+
+    def add(tenant: str, search_path: str) -> None:
+        with engine.execution_options(schema_translate_map={None: tenant}).begin() as db:
+            db.exec_driver_sql(f"SET LOCAL search_path = {search_path}")
+            outbox.add(db, orders, b"")
+
+    add("zenith", search_path="public")
+    add("acme", search_path="acme")
+    assert not [message for message in caplog.messages if "schema_translate_map" in message]
+    add("acme", search_path="public")
+    add("acme", search_path="public")
+    assert caplog.messages.count(MISSES_TENANT_RELAY % ("public", "acme")) == 1
+    assert len(column(engine, "SELECT id FROM public.redbroker_outbox")) == 3
+
+
+async def test_a_relay_warns_if_it_does_not_read_the_outbox_that_the_map_of_its_engine_names(
+    engine: sa.Engine, redbroker_storage: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    create_tables(engine, "public", "unread")
+    app = RedBroker(**redbroker_storage)
+    app.outbox(engine.execution_options(schema_translate_map={None: "unread"}))
+    async with app:
+        await until(lambda: ENGINE_MAP_IS_IGNORED.format(translated="unread", shared="public") in caplog.messages)
 
 
 @pytest.mark.parametrize("relay", ["runs", "restarts", "restarts during VACUUM", "restarts without statistics"])

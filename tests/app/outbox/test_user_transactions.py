@@ -14,6 +14,7 @@ from sqlalchemy.orm import DeclarativeBase, Session, scoped_session, sessionmake
 from sqlalchemy.util import greenlet_spawn
 
 from redbroker import RedBroker
+from redbroker.app.outbox.sessions.connections import describe_database
 from tests.support.outbox_engines import SQLITE_DRIVERS, AnyEngine
 from tests.support.outbox_service import METADATA, column
 
@@ -171,3 +172,30 @@ async def test_only_events_remain_whose_savepoints_and_transaction_commit(
         committed = await greenlet_spawn(run_transactions)
     assert 0 < len(committed) < len(shop.added)
     assert column(engine, EVENT_IDS) == committed
+
+
+def test_a_database_in_the_query_of_the_url_counts(engine: sa.Engine) -> None:
+    app = RedBroker()
+    orders = app.topic("orders")
+    outbox = app.outbox(engine)
+    other_url = engine.url.update_query_dict({"dbname": "postgres"})
+    with sa.create_engine(other_url, poolclass=sa.NullPool).begin() as db, pytest.raises(ValueError, match="/postgres"):
+        outbox.add(db, orders, b"")
+    same_url = other_url.set(database="postgres", query={"dbname": str(engine.url.database)})
+    with sa.create_engine(same_url, poolclass=sa.NullPool).begin() as db:
+        event_id = outbox.add(db, orders, b"")
+    assert column(engine, EVENT_IDS) == [event_id]
+
+
+@pytest.mark.parametrize("scheme", ["postgresql+psycopg", "postgresql+psycopg2", "postgresql+asyncpg"])
+@pytest.mark.parametrize(
+    ("address", "expected"),
+    [
+        ("a/shop", "a:5432/shop"),
+        ("a/shop?host=b", "b:5432/shop"),
+        ("a:1/shop?port=2", "a:2/shop"),
+        ("/shop?host=a:1&host=b:2", "a,b:1,2/shop"),
+    ],
+)
+def test_a_host_or_port_in_the_query_of_the_url_counts(scheme: str, address: str, expected: str) -> None:
+    assert describe_database(sa.make_url(f"{scheme}://{address}")) == expected

@@ -41,7 +41,10 @@ def command(target: str, yes: bool, dry_run: bool, format: str | None) -> None:
     table.run(lambda sql: sql.run(MOVE, Owner(cluster).to_json()))
     previous_id = owner.cluster.id if owner else None
     report = {"cluster_id": cluster.id, "previous_cluster_id": previous_id, "waiting": waiting_count}
-    output.print([f"moved {change}"], report)
+    lines = [f"moved {change}"]
+    if owner:
+        lines.append("running relays of the previous cluster can still send for some seconds")
+    output.print(lines, report)
 
 
 async def _find_cluster(connection: Connection) -> Cluster:

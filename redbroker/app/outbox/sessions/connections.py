@@ -6,6 +6,7 @@ A session has one connection for each `Engine` object, and commits them one afte
 from __future__ import annotations
 
 import contextlib
+import functools
 import weakref
 from importlib import import_module
 from typing import Any
@@ -23,9 +24,25 @@ _watched_transactions = weakref.WeakKeyDictionary[Any, dict[str, bool]]()
 """For the transaction of a session: the databases that have our rows, and whether a second connection is an error."""
 
 
+@functools.lru_cache(maxsize=1_000)
 def describe_database(url: Any) -> str:
-    """Return `host:port/database` for a URL of SQLAlchemy, or the file of SQLite. It has no user and no password."""
-    return f"{url.host}:{url.port or 5432}/{url.database}" if url.host else str(url.database)
+    """Return `host:port/database` for a URL of SQLAlchemy, or the file of SQLite. It has no user and no password.
+
+    The query of a URL can override each part, as in `?dbname=shop`. So the dialect says what it passes to its driver.
+    """
+    if url.get_backend_name() != "postgresql":
+        return str(url.database)
+    dialect = url.get_dialect()()
+    _, arguments = dialect.create_connect_args(url)
+    host = _join_values(arguments.get("host") or arguments.get("hostaddr") or "")
+    port = _join_values(arguments.get("port") or 5432)
+    database = arguments.get("dbname") or arguments.get("database")
+    return f"{host}:{port}/{database}"
+
+
+def _join_values(value: Any) -> str:
+    """Return hosts or ports as psycopg takes them. asyncpg takes several as a list."""
+    return ",".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
 
 
 def commits_each_statement(connection: Any) -> bool:
