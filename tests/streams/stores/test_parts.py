@@ -94,7 +94,7 @@ class Join:
         self.records.append(record := (time_ms, side, key, value))
         self.latest[side] = max(self.latest[side], min(time_ms, self.now_ms))
         if self.outer[side] and not met:
-            self.alone[record] = time_ms + after + (GRACE if time_ms + after >= self.now_ms else 0)
+            self.alone[record] = time_ms + after + GRACE
             yield from self.close()
 
     def close(self) -> Iterator[Output]:

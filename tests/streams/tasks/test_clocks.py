@@ -152,14 +152,16 @@ async def test_a_record_whose_partners_are_forgotten_is_late(app: RedBroker, cap
     async with app.test(start=START) as t:
         for topic, key, minute in (
             ("orders", "a", -9),
+            ("orders", "b", -3),
             ("orders", "b", -1),
-            ("payments", "b", -2),
+            ("payments", "b", -1.5),  # beyond the grace, but all its partners are kept
+            ("payments", "b", -2),  # it misses the order at the limit of its window
             ("payments", "a", -9),
         ):
-            await t.send(topic, 1, key=key, timestamp_ms=MS + minute * MINUTE)
-        assert (await t.sent("paid"), app.health()["streams"]["operations"]["paid"]["late"]) == ([b"1"], 1)
+            await t.send(topic, 1, key=key, timestamp_ms=MS + int(minute * MINUTE))
+        assert (await t.sent("paid"), app.health()["streams"]["operations"]["paid"]["late"]) == ([b"1", b"1"], 2)
     [line] = caplog.messages
-    assert "1 record came too late for paid" in line and "by orders:0:1." in line
+    assert "1 record came too late for paid" in line and "by orders:0:2." in line
 
 
 @pytest.mark.virtual_time
