@@ -678,7 +678,8 @@ class Grouped(Flow[K, V]):
     ) -> Windowed[Table, K, V]:
         """Group the records by key and window: `tumbling(…)`, `hopping(…)`, `sliding(…)` or `session(…)`.
 
-        late        a topic for records that are too late for one of their windows. They are also counted
+        late        a topic for records that are too late for one of their windows. They are also counted. One
+                    that an open session takes is not sent there
         retention   how long after its start a window is kept for queries, in stream time; for sliding windows and
                     sessions: after their end. Default: until no record can change it
         idle        without records for so long, the stream time goes on with the clock, so the last windows close, too

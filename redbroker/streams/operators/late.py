@@ -70,3 +70,22 @@ class LateRecords:
         count_late(self._task, self._operation, records, is_late)
         if self._sink is not None:
             await self._sink.process(records.select_where(is_late))
+
+    def count_beside_closed_session(self, time_ms: int, now_ms: int) -> None:
+        """Count a record that is aggregated, but may belong to a session that has closed, and log a warning.
+
+        It is not sent to the late topic: a consumer that adds those records to the results would have it twice.
+        """
+        task = self._task
+        task.counts.add(self._operation, "late")
+        task.counts.warn(
+            ("closed session", self._operation),
+            "A record with the time %s came too late for %s in partition %d. It is aggregated, but a session within its"
+            " gap may have closed. That one stays as it is, so there can be two sessions in place of one. The stream"
+            " time was moved to %s by %s. Fix: %s.",
+            format_time(time_ms),
+            self._operation,
+            task.partition,
+            format_time(now_ms),
+            *_explain(task, now_ms),
+        )

@@ -30,7 +30,7 @@ class Sessions(KeyWindows):
 
         Return the changes and whether the record is late. A change is (window, new value, old value); a replaced
         session has the new value None. A record is late if the merged session would be closed already. Then nothing
-        changes.
+        changes. A record that may belong to a closed session is aggregated without it, and counted here.
         """
         encode, decode = self._value
         gap_ms = self._gap_ms
@@ -43,6 +43,12 @@ class Sessions(KeyWindows):
         end_ms = max([time_ms, *(old_session.end_ms for old_session in merged_sessions)])
         if end_ms + self._close_ms < now_ms:
             return [], True
+        is_beyond_grace = time_ms - gap_ms < earliest_end_ms
+        # A record that does not move the start of a session is no nearer to a closed one than that session was.
+        if is_beyond_grace and (not merged_sessions or time_ms < merged_sessions[0].start_ms):
+            may_be_deleted = time_ms - gap_ms < now_ms - self._keep_ms
+            if may_be_deleted or (first > 0 and windows[first - 1].end_ms >= time_ms - gap_ms):
+                self._late.count_beside_closed_session(time_ms, now_ms)
         aggregate = self._initial()
         changes: list[Change] = []
         old_aggregate = None
