@@ -41,9 +41,7 @@ from redbroker.engine.streams.stored_task import LOST
 from redbroker.streams.batch_size import Turns
 from redbroker.streams.continuation import check_partition
 from redbroker.streams.counts import COMMITS, Counts
-from redbroker.streams.delays import list_order_warnings
-from redbroker.streams.joined_windows import list_window_join_warnings
-from redbroker.streams.lookups import list_lookup_warnings
+from redbroker.streams.shape_warnings import list_shape_warnings
 from redbroker.streams.stores.cache import CacheLimit
 from redbroker.streams.tasks.inputs import LIVE_MS
 from redbroker.streams.tasks.purge import purge_regularly
@@ -113,18 +111,7 @@ class StreamRunner(Runner, RebalanceListener):
         otel_api = load_opentelemetry()
         self._spans = None if otel_api is None else StreamSpans(otel_api, application_id)
         self.failures = StreamFailures(topology, application_id, clock, config.timestamp_after_max_ms)
-        if uncertain := topology.uncertain():
-            log.warning(
-                "In a replay, records of %s can be processed after later ones, so results can differ. The stored state"
-                " keeps the join or merge %s in a task that cannot wait for them. Fix: `redbroker streams reset %s`.",
-                ", ".join(uncertain),
-                ", ".join(topology._list_uncut_joins()),
-                application_id,
-            )
-        warnings = list_lookup_warnings(topology)
-        warnings += list_order_warnings(topology)
-        warnings += list_window_join_warnings(topology.nodes)
-        for warning in warnings:
+        for warning in list_shape_warnings(topology, application_id):
             log.warning("%s", warning)
         self._engine = require_redis(connection.engine)
         in_flight_ms = 0 if isinstance(clock, ManualClock) else LIVE_MS  # the clock of a test stands still meanwhile
