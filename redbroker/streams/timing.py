@@ -22,6 +22,7 @@ class Timing:
                     self.sender_by_topic[node.topic] = subtopology
         self._upstream = {subtopology: self._find_upstream(subtopology) for subtopology in subtopologies}
         self._peers = {subtopology: self._find_peers(subtopology) for subtopology in subtopologies}
+        self._lookup_only = set(filter(self._uses_time_only_for_lookups, subtopologies))
 
     def _find_upstream(self, reader: Subtopology) -> list[Subtopology]:
         """Return a subtopology, and all whose records reach it through internal topics."""
@@ -65,6 +66,19 @@ class Timing:
     def has_delayed_input(self, reader: Subtopology) -> bool:
         """Return whether a subtopology upstream holds results back that later ones wait for."""
         return any(self._peers[sender] for sender in self._upstream[reader] if sender is not reader)
+
+    def only_looks_up(self, reader: Subtopology) -> bool:
+        """Return whether a subtopology joins with tables, and neither it nor one behind it closes anything by time.
+
+        It can still use a delayed result whose time it has passed. So it has no reason to hurry such a result.
+        """
+        return reader in self._lookup_only
+
+    def _uses_time_only_for_lookups(self, reader: Subtopology) -> bool:
+        has_lookup = any(node.operation == "table_lookup" for node in reader.nodes)
+        if not has_lookup or any(map(_has_due_work, reader.nodes)):
+            return False
+        return not any(_uses_time(later) for later in self.list_downstream(reader) if later is not reader)
 
     def _find_peers(self, sender: Subtopology) -> set[Subtopology]:
         peers: set[Subtopology] = set()

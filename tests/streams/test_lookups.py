@@ -272,3 +272,18 @@ async def test_a_record_sees_its_own_change_if_the_table_is_declared_first(
     results = await run(app, events, is_backlog=is_backlog)
     assert results == ([[1], [2], [3]] if is_table_first else [[None], [1], [2]])
     assert len(list_lookup_warnings(app.topology)) == (0 if is_table_first else 1)
+
+
+@pytest.mark.virtual_time
+async def test_a_table_that_is_loaded_before_old_records_closes_no_window(app: RedBroker) -> None:
+    counts = build_final_counts(app, app.stream("clicks", partitions=2))
+    counts.join(app.table("users", partitions=2), lambda count, user: [count, user]).to("out")
+    async with app.test() as t:
+        await t.send("users", 7, key="a", timestamp_ms=START_MS)
+        for time_ms in (1_000, 2_000, 3_000, WAIT_MS):
+            await t.send("clicks", 1, key="a", timestamp_ms=time_ms)
+        assert await t.sent("out") == [b"[3,7]"]
+        operations = app.health()["streams"]["operations"]
+        assert {name: events["late"] for name, events in operations.items() if events.get("late")} == {
+            "table_lookup-1": 1
+        }

@@ -29,6 +29,10 @@ class Horizon:
         """Note that a record with this time has reached a lookup."""
         self._reached_ms[lookup] = max(self._reached_ms[lookup], time_ms)
 
+    def is_overdue(self, time_ms: int, now_ms: int) -> bool:
+        """Return whether a record is further behind its stream time than any delay explains."""
+        return now_ms - time_ms > max(self._delays_ms.values()) + MARGIN_MS
+
     def compute_ms(self, now_ms: int, table_ms: int) -> int:
         """Return the horizon at the stream time `now_ms`, if the latest change of the table has the time `table_ms`."""
         horizons_ms = []

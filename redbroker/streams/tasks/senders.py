@@ -86,6 +86,7 @@ class TaskSnapshot(NamedTuple):
     latest_ms     the largest time that it has seen, or at which a record waits for the results of others
     due_ms        the stream time at which it has any delayed work
     outbox_size   how many batches of outputs may not be delivered yet
+    wanted_ms     the largest time at which a record has waited for the results of others
     """
 
     sent_ms: Mapping[str, int]
@@ -98,6 +99,7 @@ class TaskSnapshot(NamedTuple):
     latest_ms: int
     due_ms: int
     outbox_size: int
+    wanted_ms: int = -1
 
 
 class CatchUpTracker:
@@ -269,8 +271,10 @@ class Survey:
         """
         latest_ms = -1
         for peer in self._timing.get_peers(sender):
+            # A table that was loaded before old records of the stream must not close the windows of these records.
+            only_looks_up = self._timing.only_looks_up(peer)
             for snapshot in self.snapshots[peer]:
-                latest_ms = max(latest_ms, snapshot.latest_ms)
+                latest_ms = max(latest_ms, snapshot.wanted_ms if only_looks_up else snapshot.latest_ms)
         return max(-1, latest_ms - self._compute_input_delay_ms(sender))
 
     def _find_first_held(self, sender: Subtopology, topic: str, held_upstream: Held) -> Held:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.engine.keys import TaskKeys
-from redbroker.streams.stream_time import Limit, StreamTime, read_cause
+from redbroker.streams.stream_time import Held, Limit, StreamTime, read_cause
 from redbroker.streams.tasks.inputs import LIVE_MS
 from redbroker.streams.tasks.log_ends import get_topic, load_end_offsets
 from redbroker.streams.tasks.senders import (
@@ -128,6 +128,8 @@ class Upstream:
             elif source.depends_on_time:
                 task.inputs.known_ends[source.topic] = end
         held = survey.compute_held(task.subtopology)
+        if held.release_ms < task.time.seen_ms and self._timing.only_looks_up(task.subtopology):
+            held = Held()  # the table has passed these results already, so waiting gains nothing
         if task.time.set_limit(Limit(slowest_ms, fastest_ms, ends, latest_ms, held)):
             return True
         # If a fetch finds that a topic is at its end, no record wakes the task.
@@ -229,6 +231,7 @@ def _decode_snapshot(
         latest_ms=max(int(stored["seen"] or -1), int(stored["wanted"] or -1)),
         due_ms=int(stored["due"] or -1),
         outbox_size=outbox_size,
+        wanted_ms=int(stored["wanted"] or -1),
     )
 
 
