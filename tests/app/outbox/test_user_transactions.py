@@ -195,6 +195,8 @@ def test_a_database_in_the_query_of_the_url_counts(engine: sa.Engine) -> None:
         ("a/shop?host=b", "b:5432/shop"),
         ("a:1/shop?port=2", "a:2/shop"),
         ("/shop?host=a:1&host=b:2", "a,b:1,2/shop"),
+        ("/shop", ":5432/shop"),
+        ("/shop?host=/run/postgresql", ":5432/shop"),
     ],
 )
 def test_a_host_or_port_in_the_query_of_the_url_counts(scheme: str, address: str, expected: str) -> None:

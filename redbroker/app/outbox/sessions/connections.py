@@ -35,6 +35,8 @@ def describe_database(url: Any) -> str:
     dialect = url.get_dialect()()
     _, arguments = dialect.create_connect_args(url)
     host = _join_values(arguments.get("host") or arguments.get("hostaddr") or "")
+    if host.startswith("/"):  # the folder of a socket, which may be the one that a URL without a host means
+        host = ""
     port = _join_values(arguments.get("port") or 5432)
     database = arguments.get("dbname") or arguments.get("database")
     return f"{host}:{port}/{database}"
