@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 from typing import Any
 
@@ -86,6 +87,32 @@ async def test_a_transaction_that_its_coordinator_has_lost_is_not_committed_in_p
     assert count_open(valkey, "orders") == 0
     assert await read_all(connection, "orders") == []
     assert await read_all(connection, "invoices") == ["early", "later"]
+
+
+@pytest.mark.parametrize("script_count", [1, 2, 3])
+async def test_a_transaction_that_is_open_again_is_not_committed_in_part_by_a_later_one(
+    valkey: VirtualRedis, connection: Connection, script_count: int
+) -> None:
+    await orders(connection)
+    async with Producer(valkey.url) as producer:
+        async with producer.transaction() as transaction:
+            await transaction.send("orders", b"first half")
+            await transaction.send("invoices", b"second half", partition=0)
+            snapshot = Snapshot(valkey)
+        await asyncio.sleep(1)
+        with contextlib.suppress(Aborted):
+            async with producer.transaction() as transaction:
+                await transaction.send("invoices", b"lost", partition=0)
+                restored = after_scripts(valkey, script_count, snapshot.restore)
+        await restored.wait()
+        await asyncio.sleep(1)
+        with contextlib.suppress(Aborted):
+            async with producer.transaction() as transaction:
+                transaction.send("orders", b"fenced")
+        async with producer.transaction() as transaction:
+            transaction.send("invoices", b"later", partition=0)
+    assert await read_all(connection, "orders") == []
+    assert await read_all(connection, "invoices") == ["later"]
 
 
 async def test_an_idle_producer_ends_a_transaction_whose_marker_is_lost(

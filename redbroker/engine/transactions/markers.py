@@ -81,6 +81,8 @@ class Markers:
     async def write(self, name: str, transaction: Transaction, now_ms: int, token: str = "") -> None:
         """Write all markers of a transaction that is being ended. Raises the first error if some are missing.
 
+        That is CONCURRENT_TRANSACTIONS if an older transaction blocks a marker: see `end_older`.
+
         Pass `token` if the outcome was sent to the same Redis server but is not confirmed yet. It is the random id of
         that call of swap_transaction.lua, and a marker is written only if that call has succeeded.
         """
@@ -95,9 +97,6 @@ class Markers:
             for group in transaction.groups
         ]
         for error in await collect_errors(writes):
-            # An older transaction blocks this marker. End it now, so that the caller's next attempt succeeds.
-            if isinstance(error, KafkaError) and error.code is ErrorCode.CONCURRENT_TRANSACTIONS and not token:
-                await self._end_older(name, transaction, partitions, marker, now_ms)
             if error is not None:
                 raise error
 
@@ -121,20 +120,15 @@ class Markers:
         for failure in filter(None, errors):
             log.info("A transaction of %r that Redis has lost is not aborted everywhere yet: %s", name, failure)
 
-    async def _end_older(
-        self,
-        name: str,
-        transaction: Transaction,
-        partitions: list[tuple[Topic, int]],
-        marker: ProducerEpoch,
-        now_ms: int,
-    ) -> None:
+    async def end_older(self, name: str, transaction: Transaction, now_ms: int) -> None:
         """End older transactions of the producer that are still open in the partitions and groups of `transaction`.
 
         A transaction begins only after all markers of the one before are stored. So if an older one is open, Redis has
         lost its marker. `transaction.committed` has the numbers of the earlier ones that were committed.
         """
-        for partition in partitions:
+        marker = transaction.marker
+        assert marker is not None
+        for partition in await self._resolve_partitions(transaction):
             key = self._log.partitions.get(*partition).keys.transactions
             older = await self.find_open(key, marker.id)
             if older is not None and older.number < transaction.number:

@@ -577,7 +577,8 @@ class Transactions:
         try:
             for _ in range(MARKER_ATTEMPTS):
                 try:
-                    await self._markers.write(cached.name, ending, self.now_ms(cached.name))
+                    if not await self._try_markers(cached.name, ending):
+                        return  # the next event loads what Redis has
                     break
                 except KafkaError as error:
                     log.info("Markers of transaction %r are missing, and are written again: %s", cached.name, error)
@@ -590,6 +591,24 @@ class Transactions:
             log.exception("The markers of transaction %r could not be written", cached.name)
         finally:
             cached.marker_task = None
+
+    async def _try_markers(self, name: str, ending: Transaction) -> bool:
+        """Write the markers of a transaction once. Return False if Redis has gone back into an older transaction.
+
+        Raises KafkaError if markers are missing. Older transactions that block them are ended for the next attempt.
+        """
+        try:
+            await self._markers.write(name, ending, self.now_ms(name))
+        except KafkaError as error:
+            if error.code is not ErrorCode.CONCURRENT_TRANSACTIONS:
+                raise
+            stored = await self.get(name, certain=True)
+            if stored is not None and stored.is_open and stored.number < ending.number:
+                # `ending` may remember it as committed, but it can now be aborted. It would be committed only in part.
+                return False
+            await self._markers.end_older(name, ending, self.now_ms(name))
+            raise
+        return True
 
     def _mark_complete(self, cached: CachedTransaction, ending: Transaction) -> None:
         """Mark a transaction as complete in the cache, now that its markers are stored. A task stores that in Redis."""
