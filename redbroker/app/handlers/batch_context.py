@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
+import threading
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from typing import Any, NamedTuple
@@ -9,10 +12,13 @@ from typing import Any, NamedTuple
 from redbroker.app.calls.context import SendingContext
 from redbroker.app.calls.log_fields import LogFields, describe_record
 from redbroker.app.retries import History, find_earlier_attempts
+from redbroker.base.background import get_running_loop_or_none
 from redbroker.base.resent_header import remove_resent_header
 from redbroker.client.types import ConsumerRecord, Sent
 
 __all__ = ["CURRENT_BLOCK", "BatchContext", "BatchRecord"]
+
+log = logging.getLogger(__name__)
 
 FAILED_TOO_LATE = (
     "The handler has ended, so it is too late for a record to fail. Fix: await each task before the handler returns."
@@ -23,7 +29,8 @@ class BatchRecord:
     """One attempt at one record of a batch: its key, headers and origin, and the means to fail only this record.
 
     An exception in `with` fails only this record, and the handler continues after the block. With `exactly_once`, what
-    the block sends is stored only if this record does not fail.
+    the block sends is stored only if this record does not fail. Do not nest the blocks of several records: an exception
+    fails only the innermost one, and a warning says so.
 
         for order, record in zip(orders, ctx.records):
             with record:
@@ -80,7 +87,7 @@ class BatchRecord:
         # Log lines and sends belong to this record until `__exit__`.
         log_fields = LogFields(describe_record, self.record, self._topic, self._group)
         log_fields.__enter__()
-        CURRENT_BLOCK.set(Block(self, log_fields, outer=CURRENT_BLOCK.get()))
+        CURRENT_BLOCK.set(Block(self, log_fields, owner=_get_task_or_thread(), outer=CURRENT_BLOCK.get()))
 
     def __exit__(self, error_type: object, error: BaseException | None, trace: object) -> bool:
         """Fail this record with the exception of the block, and suppress it, unless the handler has ended."""
@@ -93,14 +100,42 @@ class BatchRecord:
         if self.has_ended or not isinstance(error, Exception):
             return False
         self.fail(error)
+        if self._is_in_block_of_other_record():
+            log.warning(
+                "Group %r: an exception in nested `with record:` blocks fails only the innermost record, %s:%d:%d. The"
+                " others count as handled, although their work may not be done. Fix: open one block at a time. To fail"
+                " all records, raise outside of the blocks.",
+                self._group,
+                self.record.topic,
+                self.record.partition,
+                self.record.offset,
+            )
         return True
+
+    def _is_in_block_of_other_record(self) -> bool:
+        """Return whether this task or thread has opened the block of another record, and is still in it."""
+        owner = _get_task_or_thread()
+        block = CURRENT_BLOCK.get()
+        # A task inherits the blocks of the one that has started it, but its exceptions do not pass through them.
+        while block is not None and block.owner is owner:
+            if block.record is not self:
+                return True
+            block = block.outer
+        return False
+
+
+def _get_task_or_thread() -> object:
+    """Return the task that is running, or the thread if there is none."""
+    task = asyncio.current_task() if get_running_loop_or_none() is not None else None
+    return task or threading.current_thread()
 
 
 class Block(NamedTuple):
-    """A `with record:` block that is running. `outer` is the one around it, if there is one."""
+    """A `with record:` block that is running in the task or thread `owner`. `outer` is the one around it, if any."""
 
     record: BatchRecord
     log_fields: LogFields
+    owner: object
     outer: Block | None
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import logging
 import subprocess
@@ -64,6 +65,45 @@ async def test_only_the_named_records_are_retried(caplog: pytest.LogCaptureFixtu
         [health] = app.health()["subscriptions"]
         assert [health[name] for name in ("handled", "retried", "dead", "in_flight")] == [3, 2, 1, 0]
     assert [vars(each)["offset"] for each in caplog.records if "attempt 1 of 2" in each.message] == [1, 3]
+
+
+@pytest.mark.parametrize(
+    ("shape", "warning_count"), [("nested", 1), ("nested in a thread", 1), ("gathered", 0), ("task in a block", 0)]
+)
+async def test_an_exception_in_nested_blocks_fails_one_record_with_a_warning(
+    caplog: pytest.LogCaptureFixture, shape: str, warning_count: int
+) -> None:
+    app = RedBroker(NOWHERE)
+
+    def fail_in_all_blocks(numbers: list[int], ctx: BatchContext) -> None:
+        with contextlib.ExitStack() as blocks:
+            for record in ctx.records:
+                blocks.enter_context(record)
+            raise ValueError("the insert has failed")
+
+    async def fail_if_last(ctx: BatchContext, index: int) -> None:
+        with ctx.records[index]:
+            await asyncio.sleep(0)
+            if index == 2:
+                raise ValueError("the insert has failed")
+            await asyncio.sleep(0)
+
+    async def handle(numbers: list[int], ctx: BatchContext) -> None:
+        if shape == "nested":
+            fail_in_all_blocks(numbers, ctx)
+        elif shape == "gathered":
+            await asyncio.gather(*(fail_if_last(ctx, index) for index in range(3)))
+        else:
+            with ctx.records[0]:
+                await asyncio.create_task(fail_if_last(ctx, 2))
+
+    subscribe = numbers_of(app).subscribe(group="g", batch=3, batch_wait="1s", dlq="dead")
+    subscribe(fail_in_all_blocks if shape == "nested in a thread" else handle)
+    async with app.test() as t:
+        await send_all(t, 3)
+        assert [dead.key for dead in await t.records("dead")] == [b"k2"]
+        assert app.health()["subscriptions"][0]["handled"] == 2
+    assert caplog.text.count("Group 'g': an exception in nested `with record:` blocks") == warning_count
 
 
 async def test_an_exception_or_a_timeout_fails_all_records() -> None:
