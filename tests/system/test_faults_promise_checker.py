@@ -61,8 +61,10 @@ def lost_writes(log: str, first: int = 5, last: int = 7, at: float = 61) -> Ops:
     return logged(text, at)
 
 
-def lost_commit(log: str = "s:0", offset: int = 1, at: float = 69, then: str = "Its records are handled again") -> Ops:
-    return logged(f"{log}: Redis has lost the commit of offset {offset}. {then}.", at)
+def lost_commit(
+    log: str = "s:0", offset: int = 1, at: float = 69, then: str = "Its records may be handled again"
+) -> Ops:
+    return logged(f"{log}: Redis has lost the commit of offset {offset} in group 'g'. {then}.", at)
 
 
 def truncated(log: str, offset: int, end: int) -> Ops:

@@ -11,20 +11,22 @@ from redbroker.client.connection import Connection
 from redbroker.client.consumer import lost_commits
 from redbroker.engine.keys import GroupKeys
 from tests.client.conftest import connection as connection
-from tests.support.reading import append, committed, orders, reader
+from tests.support.reading import FIRST, append, committed, orders, reader
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.parametrize("is_lost", [True, False])]
 
 KEYS = GroupKeys("rb", "billing")
-REPORT = "has lost the commit of offset 1. Its records are handled again"
+REPORT = "has lost the commit of offset 1 in group 'billing'. Its records may be handled again"
 
 
-def billing(connection: Connection) -> RedBroker:
+def billing(connection: Connection, auto_offset_reset: str = "earliest") -> RedBroker:
     app = RedBroker(connection)
     app.topic("invoices", value=str, partitions=1)
 
-    @app.topic("orders", value=str, partitions=2).subscribe(group="billing", to="invoices", exactly_once=True)
+    topic = app.topic("orders", value=str, partitions=2)
+
+    @topic.subscribe(group="billing", to="invoices", exactly_once=True, auto_offset_reset=auto_offset_reset)
     async def bill(order: str) -> str:
         return order
 
@@ -55,6 +57,25 @@ async def test_a_stop_reports_them(connection: Connection, caplog: pytest.LogCap
         if is_lost:
             await delete(connection, KEYS.offsets)
     assert caplog.text.count(REPORT) == (2 if is_lost else 0)
+
+
+@pytest.mark.parametrize("auto_offset_reset", ["earliest", "latest"])
+async def test_a_commit_of_offset_0_is_reported_only_if_records_can_be_skipped(
+    connection: Connection, caplog: pytest.LogCaptureFixture, is_lost: bool, auto_offset_reset: str
+) -> None:
+    await orders(connection, partitions=2)
+    async with reader(connection, "orders", group_id="billing", enable_auto_commit=False) as earlier:
+        async with asyncio.timeout(60):
+            while not earlier.assignment():
+                await earlier.getmany(timeout_ms=100)
+        await earlier.commit({FIRST: 0})
+    async with billing(connection, auto_offset_reset=auto_offset_reset):
+        await asyncio.sleep(lost_commits.CHECK_S)
+        if is_lost:
+            await delete(connection, KEYS.offsets)
+        await asyncio.sleep(3 * lost_commits.CHECK_S)
+    is_reported = "orders:0: Redis has lost the commit of offset 0" in caplog.text
+    assert is_reported == (is_lost and auto_offset_reset == "latest")
 
 
 async def test_those_of_a_partition_that_another_member_has_now_are_reported(

@@ -261,7 +261,7 @@ async def test_results_whose_marker_is_lost_are_made_again_with_kafkas_protocol(
             await asyncio.sleep(WATCHED_S)
             assert app.health()["subscriptions"][0]["reruns"]["lost_commit"] == 1
         assert await read_all(connection, "invoices") == ["early 0", "without a marker 0", "later 0"]
-    assert "Results that are left are then stored twice" in caplog.text
+    assert "Results that are left may be stored twice" in caplog.text
 
 
 async def test_only_the_commit_is_repeated_if_its_results_are_committed_with_kafkas_protocol(

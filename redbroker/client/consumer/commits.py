@@ -327,6 +327,7 @@ class Commits:
             self._engine,
             instance_id=self._config.group_instance_id,
             has_transactions=has_transactions,
+            can_skip_records=self._config.auto_offset_reset != "earliest",
         )
         return self.lost
 

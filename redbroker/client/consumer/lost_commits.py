@@ -66,7 +66,11 @@ class KnownCommit(NamedTuple):
 
 
 class LostCommits:
-    """Watches the commits of one member of `group`. `has_transactions`: it stores its results with its commits."""
+    """Watches the commits of one member of `group`.
+
+    has_transactions  it stores its results with its commits
+    can_skip_records  without a commit, it may begin after the first record
+    """
 
     def __init__(
         self,
@@ -77,6 +81,7 @@ class LostCommits:
         *,
         instance_id: str | None,
         has_transactions: bool,
+        can_skip_records: bool,
     ) -> None:
         self._group = group
         self._commits = commits
@@ -84,6 +89,7 @@ class LostCommits:
         self._engine = engine
         self._instance_id = instance_id
         self._has_transactions = has_transactions
+        self._can_skip_records = can_skip_records
         self._known: dict[TopicPartition, KnownCommit] = {}  # the last one, also of partitions that were revoked
         self.results = StoredResults()
 
@@ -205,14 +211,27 @@ class LostCommits:
                 await self._commits.commit_with_lock_held({partition: (known.position, state)}, replaces_lost=True)
 
     def _describe_rerun(self) -> str:
-        """Return the part of the log line that says what it means to handle the records again."""
-        consequence = "Its records are handled again, because their results may be lost."
+        """Return the part of the log line that says what a lost commit means if it is not repeated.
+
+        It promises nothing: the records may be lost, too, and an earlier commit may have outlived its results.
+        """
+        consequence = "Its records may be handled again, and results may be missing."
         if self._has_transactions and not self._always_handles_again:
-            consequence += " Results that are left are then stored twice."
-        return consequence
+            consequence += " Results that are left may be stored twice."
+        if self._can_skip_records:
+            consequence += " If no commit is left, auto_offset_reset may skip records."
+        return f"{consequence} Fix: check that the recent records of this partition have their results or dead letters."
 
     def _report(self, partition: TopicPartition, lost_offset: int, consequence: str) -> None:
-        """Log and count a lost commit."""
-        server = self._engine().server
-        log.error("%s: %s has lost the commit of offset %d. %s", partition, server, lost_offset, consequence)
+        """Log and count a lost commit, unless it makes no difference."""
+        if lost_offset == 0 and not self._can_skip_records:  # it covers no record
+            return
+        log.error(
+            "%s: %s has lost the commit of offset %d in group %r. %s",
+            partition,
+            self._engine().server,
+            lost_offset,
+            self._group,
+            consequence,
+        )
         self._commits.reruns["lost_commit"] += 1

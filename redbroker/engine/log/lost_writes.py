@@ -306,8 +306,9 @@ class LostWrites:
         self.counts[topic.name] += 1
         log.error(
             "%s:%d has lost records that this process has sent, although they were acknowledged: a failover or a"
-            " restart removed the offsets %d to %d. Handlers and streams make their results again if their commits are"
-            " lost, too. Fix: send other records again. `redbroker doctor` shows how to prevent such losses.",
+            " restart removed the offsets %d to %d. They may be gone for good, even if they are results of a handler"
+            " or stream. Fix: check which records the topic lacks, and send them again or let their source records be"
+            " handled again. `redbroker doctor` shows how to prevent such losses.",
             topic.name,
             partition,
             offsets.start,

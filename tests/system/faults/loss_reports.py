@@ -19,7 +19,7 @@ ones, so a report of records must begin where this loss has cut the log.
 |---|---|
 | a line in the log that a partition has lost offsets | the records at these offsets |
 | a loss that `redbroker doctor` shows | the same |
-| a line that a commit is lost, and its records are handled again | the records of that partition before its offset |
+| a line that a commit is lost, and its records may be handled again | the records of that partition before its offset |
 | a line that delayed jobs may be lost | those that this process has sent to that queue |
 """
 
@@ -34,7 +34,7 @@ from typing import Any, NamedTuple
 LOST_WRITES = re.compile(r"(\S+:\d+) has lost records that this process has sent.* the offsets (\d+) to (\d+)")
 LOST_READS = re.compile(r"(\S+:\d+): a restart or failover truncated the log to offset (\d+), but .* offset (\d+) were")
 LOST_RECORDS = re.compile(r"(\S+:\d+): Redis has lost at least ([\d,]+) records?, from offset (\d+) on")
-LOST_COMMIT = re.compile(r"(\S+:\d+): .+ has lost the commit of offset (\d+)\. Its records are handled again")
+LOST_COMMIT = re.compile(r"(\S+:\d+): .+ has lost the commit of offset (\d+) in group .+\. Its records may be handled")
 LOST_DELAYED_JOBS = re.compile(r"(\S+):\d+: Redis has restarted or failed over\. .* delayed jobs that this process")
 REMOVED = re.compile(r"Group '(\S+)': member \S+ was removed and lost its partitions")
 NOTICED_WITHIN_S = 12.0
