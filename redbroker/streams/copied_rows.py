@@ -7,17 +7,17 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.flow import Flow
+from redbroker.streams.nodes import StoreFormat
 from redbroker.streams.operators.early_responses import Numbering, OrderedResponses
 from redbroker.streams.operators.table_source import TableSource
 from redbroker.streams.stores.view import StoredView
-from redbroker.streams.topology import StoreFormat
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
+    from redbroker.streams.nodes import Node
     from redbroker.streams.operator import Operator
     from redbroker.streams.operators.foreign_key import Responses
     from redbroker.streams.stores.view import View
-    from redbroker.streams.topology import Node
     from redbroker.streams.values.serdes import Serde
 
 

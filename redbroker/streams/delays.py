@@ -14,21 +14,8 @@ must close nothing for other records.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
 
-if TYPE_CHECKING:
-    from redbroker.streams.topology import Node, Subtopology, Topology
-
-
-class Delay(NamedTuple):
-    """How far records are behind the stream time, from `min_ms` to `max_ms`.
-
-    is_ordered   no record can close a window that a later one needs, or make its timers come too early
-    """
-
-    min_ms: int = 0
-    max_ms: int = 0
-    is_ordered: bool = True
+from redbroker.streams.nodes import Delay, Node, Subtopology
 
 
 def compute_input_delays(nodes: Iterable[Node]) -> dict[Node, Delay]:
@@ -73,10 +60,10 @@ def set_source_delays(nodes: Sequence[Node], subtopologies: Iterable[Subtopology
     shortest_ms: dict[Node, int] = {}
     longest_ms: dict[Node, int] = {}
     for node in nodes:
-        inputs_ms = [shortest_ms.get(sender, 0) for sender in _list_senders(node, sinks)]
+        inputs_ms = [shortest_ms.get(sender, 0) for sender in list_senders(node, sinks)]
         shortest_ms[node] = min(inputs_ms, default=0) + (node.delay or Delay()).min_ms
     for node in nodes:
-        inputs_ms = [longest_ms.get(sender, 0) for sender in _list_senders(node, sinks)]
+        inputs_ms = [longest_ms.get(sender, 0) for sender in list_senders(node, sinks)]
         longest_ms[node] = max(inputs_ms, default=0)
         if node not in sinks:
             longest_ms[node] += (node.delay or Delay()).max_ms
@@ -93,7 +80,7 @@ def set_source_delays(nodes: Sequence[Node], subtopologies: Iterable[Subtopology
             longest_ms[node] += behind_ms
 
 
-def _list_senders(node: Node, sinks: Mapping[Node, Node]) -> Sequence[Node]:
+def list_senders(node: Node, sinks: Mapping[Node, Node]) -> Sequence[Node]:
     """Return the nodes whose records a node gets: its parents, or the sink of its internal topic."""
     return [sinks[node]] if node in sinks else node.parents
 
@@ -108,40 +95,3 @@ def _compute_own_disorder_ms(sink: Node, nodes: Iterable[Node]) -> int:
 def compute_disorder_ms(delay: Delay) -> int:
     """Return how far a record with this delay can be ahead of records that come after it."""
     return 0 if delay.is_ordered else delay.max_ms - delay.min_ms
-
-
-def list_order_warnings(topology: Topology) -> list[str]:
-    """Return a warning, with its fix, for each operation that needs the order of time, and does not get it."""
-    return [
-        f"{node.name} depends on the order of its records, but some come after later ones: a merge or join before it"
-        " passes on delayed results and others. Fix: if the order matters, use an aggregate that does not depend on"
-        " it: a window in place of timers or ttl, and in place of to_table a reduce that keeps the later value"
-        for node in _find_unordered_state(topology.nodes, topology._get_sinks_by_source())
-    ]
-
-
-def _find_unordered_state(nodes: Iterable[Node], sinks: Mapping[Node, Node]) -> list[Node]:
-    """Return the operations that depend on the order of their records, and get delayed records mixed with others.
-
-    These are `process`, `to_table` and stores with `ttl`, behind an outer join, or behind a merge or join of streams
-    that has a delayed input. The arguments are those of `set_source_delays`.
-    """
-    delayed: set[Node] = set()  # the nodes whose results can have been held back
-    mixed: set[Node] = set()  # and those where such results come after later ones
-    affected = []
-    for node in nodes:
-        senders = _list_senders(node, sinks)
-        if node.operation == "table_lookup":  # the changes of the table have no results
-            senders = senders[:1]
-        is_stream_join = node.joined_key is not None
-        is_input_delayed = not delayed.isdisjoint(senders)
-        is_input_mixed = not mixed.isdisjoint(senders)
-        if is_input_delayed or (node.delay is not None and node not in sinks):
-            delayed.add(node)
-        if is_input_mixed and (node.operation in ("process", "table") or node.arguments.get("ttl")):
-            affected.append(node)
-        elif node.arguments.get("final"):  # windows close in the order of time, whatever that of their records is
-            continue
-        elif is_input_mixed or (is_stream_join and node in delayed) or (node.operation == "merge" and is_input_delayed):
-            mixed.add(node)
-    return affected

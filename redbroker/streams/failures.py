@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
+    from redbroker.streams.nodes import Node, Source
     from redbroker.streams.records import Headers
-    from redbroker.streams.topology import Node, Source
 
 
 class DeadLetter(NamedTuple):

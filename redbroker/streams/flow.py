@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeAlias
 
 from typing_extensions import TypeVar
 
+from redbroker.streams.nodes import Node, Source, StoreFormat, build_topology_error
 from redbroker.streams.operator import Operator
 from redbroker.streams.operators.copy_sink import CopySink
 from redbroker.streams.operators.sink import Sink
-from redbroker.streams.topology import Node, Source, StoreFormat, Topology, build_topology_error, detect_encoding
+from redbroker.streams.topology import Topology, detect_encoding
 from redbroker.streams.values.own_types import Types
 from redbroker.streams.values.serdes import JSON, TEXT, Serde
 

@@ -11,14 +11,11 @@ from contextlib import contextmanager
 from copy import deepcopy
 from os.path import basename
 from types import NoneType, UnionType
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Protocol, TypeVar, Union, get_args, get_origin
 
 from redbroker.base.callables import resolve_signature
+from redbroker.streams.nodes import build_topology_error
 from redbroker.streams.records import Records
-from redbroker.streams.topology import build_topology_error
-
-if TYPE_CHECKING:
-    from redbroker.streams.tombstones import NoneGuard
 
 log = logging.getLogger(__name__)
 
@@ -173,7 +170,14 @@ def adapt_to_batch(function: Callable[..., Any], *, allow_generator: bool = Fals
     return lambda records: map(function, records.values)
 
 
-def adapt_mapper_to_batch(function: Callable[..., Any]) -> Callable[[Records, NoneGuard], Records]:
+class CallGuard(Protocol):
+    """Makes the calls of a function for a batch, and decides what becomes of the records that it cannot take."""
+
+    def call(self, records: Records, calls: Iterator[Any]) -> tuple[Records, list[Any]]:
+        """Return the records that go on, with their results."""
+
+
+def adapt_mapper_to_batch(function: Callable[..., Any]) -> Callable[[Records, CallGuard], Records]:
     """Return a function that replaces the values of a batch by the results of an application's function.
 
     It warns if the function changes a value and returns None, because its `return` may be missing. Only the first
@@ -182,7 +186,7 @@ def adapt_mapper_to_batch(function: Callable[..., Any]) -> Callable[[Records, No
     call_for_batch = adapt_to_batch(function)
     is_checked = False
 
-    def call(records: Records, guard: NoneGuard) -> Records:
+    def call(records: Records, guard: CallGuard) -> Records:
         nonlocal is_checked
         needs_check = not is_checked and bool(records.values) and records.values[0] is not None
         repr_before = repr(records.values[0]) if needs_check else ""

@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.streams.delays import Delay, compute_input_delays
+from redbroker.streams.delays import compute_input_delays
+from redbroker.streams.nodes import Delay
 
 if TYPE_CHECKING:
-    from redbroker.streams.topology import Node
+    from redbroker.streams.nodes import Node
 
 
 def compute_joined_retention_ms(windows: Node, nodes: Sequence[Node]) -> int:

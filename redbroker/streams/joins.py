@@ -11,7 +11,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple
 
 from redbroker.base.durations import Span
-from redbroker.streams.topology import build_topology_error, parse_duration_ms
+from redbroker.streams.nodes import build_topology_error
+from redbroker.streams.topology import parse_duration_ms
 
 How = Literal["inner", "left", "outer"]
 Joiner = Callable[[Any, Any, Any], Any]

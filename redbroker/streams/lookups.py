@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
+    from redbroker.streams.nodes import Node, Source
     from redbroker.streams.stores.view import View
-    from redbroker.streams.topology import Node, Source, Topology
+    from redbroker.streams.topology import Topology
 
 
 @dataclass(eq=False)

@@ -5,13 +5,15 @@ Each has a row in the table "Warnings at the start" of docs/guides/streams.md.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from redbroker.streams.delays import list_order_warnings
+from redbroker.streams.delays import list_senders
 from redbroker.streams.joined_windows import list_window_join_warnings
 from redbroker.streams.lookups import list_lookup_warnings
 
 if TYPE_CHECKING:
+    from redbroker.streams.nodes import Node
     from redbroker.streams.topology import Topology
 
 
@@ -36,3 +38,40 @@ def _list_cycle_warnings(topology: Topology, application_id: str) -> list[str]:
         f" stored state keeps the join or merge {', '.join(joins)} in a task that cannot wait for them. Fix:"
         f" `redbroker streams reset {application_id}`."
     ]
+
+
+def list_order_warnings(topology: Topology) -> list[str]:
+    """Return a warning, with its fix, for each operation that needs the order of time, and does not get it."""
+    return [
+        f"{node.name} depends on the order of its records, but some come after later ones: a merge or join before it"
+        " passes on delayed results and others. Fix: if the order matters, use an aggregate that does not depend on"
+        " it: a window in place of timers or ttl, and in place of to_table a reduce that keeps the later value"
+        for node in _find_unordered_state(topology.nodes, topology._get_sinks_by_source())
+    ]
+
+
+def _find_unordered_state(nodes: Iterable[Node], sinks: Mapping[Node, Node]) -> list[Node]:
+    """Return the operations that depend on the order of their records, and get delayed records mixed with others.
+
+    These are `process`, `to_table` and stores with `ttl`, behind an outer join, or behind a merge or join of streams
+    that has a delayed input. The arguments are those of `delays.set_source_delays`.
+    """
+    delayed: set[Node] = set()  # the nodes whose results can have been held back
+    mixed: set[Node] = set()  # and those where such results come after later ones
+    affected = []
+    for node in nodes:
+        senders = list_senders(node, sinks)
+        if node.operation == "table_lookup":  # the changes of the table have no results
+            senders = senders[:1]
+        is_stream_join = node.joined_key is not None
+        is_input_delayed = not delayed.isdisjoint(senders)
+        is_input_mixed = not mixed.isdisjoint(senders)
+        if is_input_delayed or (node.delay is not None and node not in sinks):
+            delayed.add(node)
+        if is_input_mixed and (node.operation in ("process", "table") or node.arguments.get("ttl")):
+            affected.append(node)
+        elif node.arguments.get("final"):  # windows close in the order of time, whatever that of their records is
+            continue
+        elif is_input_mixed or (is_stream_join and node in delayed) or (node.operation == "merge" and is_input_delayed):
+            mixed.add(node)
+    return affected

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypedDict, T
 from redbroker.base.arguments import check_whole_number
 from redbroker.base.durations import Span
 from redbroker.engine.metadata.topic import check_topic_argument
-from redbroker.streams.delays import Delay
 from redbroker.streams.flow import Flow, K, New, Result, V, add_source
 from redbroker.streams.functions import (
     adapt_mapper_to_batch,
@@ -32,6 +31,7 @@ from redbroker.streams.functions import (
 from redbroker.streams.global_table import GlobalRows, GlobalTable
 from redbroker.streams.joins import How, Joiner, JoinWindow, build_join_window, check_join_arguments
 from redbroker.streams.lookups import list_table_stores, plan_lookups
+from redbroker.streams.nodes import Delay, Node, StoreFormat, build_topology_error
 from redbroker.streams.operator import Operator, Transform
 from redbroker.streams.operators.aggregate import Aggregate
 from redbroker.streams.operators.branch import Branch
@@ -44,7 +44,7 @@ from redbroker.streams.operators.table_lookup import TableLookup
 from redbroker.streams.records import Records
 from redbroker.streams.table import Table, add_stored_table, add_table
 from redbroker.streams.tombstones import NoneGuard, NoneRule
-from redbroker.streams.topology import Node, StoreFormat, build_topology_error, detect_encoding, parse_duration_ms
+from redbroker.streams.topology import detect_encoding, parse_duration_ms
 from redbroker.streams.values.serdes import CustomSerde, Serde
 from redbroker.streams.values.shapes import add_json_fallback
 from redbroker.streams.values.windowed_key import WindowedSerde

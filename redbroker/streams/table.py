@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, cast, overloa
 
 from redbroker.base.durations import Span
 from redbroker.streams.copied_rows import ReferringRows
-from redbroker.streams.delays import Delay
 from redbroker.streams.flow import App, Flow, K, MakeOperator, New, Result, V, add_source
 from redbroker.streams.functions import adapt_to_key, call_for_each_row, check_initial, warn_if_return_missing
 from redbroker.streams.joins import How, check_join_arguments
 from redbroker.streams.lookups import TableStore
+from redbroker.streams.nodes import Delay, Node, StoreFormat, build_topology_error
 from redbroker.streams.operator import Operator, Transform
 from redbroker.streams.operators.diamond_join import DiamondJoin
 from redbroker.streams.operators.expiry import Expiring
@@ -35,7 +35,7 @@ from redbroker.streams.operators.table_join import JoinedView, RowJoiner, TableJ
 from redbroker.streams.operators.table_source import TableSource
 from redbroker.streams.operators.versioned_table import VersionedTable, VersionedView
 from redbroker.streams.stores.view import MappedView, StoredView, View
-from redbroker.streams.topology import Node, StoreFormat, build_topology_error, parse_duration_ms
+from redbroker.streams.topology import parse_duration_ms
 from redbroker.streams.values.own_types import remove_shapes
 from redbroker.streams.values.serdes import BYTES, Serde
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from redbroker.streams.topology import Node, Subtopology
+    from redbroker.streams.nodes import Node, Subtopology
 
 
 class Timing:

@@ -19,8 +19,9 @@ from redbroker.streams.values.any_value import ANY
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.counts import Counts
+    from redbroker.streams.nodes import Node
     from redbroker.streams.records import Records
-    from redbroker.streams.topology import Node, Topology
+    from redbroker.streams.topology import Topology
 
 log = logging.getLogger(__name__)
 

@@ -9,10 +9,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
-from redbroker.streams.delays import Delay
 from redbroker.streams.flow import Flow, K, New, Result, V
 from redbroker.streams.functions import adapt_to_key, check_initial, declares_none, warn_if_return_missing
 from redbroker.streams.joined_windows import compute_joined_retention_ms
+from redbroker.streams.nodes import Delay, StoreFormat, build_topology_error
 from redbroker.streams.operators.aggregation import Aggregation
 from redbroker.streams.operators.key_windows import KeyWindowView
 from redbroker.streams.operators.sessions import Sessions
@@ -20,7 +20,6 @@ from redbroker.streams.operators.sliding import Sliding
 from redbroker.streams.operators.time_windows import FinalTimeWindows, TimeWindowUpdates
 from redbroker.streams.stores.window_store import WindowView
 from redbroker.streams.table import Table
-from redbroker.streams.topology import StoreFormat, build_topology_error
 from redbroker.streams.values.windowed_key import WindowedKey, make_windowed_serde
 from redbroker.streams.windows import SessionWindows, SlidingWindows, TimeWindows, Windows
 

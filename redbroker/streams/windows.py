@@ -21,7 +21,8 @@ from typing import Literal, NamedTuple, cast, get_args
 
 from redbroker.base.arguments import load_time_zone
 from redbroker.base.durations import Span
-from redbroker.streams.topology import build_topology_error, parse_duration_ms
+from redbroker.streams.nodes import build_topology_error
+from redbroker.streams.topology import parse_duration_ms
 
 __all__ = [
     "CalendarWindows",

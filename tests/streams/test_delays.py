@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from redbroker import RedBroker, hopping, session, sliding, tumbling
-from redbroker.streams.delays import list_order_warnings
+from redbroker.streams.shape_warnings import list_order_warnings
 from tests.support.repetitions import in_long
 from tests.support.streams import send_together
 

@@ -14,9 +14,10 @@ from redbroker.app.streams.failures import check_failures
 from redbroker.base.durations import Span
 from redbroker.streams.flow import add_source
 from redbroker.streams.global_table import GlobalTable
+from redbroker.streams.nodes import OnFailure, build_topology_error
 from redbroker.streams.stream import Stream
 from redbroker.streams.table import Table, add_table, add_versioned_table
-from redbroker.streams.topology import OnFailure, Topology, build_topology_error, detect_encoding, parse_duration_ms
+from redbroker.streams.topology import Topology, detect_encoding, parse_duration_ms
 from redbroker.streams.values.stored_fields import add_class_check
 
 if TYPE_CHECKING:

@@ -19,13 +19,14 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import format_record_position
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.streams.failures import DeadLetter, Failures
-from redbroker.streams.topology import Node
+from redbroker.streams.nodes import Node
 from redbroker.streams.values.any_value import ANY, decode_value
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.client.clock import Clock
-    from redbroker.streams.topology import OnFailure, Source, Topology
+    from redbroker.streams.nodes import OnFailure, Source
+    from redbroker.streams.topology import Topology
 
 
 log = logging.getLogger(get_earlier_logger_name(__name__))

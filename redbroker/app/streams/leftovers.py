@@ -14,8 +14,8 @@ from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.engine.groups.maintenance import require_empty
 from redbroker.engine.keys import TaskKeys
 from redbroker.streams.continuation import build_refusal
+from redbroker.streams.nodes import StoreFormat
 from redbroker.streams.query import Query, StoreLocation
-from redbroker.streams.topology import StoreFormat
 from redbroker.streams.values.serdes import BYTES, Serde
 from redbroker.streams.values.stored_fields import ChangedClass
 from redbroker.streams.values.windowed_key import remove_type_name

@@ -41,6 +41,7 @@ from redbroker.engine.streams.stored_task import LOST
 from redbroker.streams.batch_size import Turns
 from redbroker.streams.continuation import check_partition
 from redbroker.streams.counts import COMMITS, Counts
+from redbroker.streams.nodes import Subtopology
 from redbroker.streams.shape_warnings import list_shape_warnings
 from redbroker.streams.stores.cache import CacheLimit
 from redbroker.streams.tasks.inputs import LIVE_MS
@@ -49,7 +50,7 @@ from redbroker.streams.tasks.sizes import StoreSizes
 from redbroker.streams.tasks.task import Task
 from redbroker.streams.tasks.upstream import Upstream
 from redbroker.streams.tasks.waiter import BLOCKED_MIN_DELAY_S
-from redbroker.streams.topology import Subtopology, Topology
+from redbroker.streams.topology import Topology
 from redbroker.streams.values.serdes import SchemaSerde
 
 if TYPE_CHECKING:

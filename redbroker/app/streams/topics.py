@@ -20,7 +20,8 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.streams.applications import Applications
 from redbroker.streams.continuation import adopt, adopt_topics, list_possible_cuts
 from redbroker.streams.description import Application, read_application
-from redbroker.streams.topology import Node, Topology, build_topology_error
+from redbroker.streams.nodes import Node, build_topology_error
+from redbroker.streams.topology import Topology
 
 if TYPE_CHECKING:
     from redbroker.app.topics.declared import DeclaredTopic

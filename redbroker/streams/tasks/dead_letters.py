@@ -26,10 +26,10 @@ from redbroker.streams.values.windowed_key import WindowedKey
 from redbroker.wire.records import iter_records, read_header
 
 if TYPE_CHECKING:
+    from redbroker.streams.nodes import Node, Source, Subtopology
     from redbroker.streams.records import Headers, Records
     from redbroker.streams.tasks.inputs import Input, Inputs, Run
     from redbroker.streams.tasks.left_out import FailedResult
-    from redbroker.streams.topology import Node, Source, Subtopology
 
 
 VALUE_BYTES_MAX = 1 << 20

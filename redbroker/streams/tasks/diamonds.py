@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 from redbroker.streams.operators.diamond_join import DiamondJoin
 
 if TYPE_CHECKING:
+    from redbroker.streams.nodes import Node
     from redbroker.streams.operator import Operator
     from redbroker.streams.records import Records
-    from redbroker.streams.topology import Node
 
 
 Process = Callable[["Records"], Awaitable[None]]

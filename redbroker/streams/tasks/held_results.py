@@ -10,8 +10,8 @@ from redbroker.streams.operators.sink import Sink
 from redbroker.streams.timing import has_timers
 
 if TYPE_CHECKING:
+    from redbroker.streams.nodes import Node
     from redbroker.streams.operator import Operator
-    from redbroker.streams.topology import Node
 
 
 class HeldResults:

@@ -32,9 +32,9 @@ from redbroker.streams.values.any_value import decode_value
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
+    from redbroker.streams.nodes import Source
     from redbroker.streams.operator import Operator
     from redbroker.streams.stream_time import StreamTime
-    from redbroker.streams.topology import Source
 
 
 log = logging.getLogger(get_earlier_logger_name(__name__))

@@ -21,10 +21,10 @@ from redbroker.streams.functions import copy_if_mutable, treat_cancel_as_failure
 if TYPE_CHECKING:
     from redbroker.streams.failures import Failures
     from redbroker.streams.joins import Joiner
+    from redbroker.streams.nodes import Node
     from redbroker.streams.operator import Operator
     from redbroker.streams.records import Records
     from redbroker.streams.tasks.left_rows import LeftOutRows
-    from redbroker.streams.topology import Node
 
 
 class Pair(NamedTuple):

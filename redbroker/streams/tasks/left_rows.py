@@ -16,9 +16,9 @@ from redbroker.streams.marks import ROW
 from redbroker.streams.stores.view import TimedValue, View
 
 if TYPE_CHECKING:
+    from redbroker.streams.nodes import Node, Subtopology
     from redbroker.streams.records import Records
     from redbroker.streams.stores.store import Store
-    from redbroker.streams.topology import Node, Subtopology
 
 
 LEFT_OUT_STORE = "rb-left-out"

@@ -34,9 +34,9 @@ from redbroker.streams.stores.journal import Journal, JournalView, assign_positi
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
+    from redbroker.streams.nodes import Node, Subtopology
     from redbroker.streams.stores.view import View
     from redbroker.streams.tasks.inputs import Input
-    from redbroker.streams.topology import Node, Subtopology
 
 
 TABLE_OPERATORS = (Aggregate, TableAggregate, TableSource, TimeWindowUpdates)

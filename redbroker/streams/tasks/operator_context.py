@@ -13,12 +13,12 @@ if TYPE_CHECKING:
     from redbroker.engine.streams.stored_task import StateReads
     from redbroker.streams.counts import Counts
     from redbroker.streams.failures import Failures
+    from redbroker.streams.nodes import Subtopology
     from redbroker.streams.outputs.outputs import Outputs
     from redbroker.streams.stores.task_state import TaskState
     from redbroker.streams.stream_time import StreamTime
     from redbroker.streams.tasks.inputs import Inputs
     from redbroker.streams.tasks.left_out import LeftOut
-    from redbroker.streams.topology import Subtopology
 
 
 @dataclass(eq=False, repr=False, kw_only=True)

@@ -20,7 +20,7 @@ from redbroker.wire.partitioner import choose_partition
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.engine.streams.stored_task import Changes
-    from redbroker.streams.topology import Subtopology
+    from redbroker.streams.nodes import Subtopology
 
 
 log = logging.getLogger(__name__)

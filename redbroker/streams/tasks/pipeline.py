@@ -8,7 +8,8 @@ from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
-from redbroker.streams.delays import Delay, compute_disorder_ms, compute_input_delays
+from redbroker.streams.delays import compute_disorder_ms, compute_input_delays
+from redbroker.streams.nodes import Delay
 from redbroker.streams.operator import Transform
 from redbroker.streams.operators.sink import Sink
 from redbroker.streams.tasks.diamonds import connect_diamonds
@@ -17,10 +18,10 @@ from redbroker.streams.tasks.mixed import MixedBatches
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
+    from redbroker.streams.nodes import Node, Subtopology
     from redbroker.streams.operator import Operator
     from redbroker.streams.records import Records
     from redbroker.streams.tasks.left_out import LeftOut
-    from redbroker.streams.topology import Node, Subtopology
 
 
 Process = Callable[["Records"], Awaitable[None]]

@@ -24,6 +24,7 @@ from redbroker.streams.tasks.inputs import Input, Interleaved, Run
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
+    from redbroker.streams.nodes import Node
     from redbroker.streams.records import Records
     from redbroker.streams.tasks.clocks import TimestampGuard
     from redbroker.streams.tasks.committer import Committer
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from redbroker.streams.tasks.mixed import MixedBatches
     from redbroker.streams.tasks.operator_context import OperatorContext
     from redbroker.streams.tasks.pipeline import Pipeline
-    from redbroker.streams.topology import Node
 
 
 CHUNKS_IF_TOO_MANY = 8

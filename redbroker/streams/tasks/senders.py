@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from redbroker.streams.stream_time import Held
 
 if TYPE_CHECKING:
+    from redbroker.streams.nodes import Source, Subtopology
     from redbroker.streams.timing import Timing
-    from redbroker.streams.topology import Source, Subtopology
 
 
 STUCK_S = 15.0

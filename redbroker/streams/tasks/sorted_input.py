@@ -27,8 +27,8 @@ from redbroker.streams.tasks.inputs import WAITING_MAX, Input
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
+    from redbroker.streams.nodes import Source
     from redbroker.streams.operator import Operator
-    from redbroker.streams.topology import Source
 
 
 Entry = tuple[int, int, "ConsumerRecord"]

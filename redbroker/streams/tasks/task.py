@@ -46,8 +46,8 @@ if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.engine import Engine
     from redbroker.streams.context import Clock
+    from redbroker.streams.nodes import Source, Subtopology
     from redbroker.streams.stores.state import State
-    from redbroker.streams.topology import Source, Subtopology
 
 
 class Task:

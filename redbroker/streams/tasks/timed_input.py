@@ -15,8 +15,8 @@ from redbroker.streams.tasks.inputs import Input
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
+    from redbroker.streams.nodes import Source
     from redbroker.streams.operator import Operator
-    from redbroker.streams.topology import Source
 
 NO_VALUES = None, b"null"
 """The values that are decoded to None."""

@@ -33,8 +33,8 @@ from redbroker.streams.timing import Timing
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
+    from redbroker.streams.nodes import Subtopology
     from redbroker.streams.tasks.task import Task
-    from redbroker.streams.topology import Subtopology
 
 
 log = logging.getLogger(get_earlier_logger_name(__name__))

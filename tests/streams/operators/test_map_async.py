@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from redbroker.streams.counts import Counts
+from redbroker.streams.nodes import Node
 from redbroker.streams.operator import Operator
 from redbroker.streams.operators.map_async import MapAsync
 from redbroker.streams.records import Records
 from redbroker.streams.tombstones import NoneGuard, NoneRule
-from redbroker.streams.topology import Node, Topology
+from redbroker.streams.topology import Topology
 
 
 async def test_the_error_of_a_call_is_raised_as_it_is() -> None:

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 
 from redbroker.base.types import ConsumerRecord
+from redbroker.streams.nodes import Node, Source
 from redbroker.streams.operator import Operator
 from redbroker.streams.stream_time import StreamTime
 from redbroker.streams.tasks.inputs import Input, Inputs
 from redbroker.streams.tasks.sorted_input import SortedInput
 from redbroker.streams.timestamps import convert_to_epoch_ms
-from redbroker.streams.topology import Node, Source
 from redbroker.streams.values.serdes import JSON, TEXT
 
 TABLE = "users"

@@ -18,10 +18,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker import RedBroker
+from redbroker.streams.nodes import Subtopology
 from redbroker.streams.stream_time import Limit, StreamTime
 from redbroker.streams.tasks.senders import CatchUpTracker, DelayedResults, Survey, TaskSnapshot
 from redbroker.streams.timing import Timing
-from redbroker.streams.topology import Subtopology
 
 TOPIC = "app-all"
 

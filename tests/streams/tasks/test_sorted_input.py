@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 
 from redbroker import RedBroker
 from redbroker.base.types import ConsumerRecord
+from redbroker.streams.nodes import Source
 from redbroker.streams.stream_time import StreamTime, add_time_headers
 from redbroker.streams.tasks import sorted_input
 from redbroker.streams.tasks.inputs import Inputs
 from redbroker.streams.tasks.sorted_input import SortedInput
-from redbroker.streams.topology import Source
 from tests.support.apps import instance_of
 from tests.support.repetitions import quick_examples
 from tests.support.waiting import until
