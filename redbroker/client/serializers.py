@@ -55,6 +55,11 @@ def _encode_string(value: Any) -> bytes | None:
     if value is None:
         return None
     if not isinstance(value, str):
+        if isinstance(value, WindowedKey):
+            raise TypeError(
+                "str is expected, not WindowedKey. Fix: for the key without its window, as in a join, call"
+                " select_key(lambda window, value: window.key) first"
+            )
         raise TypeError(f"str is expected, not {type(value).__name__}. Fix: use str(…), or declare another type")
     return value.encode()
 
