@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 import orjson
 
-from redbroker.streams.operators.late import count_late
 from redbroker.streams.operators.table_lookup import TableLookup
 from redbroker.streams.records import Records
 from redbroker.streams.stores.store import TIME
@@ -45,21 +44,12 @@ class DelayedLookup(TableLookup):
         stores: Sequence[TableStore],
     ) -> None:
         super().__init__(task, name, rows, joiner, is_left_join=is_left_join, needs_key=not is_left_join, stores=stores)
-        self._task = task
-        self._joined_ms = -1  # the time of the latest record whose wait has ended
+        self._late_after_ms = grace_ms
         self._time = task.time
         self._store = task.state.get_store(name)
         self._timers = task.state.get_timers(name)
         self._key, self._value = serdes
         self._grace_ms = grace_ms
-
-    async def ignore(self, records: Records) -> None:
-        """Count the changes of the table that come after the grace of a record that should have seen them."""
-        is_late = [
-            time_ms <= self._joined_ms and time_ms + self._grace_ms <= now_ms
-            for time_ms, now_ms in zip(records.times_ms, records.now_ms, strict=True)
-        ]
-        count_late(self._task, self._name, records, is_late)
 
     async def process(self, records: Records) -> None:
         """Store records that must wait, and join all that have waited long enough.
@@ -126,5 +116,4 @@ class DelayedLookup(TableLookup):
             time_ms = TIME.unpack_from(field)[0]
             ready.append((key, value, time_ms, headers, time_ms))  # its own time is also its stream time
             self._store.put(field, None)
-            self._joined_ms = max(self._joined_ms, time_ms)
         return bool(due_fields)

@@ -16,10 +16,19 @@ if TYPE_CHECKING:
     from redbroker.streams.operators.aggregation import Aggregation
 
 
-def count_late(task: TaskContext, operation: str, records: Records, is_late: Sequence[bool]) -> None:
+def count_late(
+    task: TaskContext,
+    operation: str,
+    records: Records,
+    is_late: Sequence[bool],
+    *,
+    noun: str = "record",
+    argument: str = "grace=",
+) -> None:
     """Count the records for which `is_late` is true, and log a warning about the first of them.
 
-    The warning also names what has moved the stream time so far that this record is late.
+    The warning also names what has moved the stream time so far that this record is late. `noun` says what the
+    records are, and `argument` is the one that allows them more time.
     """
     if not any(is_late):
         return
@@ -31,18 +40,18 @@ def count_late(task: TaskContext, operation: str, records: Records, is_late: Seq
         ("late", operation),
         "%s came too late for %s in partition %d. The first has the time %s, and the stream time was moved to %s by %s."
         " Fix: %s.",
-        format_count(late_count, "record"),
+        format_count(late_count, noun),
         operation,
         task.partition,
         format_time(records.times_ms[first_index]),
         format_time(now_ms),
-        *_explain(task, now_ms),
+        *_explain(task, now_ms, argument),
     )
 
 
-def _explain(task: TaskContext, now_ms: int) -> tuple[str, str]:
+def _explain(task: TaskContext, now_ms: int, argument: str = "grace=") -> tuple[str, str]:
     """Return what has moved the stream time to `now_ms`, and how to keep that from making records late."""
-    more_time = "allow more time with grace= or history="
+    more_time = f"allow more time with {argument}"
     if now_ms <= task.time.released_ms:
         return "records that could not wait any longer for a slower task", f"speed up that task, or {more_time}"
     cause = task.time.describe_cause(now_ms) or "a record with that time"

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.streams.functions import call_for_each_row
 from redbroker.streams.operator import Operator
+from redbroker.streams.operators.late import count_late
 from redbroker.streams.timestamps import format_time
 
 if TYPE_CHECKING:
@@ -39,6 +40,7 @@ class TableLookup(Operator):
         stores: Sequence[TableStore] = (),
     ) -> None:
         super().__init__()
+        self._task = task
         self._counts = task.counts
         self._name = name
         self.rows = rows
@@ -48,6 +50,11 @@ class TableLookup(Operator):
         self.store_views = [store.view(task) for store in stores]
         self._horizons = [view.horizon for view in self.store_views if view.horizon and view.horizon.follows(name)]
         self._has_warned = False
+        self._joined_ms = -1  # the time of the latest record that was joined, if the table has versions
+        self._late_after_ms = 1  # a change that is so far behind the stream time can be late
+        self._has_versions = False
+        for view in self.store_views:
+            self._has_versions |= view.watch_versions(name, self._count_late_changes)
 
     @property
     def is_delayed(self) -> bool:
@@ -69,6 +76,10 @@ class TableLookup(Operator):
         records = self._counts.skip_incomplete(self._name, records, needs_key=self._needs_key, needs_value=True)
         rows = await self.rows.look_up(records)
         await self._count_late(records)
+        if self._has_versions and records.keys:
+            # A record from the future must not make all changes late.
+            latest_ms = min(max(records.times_ms), max(records.now_ms))
+            self._joined_ms = max(self._joined_ms, latest_ms)
         for horizon in self._horizons:
             horizon.note_record(self._name, max(records.times_ms, default=-1))
         if not self._is_left_join and None in rows:
@@ -76,6 +87,16 @@ class TableLookup(Operator):
             records = records.select_where(has_row)
             rows = list(compress(rows, has_row))
         await self.forward(records.with_values(call_for_each_row(self._joiner, records.keys, records.values, rows)))
+
+    def _count_late_changes(self, changes: Records) -> None:
+        """Count the changes of a versioned table that come after a record that should have seen them, of any key."""
+        if not changes.keys or min(changes.times_ms) > self._joined_ms:
+            return
+        is_late = [
+            time_ms <= self._joined_ms and time_ms + self._late_after_ms <= now_ms
+            for time_ms, now_ms in zip(changes.times_ms, changes.now_ms, strict=True)
+        ]
+        count_late(self._task, self._name, changes, is_late, noun="table change", argument="grace= of the join")
 
     async def _count_late(self, records: Records) -> None:
         """Count the records that did not get the row of their time, and warn about the first of them.

@@ -6,6 +6,7 @@ store:<NAME>-history   u1 → its versions: 12:00 Rome, 12:30 deleted, 12:40 Osl
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.operator import Operator
@@ -65,7 +66,13 @@ class VersionedTable(Operator):
             # A deleted row gets a timer that removes its history later. A new value cancels that timer.
             self._deletion_timers.put(field, time_ms + self._kept_ms if data is None else None)
         await self._save_history(had_parts)
-        count_late(self._task, self._name, records, [is_latest is None for is_latest in outcomes])
+        is_too_old = [is_latest is None for is_latest in outcomes]
+        count_late(self._task, self._name, records, is_too_old, argument="history=")
+        added = records
+        if any(is_too_old):
+            added = records.select_where([is_latest is not None for is_latest in outcomes])
+        for watch in self._history.watchers.values():
+            watch(added)
         await self.forward(records.select_where(outcomes)._replace(old=old_values))
 
     @property
@@ -105,6 +112,11 @@ class VersionedView(StoredView):
         super().__init__(task.state.get_store(store), key, value)
         self._history = history
         self.horizon = history.horizon
+
+    def watch_versions(self, lookup: str, watch: Callable[[Records], None]) -> bool:
+        """Call `watch` with the records that become versions of rows, also if they are not the latest. Return True."""
+        self._history.watchers[lookup] = watch
+        return True
 
     async def look_up(self, records: Records) -> list[Any]:
         """Return the row for each record as it was at the record's time; None if there was none."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.streams.stores import parts
@@ -16,6 +16,7 @@ from redbroker.streams.stores.parts import ENTRY_HEADER, FLAG_OFFSET
 from redbroker.streams.stores.store import TIME, Store
 
 if TYPE_CHECKING:
+    from redbroker.streams.records import Records
     from redbroker.streams.stores.horizon import Horizon
     from redbroker.streams.stream_time import StreamTime
 
@@ -105,10 +106,13 @@ class History:
     time if tasks upstream are behind: their records may still ask for earlier versions.
 
     `horizon` says how far back delayed records can still ask. These versions are kept, too, whatever `kept_ms` is.
+
+    `watchers` has a function for each lookup, by its name. The table calls them with the records that it has added.
     """
 
     def __init__(self, store: Store, kept_ms: int, time: StreamTime, horizon: Horizon | None = None) -> None:
         self.horizon = horizon
+        self.watchers: dict[str, Callable[[Records], None]] = {}
         self._horizon_ms = NO_HORIZON_MS if horizon is None else -1  # versions before it may have been deleted
         self._store = store
         self._kept_ms = kept_ms

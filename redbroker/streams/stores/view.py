@@ -49,6 +49,10 @@ class View(RowLookup, Protocol):
         """Return the stored bytes from which the value of a loaded key is made; None unless one store has them."""
         return None
 
+    def watch_versions(self, lookup: str, watch: Callable[[Records], None]) -> bool:
+        """Call `watch` with the new versions of rows, for the lookup of this name. Return whether the table has any."""
+        return False
+
     async def look_up_with_times(self, records: Records) -> list[TimedValue | None]:
         """Load the keys of these records, and return the value and time of the row for each; None if there is none."""
         await self.load([key for key in records.keys if key is not None])

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from redbroker import RedBroker
+from redbroker import RedBroker, tumbling
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
@@ -114,3 +114,29 @@ async def test_a_change_that_comes_after_the_grace_of_its_record_is_counted(app:
     assert await driver.send("orders", [("a", 3, 15)]) == [("a", [1, "Ann"], 10)]
     await driver.send("users", [("a", "Bob", 10), ("a", "Eve", 11)])
     assert driver._tasks["users"].counts.total["named", "late"] == 1
+
+
+@pytest.mark.parametrize("grace", [None, "2ms"])
+@pytest.mark.parametrize("is_latest", [True, False])
+async def test_a_change_that_joined_records_have_missed_is_counted(
+    app: RedBroker, engine: Engine, grace: str | None, is_latest: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    driver = Driver(engine, app, joined(app, grace=grace, name="named"))
+    await driver.start()
+    await driver.send("users", [("a", "Ann", 0)])
+    await driver.send("orders", [("a", 1, 10)])
+    await driver.send("users", [("b" if is_latest else "a", "Eve", 20)])
+    await driver.send("users", [("c", "Joe", 11)])  # out of order, but no record has missed it
+    await driver.send("users", [("a", "Bob", 5)])
+    assert driver._tasks["users"].counts.total["named", "late"] == 1
+    assert "1 table change came too late for named" in caplog.text
+    assert "grace= of the join" in caplog.text
+    assert "history=" not in caplog.text
+
+
+async def test_a_window_as_the_key_of_a_lookup_fails_with_the_fix(app: RedBroker, engine: Engine) -> None:
+    counts = app.stream("orders").group_by_key().windowed_by(tumbling("1s")).count().to_stream()
+    driver = Driver(engine, app, counts.join(app.table("users"), lambda count, user: user))
+    await driver.start()
+    with pytest.raises(TypeError, match=r"not WindowedKey.*select_key\(lambda window, value: window.key\)"):
+        await driver.send("orders", [("a", 1, 10)])
