@@ -49,6 +49,24 @@ async def resolve_starts(cluster: OverRedis, application: Application, to: Posit
     return starts
 
 
+def list_compacted_lookups(cluster: OverRedis, application: Application) -> list[str]:
+    """Return the compacted topics from which the tables are made that the streams of an application look up."""
+    operations = {operation.name: operation for part in application.parts for operation in part.operations}
+    internal_topics = {topic for part in application.parts for topic in part.internal}
+    sinks = {operation.topic: name for name, operation in operations.items() if operation.operation == "sink"}
+    names = [operation.parents[1] for operation in operations.values() if operation.operation == "table_lookup"]
+    source_topics = set()
+    for name in names:  # the loop appends to the list, until it has all that leads to the tables
+        operation = operations[name]
+        senders = operation.parents
+        if operation.operation == "source" and operation.topic in internal_topics:
+            senders = [sinks[operation.topic]]
+        elif operation.operation == "source":
+            source_topics.add(operation.topic)
+        names += [sender for sender in senders if sender not in names]
+    return sorted(name for name, topic in cluster.get_topics().items() if name in source_topics and topic.compacted)
+
+
 async def delete_application(cluster: OverRedis, name: str) -> None:
     """Delete a stream application without members: its state, and then its description."""
     application = await load_application(cluster.engine, name)

@@ -129,6 +129,8 @@ def reset(
         " unless their dead letter is deleted, was resent by name a second time, or is of another group"
     )
     sentence = f"{_describe_deletion(settings, name)}, and continue at {to}"
+    if position != Position.parse("end"):
+        _warn_of_compaction(settings, name)
     if confirm(sentence, yes=yes, dry_run=dry_run, output=output):
         outcome = run_over_redis(settings, lambda cluster: reset_without_duplicates(cluster, name, position))
         for warning in outcome.warnings:
@@ -152,6 +154,21 @@ def delete(
     if confirm(_describe_deletion(settings, name), yes=yes, dry_run=dry_run, output=output):
         run_over_redis(settings, lambda cluster: delete_application(cluster, name))
         print_result(output, f"deleted {escape_controls(name)}", {"deleted": name})
+
+
+def _warn_of_compaction(settings: Settings, name: str) -> None:
+    """Print a note for each compacted topic whose rows the streams of an application look up."""
+    from redbroker.admin.streams import list_compacted_lookups
+
+    async def load_topics(cluster: OverRedis) -> list[str]:
+        application = await load_application(cluster.engine, name)
+        return list_compacted_lookups(cluster, application)
+
+    for topic in run_over_redis(settings, load_topics):
+        print_note(
+            f"a stream looks up rows of {topic}, which is compacted: records that are read again can miss the row of"
+            " their time, and are not counted. Only rows within its min.compaction.lag.ms are sure to be kept"
+        )
 
 
 def _describe_deletion(settings: Settings, name: str) -> str:

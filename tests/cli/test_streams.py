@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 from collections.abc import Container, Sequence
 from pathlib import Path
 from typing import Any
@@ -195,3 +196,20 @@ def test_a_reset_says_how_many_it_cannot_skip(storage: Server, monkeypatch: pyte
     assert command("dlq", "resend", "dead", "--all", "--yes").code == 0
     assert "processes 1 resent record twice" in command("streams", "reset", "shop", "--yes").err
     assert sum_orders(storage) == 21
+
+
+def test_a_reset_names_the_compacted_topics_that_streams_look_up(storage: Server) -> None:
+    async def start() -> None:
+        app = RedBroker(storage.unix_url, application_id="shop", num_partitions=1)
+        orders = app.stream("orders")
+        orders.join(app.table("rates").map(str), lambda order, rate: rate).to("out")
+        orders.join(app.table("users").group_by(str).count(), lambda order, count: count).to("out")
+        orders.join(app.stream("events").to_table(), lambda order, event: event).to("out")
+        app.table("alone").to("out")
+        async with app:
+            await until_settled(app)
+
+    asyncio.run(start())
+    notes = command("streams", "reset", "shop", "--dry-run").err
+    assert re.findall(r"looks up rows of (\w+)", notes) == ["rates", "users"]
+    assert "compacted" not in command("streams", "reset", "shop", "--to", "end", "--dry-run").err

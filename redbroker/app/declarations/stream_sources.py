@@ -130,6 +130,7 @@ class StreamSources(ABC):
         """Return the latest value of each key of a topic, for joins, `filter`, `group_by` and more.
 
         A record whose value is None deletes its key. If the topic does not exist, it is created as a compacted one.
+        Its `min.compaction.lag.ms` is then the `history`.
 
         store       the name of the state in Redis. Default: the topic
         ttl         delete keys that get no record for so long, in stream time
@@ -144,6 +145,7 @@ class StreamSources(ABC):
 
         users = app.table("users")
         """
+        history_ms = None if history is None else parse_duration_ms("history", history)
         records = self._declare_source(
             topic,
             key=key,
@@ -153,15 +155,16 @@ class StreamSources(ABC):
             on_failure=on_failure,
             dlq=dlq,
             is_table=True,
+            history_ms=history_ms,
         )
         # With a custom key encoding, a key has other bytes in the state, so it belongs to another partition there.
         if self.topics[topic].has_own_keys:
             records = records.repartition(name=f"{store or topic}-keys")
-        if history is None:
+        if history_ms is None:
             return add_table(records, store or topic, ttl=ttl)
         if ttl is not None:
             raise build_topology_error("ttl= and history= cannot be combined. Fix: remove one of them")
-        return add_versioned_table(records, store or topic, parse_duration_ms("history", history))
+        return add_versioned_table(records, store or topic, history_ms)
 
     @overload
     def global_table(
@@ -223,6 +226,7 @@ class StreamSources(ABC):
         dlq: str | None,
         is_table: bool = False,
         is_global: bool = False,
+        history_ms: int | None = None,
     ) -> Stream[Any, Any]:
         """Return the records of a topic as a stream. Declare the topic and its source node, unless they exist."""
         # Import these modules now, so that the start need not. Apps without streams never load them.
@@ -231,6 +235,8 @@ class StreamSources(ABC):
         failure_policy = check_failures(topic, on_failure, dlq)
         if topic not in self.topics:
             configs = {"cleanup.policy": "compact"} if is_table else None
+            if configs is not None and history_ms:  # an app that has lag, or is reset, still needs the earlier rows
+                configs["min.compaction.lag.ms"] = str(history_ms)
             self.topic(topic, key=key, value=value, partitions=partitions, configs=configs)
         typed_topic = self.topics[topic]
         source = self.topology.sources.get(topic)

@@ -228,7 +228,10 @@ def _warn_if_configs_differ(declared: DeclaredTopic, existing: Topic) -> None:
     name = existing.name
     configs = declared.configs
     with contextlib.suppress(KafkaError):  # show an invalid one as it was declared
-        configs = parse_topic_configs(configs)
+        parsed = parse_topic_configs(configs)
+        if int(parsed.get("min.compaction.lag.ms", 0)) < existing.min_compaction_lag_ms:
+            parsed.pop("min.compaction.lag.ms", None)  # a longer one keeps all that the app needs
+        configs = parsed
     differences = [f"{key}={value}" for key, value in configs.items() if existing.configs.get(key) != value]
     may_see_configs = existing.defaults is not HIDDEN_CONFIGS
     if differences and may_see_configs:

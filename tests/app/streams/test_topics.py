@@ -21,3 +21,21 @@ async def test_a_missing_topic_gets_the_partitions_of_the_one_that_it_is_joined_
         topics = app.connection.engine.topics.all()
     assert [topics[name].partitions for name in ("clicks", "users", "alone")] == [2, 2, 5]
     assert existing == "users" or topics["users"].configs["cleanup.policy"] == "compact"
+
+
+async def test_a_new_topic_is_not_compacted_within_the_history_of_its_table(
+    valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Admin(valkey.url) as admin:
+        await admin.create_topic("existing", configs={"cleanup.policy": "compact"})
+        await admin.create_topic("longer", configs={"cleanup.policy": "compact", "min.compaction.lag.ms": 10**9})
+    app = RedBroker(valkey.url, application_id="shop")
+    app.table("rates", history="1d")
+    app.table("existing", history="1d")
+    app.table("longer", history="1d")
+    app.table("users")
+    async with app.sending():
+        topics = app.connection.engine.topics.all()
+    assert [topics[name].min_compaction_lag_ms for name in ("rates", "existing", "users")] == [86_400_000, 0, 0]
+    assert "Topic existing exists without the declared min.compaction.lag.ms=86400000" in caplog.text
+    assert "Topic longer" not in caplog.text
