@@ -121,6 +121,7 @@ class Source:
                       `Topology.subtopologies` sets it
     depends_on_time   whether a result of its task, or of one downstream, can change if a record comes after later ones
     depends_on_order  whether that is so even if the record is not late. `Topology.subtopologies` sets both
+    meets_own_keys    whether its records meet those that the app has partitioned. `Topology.subtopologies` sets it
     priority          among records with the same time, the higher one comes first. `lookups.py` sets it
     on_failure, dlq   what happens to a record that cannot be processed, see `RedBroker.stream`
     is_global         whether it feeds a global table. Joins wait until that table is complete, so their own tasks must
@@ -138,6 +139,7 @@ class Source:
     is_awaited: bool = False
     depends_on_time: bool = False
     depends_on_order: bool = False
+    meets_own_keys: bool = False
     on_failure: OnFailure = "raise"
     dlq: str | None = None
     is_global: bool = False

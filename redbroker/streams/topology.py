@@ -21,6 +21,7 @@ from redbroker.streams.cycles import connect, find_cyclic, plan_cuts
 from redbroker.streams.delays import set_source_delays
 from redbroker.streams.description import Application, Operation, StoredState, SubtopologyDescription
 from redbroker.streams.fingerprint import compute_fingerprint
+from redbroker.streams.key_placement import find_met_sources
 from redbroker.streams.nodes import Node, Source, Subtopology, build_topology_error
 from redbroker.streams.timing import Timing
 from redbroker.streams.values.own_types import Types
@@ -130,6 +131,9 @@ class Topology:
         self._choose_awaited(subtopologies)
         set_source_delays(self.nodes, subtopologies, self._get_sinks_by_source())
         Timing(subtopologies).mark_sources()
+        met_sources = find_met_sources(self.nodes, self._get_sinks_by_source(), self._copies)
+        for source in self.sources.values():
+            source.meets_own_keys = source.node in met_sources
         return subtopologies
 
     def _choose_awaited(self, subtopologies: list[Subtopology]) -> None:

@@ -35,6 +35,7 @@ import orjson
 
 from redbroker.base.types import TopicPartition
 from redbroker.streams.operator import Operator
+from redbroker.streams.operators.key_forms import KeyFormCheck
 from redbroker.streams.operators.sink import Sink
 from redbroker.streams.records import Records
 from redbroker.streams.values.serdes import Serde
@@ -232,12 +233,14 @@ class Referenced(Operator):
         super().__init__()
         self._references = task.state.get_references(store)
         self._waiting = task.state.get_store(f"{store}-waiting")
+        self._key_check = KeyFormCheck(store, key)
         self._view = view
         self._key = key
         self._value = value
 
     async def subscribe(self, records: Records) -> None:
         """Store or delete the reference of each subscription, and forward a response if its instruction says so."""
+        self._key_check.note("on", records.keys)
         await self._view.load([key for key in records.keys if key is not None])
         put_reference = self._references.put
         encode_key = self._key.encode
@@ -278,6 +281,7 @@ class Referenced(Operator):
 
         If earlier changes are still unsent, the new ones wait behind them.
         """
+        self._key_check.note("table", records.keys)
         keys: Any = map(self._key.encode, records.keys)
         values = map(self._value.encode, records.values)
         changes = list(map(UnsentChange, keys, values, records.times_ms, records.now_ms, records.headers))

@@ -3,6 +3,9 @@
 A task needs all records of its keys. Clients choose the partition by a hash of the key, but not all by the same. And
 when a topic gets more partitions, its old records stay where they are. All is well while one partitioner explains all
 keys of a task, in all its topics.
+
+The app itself partitions a key as it encodes it. Where a topic meets such records, its keys must be in those
+partitions, also if their producer writes them differently: `{"id": 1}` in place of `{"id":1}`.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.engine.streams.stored_task import Changes
     from redbroker.streams.nodes import Subtopology
+    from redbroker.streams.values.serdes import Serde
 
 
 log = logging.getLogger(__name__)
@@ -40,6 +44,14 @@ def _apply_partitioner(name: str, key: bytes, partition_count: int) -> int:
     return PARTITIONERS.get(name, choose_partition)(key, partition_count)
 
 
+def _encode_again(serde: Serde, key: bytes) -> bytes:
+    """Return a key as the app encodes it. One that cannot be decoded is returned unchanged: its record fails later."""
+    try:
+        return serde.encode(serde.decode(key)) or key
+    except Exception:  # the type of the key can have validators, which may raise anything
+        return key
+
+
 class PartitionerCheck:
     """Finds the partitioner of a task by its first keys, and warns about keys that do not fit it.
 
@@ -51,11 +63,12 @@ class PartitionerCheck:
     ) -> None:
         self._partition_count = partition_count
         self._task_key = task_key
-        sources = [source for source in subtopology.sources if subtopology.needs_keys(source)]
+        sources = [source for source in subtopology.sources if subtopology.needs_keys(source) or source.meets_own_keys]
         checked_sources = [
             source for source in sources if not source.internal and not isinstance(source.key, WindowedSerde)
         ]
         self._record_counts = {source.topic: 0 for source in checked_sources if partition_count > 1}
+        self._key_serdes = {source.topic: source.key for source in checked_sources if source.meets_own_keys}
         self._stored_name = stored_name.decode() if stored_name else ""
         # Internal topics always use murmur2, so the other topics must, too. An empty name means not known yet.
         self._name = "murmur2" if any(source.internal for source in sources) else self._stored_name
@@ -77,10 +90,15 @@ class PartitionerCheck:
         else:  # every `SAMPLE_STEP`th record, counted across calls
             first_index = -earlier_count % SAMPLE_STEP
             sample = records[first_index::SAMPLE_STEP]
+        key_serde = self._key_serdes.get(topic)
         for record in sample:
             if not record.key:
                 continue
-            if self._name:
+            own_key = record.key
+            if key_serde is not None:
+                own_key = _encode_again(key_serde, record.key)
+                fits = self._compute_partition("murmur2", own_key) == partition
+            elif self._name:
                 fits = self._compute_partition(self._name, record.key) == partition
             else:
                 fitting_names = [
@@ -90,18 +108,29 @@ class PartitionerCheck:
                     [self._name] = fitting_names
                 fits = bool(fitting_names)
             if not fits:
-                log.warning(
-                    "The key of %s belongs to partition %d for the partitioner %s, so joins and stores can miss its"
-                    " other records. Either producers use different partitioners, or the topic has got more partitions."
-                    " Fix: call .repartition() on the streams, read tables as app.stream(…).repartition().to_table(),"
-                    " and reset the app. For new records, librdkafka has partitioner=murmur2_random.",
-                    format_record_position(topic, partition, record.offset),
-                    self._compute_partition(self._name or "murmur2", record.key),
-                    self._name or "murmur2",
-                )
+                self._warn(record, own_key, self._name if key_serde is None and self._name else "murmur2")
                 # Warn once after each start: all producers may share a partitioner of their own.
                 del self._record_counts[topic]
                 return
+
+    def _warn(self, record: ConsumerRecord, own_key: bytes, partitioner: str) -> None:
+        """Log that a record is in the wrong partition. `own_key` has the bytes that decide where it belongs."""
+        if own_key == record.key:
+            cause = "Either producers use different partitioners, or the topic has got more partitions."
+            hint = " For new records, librdkafka has partitioner=murmur2_random."
+        else:
+            cause = "Its producer writes it differently than the app, for example with spaces or another field order."
+            hint = ""
+        log.warning(
+            "The key of %s belongs to partition %d for the partitioner %s, so joins and stores can miss its other"
+            " records. %s Fix: call .repartition() on the streams, read tables as"
+            " app.stream(…).repartition().to_table(), and reset the app.%s",
+            format_record_position(record.topic, record.partition, record.offset),
+            self._compute_partition(partitioner, own_key),
+            partitioner,
+            cause,
+            hint,
+        )
 
     def _compute_partition(self, name: str, key: bytes) -> int:
         """Return the partition that the partitioner `name` chooses for a key. An unknown name counts as murmur2."""

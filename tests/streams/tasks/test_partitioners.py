@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
 
 import pytest
 
@@ -80,3 +82,52 @@ async def test_the_next_process_knows_the_partitioner_of_the_rows(
             await send(app, topic, place)
             await until(lambda t=topic: app.health()["streams"]["operations"][f"{t}-source"]["records"] == len(KEYS))
     assert any("for the partitioner murmur2" in line for line in caplog.messages)
+
+
+@dataclass(frozen=True)
+class Account:
+    id: int
+    tenant: int
+
+
+@pytest.mark.parametrize("repartitions", [False, True])
+@pytest.mark.parametrize(
+    ("key_type", "written", "is_foreign", "differs"),
+    [
+        (dict, b'{"id": %d, "tenant": 7}', True, True),
+        (Account, b'{"tenant":7,"id":%d}', True, True),
+        (Account, b'{"tenant":7,"id":%d}', False, True),
+        (Account, b'{"id":%d,"tenant":7}', True, False),
+    ],
+)
+@pytest.mark.virtual_time
+async def test_keys_that_are_written_differently_are_joined_or_warn(
+    key_type: Any, written: bytes, is_foreign: bool, differs: bool, repartitions: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    def find_account(order: Any) -> Any:
+        return key_type(id=order["account"], tenant=7)
+
+    app = RedBroker(application_id="shop")
+    if repartitions:
+        accounts = app.stream("accounts", key=key_type, partitions=4).repartition().to_table()
+    else:
+        accounts = app.table("accounts", key=key_type, partitions=4)
+    if is_foreign:
+        app.table("orders", key=dict, partitions=4).join(
+            accounts, lambda _, row: row, on=find_account
+        ).to_stream().select_key(str).to("out")
+    else:
+        app.stream("orders", key=dict, partitions=4).select_key(find_account).join(
+            accounts, lambda _, row: row
+        ).select_key(str).to("out")
+    async with app.test() as t:
+        for number in range(12):
+            await app.send_bytes("accounts", b"1", key=written % number)
+        await t.settle()
+        for number in range(12):  # it does not matter how the keys of this side are written
+            await app.send_bytes("orders", b'{"account":%d}' % number, key=b'{"id": %d}' % number)
+        await t.settle()
+        misses_rows = len(await t.sent("out")) < 12
+    assert misses_rows == (differs and not repartitions)
+    assert misses_rows == ("writes it differently" in caplog.text)
+    assert "The key of orders" not in caplog.text
