@@ -151,6 +151,11 @@ class StreamRunner(Runner, RebalanceListener):
         await self._supervisor.stop()
         await self.on_revoked(self.consumer.assignment())
 
+    @property
+    def commit_count(self) -> int:
+        """How many commits the tasks of this process have stored."""
+        return self._counts[COMMITS]
+
     def health(self) -> dict[str, Any]:
         """Return the state, lag and counts of this process, without a request to Redis.
 
@@ -178,7 +183,7 @@ class StreamRunner(Runner, RebalanceListener):
             "lag_records": health.lag_records + sum(len(task.inputs) for task in tasks),
             "lag_s": max(health.lag_s, measure_oldest_s(waiting_records, self._clock.now_ms())),
             "undelivered": sum(task.commits.undelivered for task in tasks),
-            "commits": self._counts[COMMITS],
+            "commits": self.commit_count,
             "stream_time_ms": times_ms,
             "operations": operations,
             "stores": {
@@ -227,25 +232,28 @@ class StreamRunner(Runner, RebalanceListener):
         partitions: set[TopicPartition] = set()
         for topic in filter(None, topics):
             partitions.update(TopicPartition(topic.name, partition) for partition in range(topic.partitions))
-        commit_numbers = self._list_idle_commit_numbers()
+        idle_markers = self._list_idle_markers()
         task_names = {(subtopology.name, partition) for subtopology, partition in self._find_tasks(partitions)}
-        if None in topics or None in commit_numbers:  # a topic is missing, or a task is busy or not open
+        if None in topics or None in idle_markers:  # a topic is missing, or a task is busy or not open
             return False
         if not task_names <= self._running.keys() or not partitions <= self.consumer.assignment():
             return False
         for partition, end in (await self.consumer.end_offsets(*partitions)).items():
             if end != await self.consumer.position(partition):  # after a failover, `end` can also be the smaller one
                 return False
-        if commit_numbers != self._list_idle_commit_numbers():  # one task may have sent records to another
+        for task in self.tasks.values():
+            task.wake_for_markers()
+        if idle_markers != self._list_idle_markers():  # one task may have sent records to another
             return False
-        # A task that waits for the tasks upstream may be able to continue once it learns how far they are.
-        can_go_on = await self._upstream.refresh(list(self.tasks.values()))
-        return not can_go_on
+        # A task that waits for the tasks upstream may be able to continue once it learns how far they are. It can also
+        # learn that from `_follow_upstream` meanwhile, and then this call finds nothing new. The markers show both.
+        await self._upstream.refresh(list(self.tasks.values()))
+        return idle_markers == self._list_idle_markers()
 
-    def _list_idle_commit_numbers(self) -> list[int | None]:
-        """Return the number of the last commit of each running task; None for one that is busy or not open."""
+    def _list_idle_markers(self) -> list[tuple[int, int] | None]:
+        """Return the `activity_marker` of each running task; None for one that is busy or not open."""
         tasks = [self.tasks.get(name) for name in self._running]
-        return [None if task is None or task.is_busy else task.commits.number for task in tasks]
+        return [None if task is None or task.is_busy else task.activity_marker for task in tasks]
 
     async def _read_records(self) -> None:
         """Pass the consumer's records to their tasks until cancelled. A partition whose task has enough is paused."""
@@ -349,7 +357,7 @@ class StreamRunner(Runner, RebalanceListener):
     async def _commit_regularly(self) -> None:
         """Commit the offsets of all tasks to the consumer group every `COMMIT_S`, until cancelled.
 
-        Before that, wake each task that has read past its last commit. If it has only read transaction markers, no
+        Before that, wake each task that has read past its last record. If it has only read transaction markers, no
         record wakes it, but it must still store its new position.
         """
         while True:

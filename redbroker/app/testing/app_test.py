@@ -388,20 +388,29 @@ class AppTest:
 
         The next limit is `STEP_S` if the work has finished. Otherwise a handler seems to hang, and it is the much
         shorter `HANGING_STEP_S`. It gives up only after `CHECKS_MIN` checks, because little happens within `step_s` on
-        a busy machine.
+        a busy machine. The wait begins again with each commit of a stream task, because such streams do not hang.
         """
         now_s = asyncio.get_running_loop().time
         end_s = now_s() + step_s
         checks = 0
+        commit_count = self._count_stream_commits()
         with contextlib.suppress(TimeoutError):
             async with timeout(SETTLE_S):
                 while not await self._all_done():
+                    if commit_count != self._count_stream_commits():
+                        commit_count = self._count_stream_commits()
+                        end_s = now_s() + step_s
+                        checks = 0
                     checks += 1
                     if checks >= CHECKS_MIN and now_s() >= end_s:
                         return HANGING_STEP_S
                     await asyncio.sleep(POLL_S)
                 return STEP_S
         return HANGING_STEP_S
+
+    def _count_stream_commits(self) -> int:
+        """Return how many commits the stream tasks of all apps have stored."""
+        return sum(host.instance.streams.commit_count for host in self._hosts if host.instance.streams is not None)
 
     async def _next_due_ms(self) -> int | None:
         """Return the next future time at which a time limit, retry or delayed job is due; None if there is none."""

@@ -139,6 +139,11 @@ class Task:
         return self._waiter.is_busy
 
     @property
+    def activity_marker(self) -> tuple[int, int]:
+        """A value that changes whenever the task is woken or commits."""
+        return self._waiter.wake_count, self.commits.number
+
+    @property
     def waits_for_others(self) -> bool:
         """Whether the task depends on the progress of other tasks now.
 
@@ -301,15 +306,13 @@ class Task:
         self._waiter.wake()
 
     def wake_for_markers(self) -> None:
-        """Wake the task if a topic was read beyond the offset of its last commit.
+        """Wake the task if a topic was read beyond the records that it has processed.
 
         If the log had only transaction markers there, no record has woken the task. But it must still commit the new
         offset, to show that everything is processed.
         """
-        for topic in self.inputs.by_topic:
-            position = self.commits.positions.get(topic)
-            committed_offset = 0 if position is None else position.offset
-            if self._buffer.read_to(topic) > committed_offset:
+        for topic, task_input in self.inputs.by_topic.items():
+            if self._buffer.read_to(topic) > (task_input.offset or 0):
                 self.wake()
                 return
 

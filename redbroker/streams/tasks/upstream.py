@@ -71,8 +71,8 @@ class Upstream:
         """How many tasks upstream are being followed."""
         return len({(self._timing.sender_by_topic[topic], partition) for topic, partition in self._trackers})
 
-    async def refresh(self, tasks: Sequence[Task]) -> bool:
-        """Update the limits of some tasks, and wake those that can go on now. Return whether there is one.
+    async def refresh(self, tasks: Sequence[Task]) -> None:
+        """Update the limits of some tasks, and wake those that can go on now.
 
         A task that has sent much to internal topics learns how far the slowest other sender is. One that reads internal
         topics gets a limit for its stream time. One that holds results back learns the shared time.
@@ -90,13 +90,10 @@ class Upstream:
                 senders = [survey.compute_progress(topic) for topic in self._awaited_topics & task.ahead.topics]
                 times_ms = [sender.get_slowest_other_ms(task.partition) for sender in senders]
                 task.ahead.release_until(min(times_ms, default=math.inf))
-            has_woken = False
             for task, latest_ms in latest_ms_by_task.items():
                 if self._update_limit(task, latest_ms, survey, began_ms):
                     task.wake()
-                    has_woken = True
             self._warn_of_stuck_tasks(survey)
-            return has_woken
 
     def _update_limit(self, task: Task, latest_ms: int, survey: Survey, began_ms: int) -> bool:
         """Give a task the limit that follows from a survey. Return whether this changes how far it can go.

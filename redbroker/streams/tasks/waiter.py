@@ -34,6 +34,7 @@ class Waiter:
 
     is_blocked   the task has records, but none can be processed yet
     is_working   it does not sleep with everything stored and delivered
+    wake_count   how often `wake` was called
     """
 
     def __init__(
@@ -46,6 +47,7 @@ class Waiter:
         self._clock = clock
         self.is_blocked = False
         self.is_working = True
+        self.wake_count = 0
         self._blocked_since_s = math.inf
         self._wake_clock_ms = math.inf  # when the sleep ends
         self._woken = asyncio.Event()
@@ -70,6 +72,7 @@ class Waiter:
 
     def wake(self) -> None:
         """End the wait, so that the task looks for work."""
+        self.wake_count += 1
         self._woken.set()
 
     def reset_backoff(self) -> None:
