@@ -118,6 +118,22 @@ RULES = (
         "continues with a warning: a new one begins with the next record. That of a topic's table keeps its rows",
     ),
     Rule("", "a new store for the groups of a table that exists", "refused: it would subtract rows that it lacks"),
+    Rule("", "statements in another order, or a join with a copy is removed", CONTINUES),
+    Rule(
+        "",
+        "a new join needs a copy of a table that has rows",
+        "continues with a copy that its task has. Otherwise it continues without one, with a warning, or is refused if"
+        " its two sides are in different tasks",
+    ),
+    Rule(
+        "",
+        "a join that had a copy is removed, and added again later",
+        "as a new join. Refused if its stores would be in another task: give them other names",
+    ),
+    Rule("", "a table begins anew while a join by foreign key goes on with its copy", REFUSED),
+    Rule("", "the copy of a table with `history` gets its first join with a stream, or loses its last", REFUSED),
+    Rule("", "topics are joined that had different tasks", REFUSED),
+    Rule("", "nothing joins the topics of a task any more", "refused, except in an app that has or had copies"),
     Rule(
         "stream table global_table: topic key value; join: other",
         "a store gets only other topics, another operation, or text instead of JSON",

@@ -7,6 +7,7 @@ before, they find their stores again.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import count
 from typing import TypeVar
 
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -21,25 +22,14 @@ from redbroker.streams.description import (
 )
 from redbroker.streams.stateful_nodes import (
     has_other_records,
+    is_copy,
     list_destinations,
     list_stateful_nodes,
     match_nodes,
     may_be_renamed,
 )
-from redbroker.streams.topology import Cuts
 
 D = TypeVar("D", bound=Described)
-
-
-def list_possible_cuts(previous: Application) -> list[Cuts]:
-    """Return which cycles an app can cut that has the `previous`, stored description, with the best choice first.
-
-    Stores cannot move to another subtopology. So an app that has run without copies gets none, and an app with copies
-    may have to keep some that it does not need any more.
-    """
-    if any(operation.arguments.get("is_copy") for operation in previous.operations()):
-        return ["needed", "all"]
-    return ["none"] if previous.parts else ["needed"]
 
 
 def adopt_topics(previous: Application, current: Application) -> tuple[dict[str, str], dict[str, bool]]:
@@ -59,6 +49,7 @@ def adopt_topics(previous: Application, current: Application) -> tuple[dict[str,
     for topic in current_topics:
         topic.stored_as = topic.arguments["topic"]
     pairs = match_nodes(previous_topics, unused_topics, current_topics)
+    _replace_stranded_topics(previous, current, current_topics)
     # Destinations are the topics and stores that records reach. "" stands for all those with generated names.
     named_destinations = set(list_destinations(current.operations())) - {""}
     _check_rivals(current.id, current_topics)
@@ -71,6 +62,30 @@ def adopt_topics(previous: Application, current: Application) -> tuple[dict[str,
         if successor is None or is_bypassed or _is_misread(old, successor):
             must_be_empty[old.stored_as] = successor is not None or is_bypassed
     return {topic.name: topic.stored_as for topic in current_topics}, must_be_empty
+
+
+def _replace_stranded_topics(previous: Application, current: Application, topics: list[StatefulNode]) -> None:
+    """Give another `stored_as` to each internal topic that comes back in another subtopology, without its former copy.
+
+    The positions in the former topic belong to the tasks of its former subtopology. It was empty when it was removed.
+    """
+    unused_topics = _select_topics(previous.unused)
+    unused_names = {topic.stored_as for topic in unused_topics}
+    unused_copies = {topic.stored_as for topic in unused_topics if is_copy(topic)}
+    old_parts = {name: part for part in previous.parts for name in part.topics}
+    stored_names = {f"{topic.name}-source": topic.stored_as for topic in topics}
+    for part in current.parts:
+        sources = [operation for operation in part.operations if not operation.parents]
+        names = {stored_names.get(source.name, str(source.topic)) for source in sources}
+        for topic in topics:
+            if topic.stored_as not in names & unused_names:
+                continue
+            former_names = old_parts[topic.stored_as].topics
+            has_moved = any(name in old_parts and name not in former_names for name in names)
+            if has_moved and not unused_copies.isdisjoint(former_names):
+                taken = {*old_parts, *(other.stored_as for other in topics)}
+                candidates = (f"{topic.arguments['topic']}-{suffix}" for suffix in count(2))
+                topic.stored_as = next(name for name in candidates if name not in taken)
 
 
 def _select_topics(nodes: list[StatefulNode]) -> list[StatefulNode]:
@@ -112,9 +127,10 @@ def adopt(
             _check_partitions(current.id, previous_parts[part.name], part)
     _check_field_orders(previous, current)
     unused = _adopt_stores(previous, current, warn)
+    copies = {name for operation in current.operations() if is_copy(operation) for name in operation.stores}
     for part in current.parts:
         for name, store in part.stores.items():
-            _check_store(current.id, previous, part, name, store)
+            _check_store(current.id, previous, part, name, store, can_be_named=name not in copies)
     parts = {name: part.model_copy(update={"operations": []}) for name, part in previous_parts.items()}
     for part in current.parts:
         parts[part.name] = _merge_parts(previous_parts.get(part.name, part), part)
@@ -152,11 +168,11 @@ def _adopt_stores(previous: Application, current: Application, warn: Callable[[s
     continued_names = {new.name for old, new in pairs if old in previous_nodes}
 
     for old, new in pairs:  # `old` is None, or a node of the previous topology or of a still earlier one
+        if is_copy(new):
+            _check_copy(current.id, old, new, pairs, continued_names)
+            continue
         _check_change(current.id, old, new, unmatched)
         was_in_previous = old in previous_nodes
-        original = new.arguments.get("copy_of")
-        if original is not None and was_in_previous != (original in continued_names):
-            raise build_refusal(current.id, f"a join needs a copy of {original!r}, which would not have the same rows")
         # For an aggregate of a grouped table, `rows` names the stores that have the rows of this table.
         groups_existing_rows = not continued_names.isdisjoint(new.rows)
         if groups_existing_rows and not was_in_previous:
@@ -174,9 +190,34 @@ def _adopt_stores(previous: Application, current: Application, warn: Callable[[s
     old_nodes = {(node.kind, node.stored_as): node for node in (*previous.unused, *previous_nodes)}
     unused = [node for key, node in old_nodes.items() if key not in taken and (node.has_state or node.kind == "topic")]
     for node in unused:
-        if node.has_state and node in previous_nodes:
+        if node.has_state and node in previous_nodes and not is_copy(node):
             warn(f"The store {node.name!r} is not used any more. Results that wait in it do not come out.")
     return unused
+
+
+def _check_copy(
+    application_id: str,
+    old: StatefulNode | None,
+    new: StatefulNode,
+    pairs: list[tuple[StatefulNode | None, StatefulNode]],
+    continued_names: set[str],
+) -> None:
+    """Raise STREAMS_INVALID_TOPOLOGY unless the store of a copy has the rows that its readers need.
+
+    `copy_of` names the stores and joins that make these rows. A stored copy needs all of them to continue, and a new
+    one needs them to be empty. The exception is the copy for a new join by foreign key, which begins with that `join`.
+    """
+    origins = new.arguments["copy_of"]
+    matched = [(before, node) for before, node in pairs if before is not None]
+    if old is None:
+        must_be_new = [new.arguments["join"]] if new.arguments["join"] else origins
+        has_rows = not any(before.has_state and node.name in must_be_new for before, node in matched)
+    else:
+        old_origins = {before.name for before, node in matched if node.name in continued_names.intersection(origins)}
+        has_rows = old_origins == set(old.arguments["copy_of"]) and find_broken_rule(old, new) is None
+    if not has_rows:
+        problem = f"a join needs a copy of {_join_names(map(repr, origins))}, which would not have the same rows"
+        raise build_refusal(application_id, problem, "undo this, or ")
 
 
 def _check_change(
@@ -323,7 +364,13 @@ def _check_partitions(application_id: str, old: SubtopologyDescription, new: Sub
 
 
 def _check_store(
-    application_id: str, previous: Application, part: SubtopologyDescription, name: str, new: StoredState
+    application_id: str,
+    previous: Application,
+    part: SubtopologyDescription,
+    name: str,
+    new: StoredState,
+    *,
+    can_be_named: bool,
 ) -> None:
     """Raise STREAMS_INVALID_TOPOLOGY if the data of the store `name` in Redis would mean something else now.
 
@@ -346,11 +393,10 @@ def _check_store(
         change = f"has keys and values as {new.key} and {new.value}, and had {old.key} and {old.value}"
     else:
         return
-    raise build_refusal(
-        application_id,
-        f"the store {name!r} {change}",
-        f"give the store another name with {_get_naming_argument(new)}=…, or ",
-    )
+    alternative = "undo this, or "
+    if can_be_named:
+        alternative = f"give the store another name with {_get_naming_argument(new)}=…, or "
+    raise build_refusal(application_id, f"the store {name!r} {change}", alternative)
 
 
 def _get_naming_argument(store: StoredState) -> str:

@@ -1,4 +1,4 @@
-"""The nodes with which a foreign-key join reads a copy of its own table: see `cycles.py`."""
+"""The nodes with which a foreign-key join reads a copy of its own table: see `layout/cycles.py`."""
 
 from __future__ import annotations
 
@@ -35,10 +35,9 @@ class ReferringRows:
     referring: Node
     response: Serde
 
-    def add_copy(self) -> Node:
+    def add_copy(self, label: str) -> Node:
         """Number the changes of the table before they are subscribed, and add a stored copy of them. Return that."""
         table = self.table
-        label = table._app.topology.new_name("copy")
         key = table._key
         value = table._value
         numbering: Node = table._add_node(
@@ -55,7 +54,6 @@ class ReferringRows:
             format=StoreFormat(key, value),
         )
         copy.original = numbering
-        copy.arguments = {"copy_of": table._node.get_underived().name}
         return copy
 
     def make_operator(self, task: TaskContext, rows: Node, make_responses: Callable[[View], Responses]) -> Operator:

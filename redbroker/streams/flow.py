@@ -107,15 +107,13 @@ class Flow(Generic[K, V]):
         self._app.topology.internal[topic] = node, partitions
         return topic
 
-    def _add_copy(self, is_looked_up: bool) -> Node:
+    def _add_copy(self, label: str, is_looked_up: bool) -> Node:
         """Add the nodes that bring these records to another subtopology, and return the last one: `Node.add_copy`."""
-        return self._send_to_copy_topic(self._app.topology.new_name("copy"), is_table=False)
+        return self._send_to_copy_topic(label, is_table=False)
 
     def _send_to_copy_topic(self, label: str, *, is_table: bool) -> Node:
         """Add an internal topic that gets all records in the partitions that they have now. Return its source node."""
         topic = self._send_to_internal_topic(label, self._key, self._value, partitions=self._node, sink=CopySink)
-        sink, _ = self._app.topology.internal[topic]
-        sink.arguments["is_copy"] = True
         return add_source(self._app, topic, self._key, self._value, name=label, internal=True, is_table=is_table)
 
 

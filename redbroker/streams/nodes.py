@@ -61,9 +61,10 @@ class Node:
                     after a failure: see tasks/left_out.py
     table_store     its store, if it is a table without windows that has one
     add_copy        adds the nodes that bring its records to another subtopology, and returns the last of them. Its
-                    argument says whether streams look up rows in the copy
+                    arguments are the name of the copy, and whether streams look up rows in it
     add_own_copy    adds a copy of its second parent that no other node reads, and returns it. It takes the place of
                     that parent's `add_copy`
+    is_table        whether its results are a table
     is_derived      whether it is a table without a store, whose rows are computed from those of its only parent
     original        the node for which it stands in, if it is a copy
     """
@@ -85,14 +86,23 @@ class Node:
     joined_key: Serde | None = None  # for a join of streams: the serde of the keys under which it stores records
     row_serdes: tuple[Serde, Serde] | None = None
     table_store: Any = None  # a `TableStore`, whose module knows the topology and so cannot be imported here
-    add_copy: Callable[[bool], Node] | None = None
-    add_own_copy: Callable[[], Node] | None = None
+    add_copy: Callable[[str, bool], Node] | None = None
+    add_own_copy: Callable[[str], Node] | None = None
+    is_table: bool = False
     is_derived: bool = False
     original: Node | None = None
 
     def get_underived(self) -> Node:
         """Return the table from which a derived table is computed. Any other node is returned itself."""
         return self.parents[0].get_underived() if self.is_derived else self
+
+    def list_row_origins(self) -> list[Node]:
+        """Return the stores from which the rows of a table are read, and the joins that compute them from these."""
+        table = self.get_declared().get_underived().get_declared()
+        if table.stores:
+            return [table]
+        origins = [origin for parent in table.parents for origin in parent.list_row_origins()]
+        return list(dict.fromkeys([table, *origins]))
 
     def get_declared(self) -> Node:
         """Return the node of the application for which a copy stands in. Any other node is returned itself."""
@@ -105,6 +115,11 @@ class Node:
         is_stream_join = self.joined_key is not None
         has_ttl = self.arguments.get("ttl") is not None
         return has_windows or is_stream_join or has_ttl or self.operation in ("table_lookup", "process")
+
+    @property
+    def state_name(self) -> str:
+        """The name by which another version of the topology finds it: that of its first store, if it has one."""
+        return self.stores[0] if self.stores else self.name
 
     @property
     def naming_argument(self) -> str:

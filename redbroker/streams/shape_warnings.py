@@ -34,9 +34,9 @@ def _list_cycle_warnings(topology: Topology, application_id: str) -> list[str]:
         return []
     joins = topology._list_uncut_joins()
     return [
-        f"In a replay, records of {', '.join(topics)} can be processed after later ones, so results can differ. The"
-        f" stored state keeps the join or merge {', '.join(joins)} in a task that cannot wait for them. Fix:"
-        f" `redbroker streams reset {application_id}`."
+        f"In a replay, records of {', '.join(topics)} can be processed after later ones, so results can differ. Lag"
+        f" has the same effect. The stored state keeps the join or merge {', '.join(joins)} in a task that cannot wait"
+        f" for them. Fix: `redbroker streams reset {application_id}`."
     ]
 
 

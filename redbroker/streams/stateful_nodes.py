@@ -17,7 +17,7 @@ from redbroker.streams.changes import find_broken_rule
 from redbroker.streams.description import Application, Operation, StatefulNode, SubtopologyDescription
 
 NUMBERED = re.compile(
-    r"(count|reduce|aggregate|process|table|table_lookup|(foreign-)?join|repartition|copy)-\d+(-\w+)?"
+    r"(count|reduce|aggregate|process|table|table_lookup|(foreign-)?join|repartition|merge)-\d+(-\w+)?"
 )
 KEY_MAKING_OPERATIONS = ("source", "select_key", "group_by", "refer")
 TABLE_SENDING_OPERATIONS = ("group_by", "refer", "answer")
@@ -50,6 +50,11 @@ LIKENESSES = (
 def is_numbered(node: StatefulNode) -> bool:
     """Return whether a node has a generated name such as `count-1`, because the application has not named it."""
     return NUMBERED.fullmatch(node.name) is not None
+
+
+def is_copy(node: Operation | StatefulNode) -> bool:
+    """Return whether a node is part of a copy that the start has added: see `layout/cycles.py`."""
+    return "original" in node.arguments
 
 
 # --- describing --------------------------------------------------------------------------------------------------
@@ -110,8 +115,8 @@ class _Graph:
         `StatefulNode` explains the fields of the result.
         """
         first_parent = self._operations[operation.parents[0]] if operation.parents else operation
-        upstream = self._collect(operation.name, self._parents)
-        downstream = self._collect(operation.name, self._children)
+        upstream = self._collect_upstream(operation.name)
+        downstream = [step for step in self._collect(operation.name, self._children) if not is_copy(step)]
         operation_type = operation.operation
         form = []  # how its state is laid out: subtopology, windows and encodings
         if self.is_internal_sink(operation):
@@ -165,8 +170,13 @@ class _Graph:
 
     def _describe_input(self, parent: str) -> tuple[list[str], str]:
         """Return the topics whose records reach the operation `parent`, and a hash of the operations on their way."""
-        steps = self._describe_steps(self._collect(parent, self._parents))
+        steps = self._describe_steps(self._collect_upstream(parent))
         return self._find_origins(parent), _hash_steps(steps)
+
+    def _collect_upstream(self, name: str) -> list[Operation]:
+        """Return the operation `name` and all that lead to it, with the originals in the place of copies."""
+        names = [step.arguments.get("original", step.name) for step in self._collect(name, self._parents)]
+        return [self._operations[declared] for declared in dict.fromkeys(names) if declared]
 
     def _collect(self, name: str, edges: Mapping[str, list[str]]) -> list[Operation]:
         """Return the operation `name` and all that `edges` lead to from it, directly or indirectly.
@@ -188,7 +198,8 @@ class _Graph:
             code = operation.code if self._compares_code else ""
             branch_index = ""
             if operation.operation == "branch":
-                siblings = self._children[operation.parents[0]]
+                children = self._children[operation.parents[0]]
+                siblings = [child for child in children if not is_copy(self._operations[child])]
                 branch_index = str(siblings.index(operation.name))
             steps.append(f"{operation.operation} {source_topic} {code} {branch_index}")
         return sorted(steps)
@@ -233,7 +244,7 @@ def list_destinations(operations: Iterable[Operation]) -> list[str]:
             name = operation.topic
         else:
             name = operation.named or next(iter(operation.stores), None)
-        if name:
+        if name and not is_copy(operation):
             names.add("" if NUMBERED.fullmatch(name) else name)
     return sorted(names)
 
@@ -260,19 +271,24 @@ def match_nodes(
 
     `used` are the nodes of the previous topology, and `unused` those that only earlier ones had. Nodes are matched
     first by the names that the application has given them, then by the operations around them, and last by generated
-    names such as `count-1`.
+    names such as `count-1`. A copy that continues has got its previous name from `stored_layout.py`.
 
     `stored_as` is a node's name in Redis. Its `rivals` are the old nodes that it may have been, if that is ambiguous.
     """
-    matches = _Matches(current)
-    matches.match_by_name([*used, *unused], fits=lambda old, new: not is_numbered(new))
+    old_declared = [node for node in used if not is_copy(node)]
+    earlier_declared = [node for node in unused if not is_copy(node)]
+    declared = [node for node in current if not is_copy(node)]
+    matches = _Matches(declared)
+    matches.match_by_name([*old_declared, *earlier_declared], fits=lambda old, new: not is_numbered(new))
     for likeness in LIKENESSES:
-        matches.match_by_likeness(used, likeness)
-    for node in matches.select_unmatched(current):
-        node.rivals = _find_rivals(node, matches.select_unmatched(used), matches.select_unmatched(current))
-    matches.match_by_name(used, fits=_has_data_to_take_over)
-    matches.match_by_name(unused, fits=_may_have_same_keys)
-    pairs = [(matches.get_old(node), node) for node in current]
+        matches.match_by_likeness(old_declared, likeness)
+    for node in matches.select_unmatched(declared):
+        node.rivals = _find_rivals(node, matches.select_unmatched(old_declared), matches.select_unmatched(declared))
+    matches.match_by_name(old_declared, fits=_has_data_to_take_over)
+    matches.match_by_name(earlier_declared, fits=_may_have_same_keys)
+    copies = _Matches([node for node in current if is_copy(node)])
+    copies.match_by_name(used, fits=lambda old, new: is_copy(old))
+    pairs = [(matches.get_old(node) or copies.get_old(node), node) for node in current]
     _assign_stored_names(pairs, taken={(node.kind, node.stored_as) for node in (*used, *unused)})
     return pairs
 
@@ -377,7 +393,7 @@ def may_be_renamed(old: StatefulNode, new: StatefulNode) -> bool:
     has_same_layout = old.form[1:] == new.form[1:]  # windows and encodings; the first item is the subtopology
     is_alike = old.operation == new.operation and has_same_layout and old_key_steps == new_key_steps
     has_got_name = is_numbered(old) and not is_numbered(new)
-    return is_alike and old.has_state and has_got_name and find_broken_rule(old, new) is None
+    return is_alike and old.has_state and not is_copy(old) and has_got_name and find_broken_rule(old, new) is None
 
 
 def _continues_state(old: StatefulNode, new: StatefulNode) -> bool:

@@ -71,9 +71,10 @@ class Table(Flow[K, V]):
 
     def __init__(self, app: App, node: Node, key: Serde, value: Serde, view: Callable[[TaskContext], View]) -> None:
         super().__init__(app, node, key, value)
+        node.is_table = True
         self.view = self._choose_view
         self._make_view = view
-        self._copies: dict[str, Table[K, V]] = {}  # by their stores: see cycles.py
+        self._copies: dict[str, Table[K, V]] = {}  # by their stores: see layout/cycles.py
         self.with_old = False
         self._stored_copy: Table[K, V] | None = None
 
@@ -293,13 +294,12 @@ class Table(Flow[K, V]):
         table.with_old = True
         return table
 
-    def _add_copy(self, is_looked_up: bool) -> Node:
+    def _add_copy(self, label: str, is_looked_up: bool) -> Node:
         """Add a stored copy of this table for another subtopology, and return its node.
 
         With `is_looked_up`, it has the table's `history`. Its rows are deleted only by the tombstones of this table,
         but lookups do not see those whose `ttl` has passed.
         """
-        label = self._app.topology.new_name("copy")
         key = self._key
         value = self._value
         history_ms = self._node.arguments.get("history") if is_looked_up else None
@@ -313,7 +313,6 @@ class Table(Flow[K, V]):
             copy = add_stored_table(records, "table", make, value, store=label, hidden_after_ms=ttl_ms)
         else:
             copy = add_versioned_table(records, label, history_ms)
-        copy._node.arguments["copy_of"] = self._node.name
         self._copies[label] = copy
         return copy._node
 

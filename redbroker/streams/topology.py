@@ -5,23 +5,24 @@
 
 Nodes that are connected form a subtopology. A task is one partition of it: it reads this partition of all its source
 topics, and has its own state. Only internal topics connect subtopologies. Where these would form a cycle, and results
-depend on time, the start adds copies that cut it: see `cycles.py`.
+depend on time, the start adds copies that cut it: see `layout/cycles.py`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Literal
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
 
 from redbroker.base.durations import DurationError, Span, span_to_ms
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import check_topic_argument
-from redbroker.streams.cycles import connect, find_cyclic, plan_cuts
 from redbroker.streams.delays import set_source_delays
 from redbroker.streams.description import Application, Operation, StoredState, SubtopologyDescription
 from redbroker.streams.fingerprint import compute_fingerprint
 from redbroker.streams.key_placement import find_met_sources
+from redbroker.streams.layout.copies import add_copies
+from redbroker.streams.layout.cycles import Layout, connect, find_cyclic, plan_cuts
 from redbroker.streams.nodes import Node, Source, Subtopology, build_topology_error
 from redbroker.streams.timing import Timing
 from redbroker.streams.values.own_types import Types
@@ -30,10 +31,6 @@ from redbroker.streams.values.windowed_key import WindowedSerde
 
 if TYPE_CHECKING:
     pass
-
-
-Cuts = Literal["none", "needed", "all"]
-"""Which cycles are cut: none, those on whose order results depend, or all."""
 
 
 @dataclass(eq=False)
@@ -60,6 +57,8 @@ class Topology:
     """The description that Redis has since the app started."""
     _copies: set[Node] = field(default_factory=set, init=False)
     """The nodes that `_lay_out` has added."""
+    _layout: Layout[Node] = field(default_factory=Layout, init=False)
+    """What the stored state has fixed of the subtopologies."""
     _planners: set[Callable[[Topology], None]] = field(default_factory=set, init=False)
     """The functions that `_lay_out` calls once it is certain which task has each operation."""
     _is_laid_out: bool = field(default=False, init=False)
@@ -125,8 +124,8 @@ class Topology:
         If the app has not started yet, this first adds the copies that it would get without stored state.
         """
         if not self._is_laid_out:
-            self._lay_out("needed")
-        groups = connect(self.nodes).list_all()
+            self._lay_out(Layout())
+        groups = connect(self.nodes, self._layout).list_all()
         subtopologies = sorted(map(self._build_subtopology, groups), key=lambda subtopology: subtopology.name)
         self._choose_awaited(subtopologies)
         set_source_delays(self.nodes, subtopologies, self._get_sinks_by_source())
@@ -190,7 +189,7 @@ class Topology:
 
         A subtopology reads the same partition of all its topics, and a copy keeps each record in its partition.
         """
-        groups = connect(self.nodes)
+        groups = connect(self.nodes, self._layout)
         for sink, source in self._list_internal_topics():
             if sink in self._copies:
                 groups.merge(sink, source)
@@ -200,25 +199,23 @@ class Topology:
 
     # --- cycles --------------------------------------------------------------------------------------------------
 
-    def _lay_out(self, cuts: Cuts) -> None:
-        """Cut cycles with copies, after removing those of an earlier call. Declared nodes keep their names."""
+    def _lay_out(self, layout: Layout[Node] | None) -> None:
+        """Cut cycles with copies, after removing those of an earlier call. Declared nodes keep their names.
+
+        `layout` is what the stored state fixes. With None, nothing is cut.
+        """
         self._remove_copies()
         declared_nodes = list(self.nodes)
-        protected_nodes = {"none": [], "needed": self._list_time_dependent(), "all": declared_nodes}[cuts]
-        cyclic = self._find_cyclic(protected_nodes)
+        self._layout = layout or Layout()
+        cyclic = set() if layout is None else self._find_cyclic(self._list_time_dependent())
+        plan = plan_cuts(declared_nodes, self._list_internal_topics(), cyclic, self._layout)
+        groups = connect(declared_nodes, self._layout)
+        divided = cyclic.union(*(groups.get(node) for group in plan for node in group))
         for node in declared_nodes:
             if node.arguments.get("ttl"):  # other tasks must get its tombstones before the changes that follow them
-                node.is_timed = node in cyclic
-        plan = plan_cuts(declared_nodes, self._list_internal_topics(), cyclic)
-        for connections in plan.values():
-            copies: dict[Node, Node] = {}  # by their originals. All nodes of a subtopology share them
-            looked_up = {parent.get_underived() for parent, child in connections if child.operation == "table_lookup"}
-            for parent, child in connections:
-                if child.add_own_copy is None:
-                    copy = self._add_copy(parent, copies, is_looked_up=parent.get_underived() in looked_up)
-                else:
-                    copy = child.add_own_copy()
-                child.parents = tuple(copy if node is parent else node for node in child.parents)
+                node.is_timed = node in divided
+        for group, connections in plan.items():
+            add_copies(self, connections, self._layout, self._layout.find_home(group))
         self._copies = set(self.nodes) - set(declared_nodes)
         self._sort_nodes()
         for plan_operations in self._planners:
@@ -239,24 +236,6 @@ class Topology:
         for node in self.nodes:
             insert(node)
         self.nodes = list(sorted_nodes)
-
-    def _add_copy(self, node: Node, copies: dict[Node, Node], *, is_looked_up: bool) -> Node:
-        """Return the copy of a node from `copies`. If it is missing, add it there and to the topology.
-
-        A derived table is computed again from the copy of its parent. So its rows need not be encoded, and it keeps the
-        `history` and `ttl` of that parent.
-        """
-        if node in copies:
-            return copies[node]
-        if node.is_derived:
-            parent = self._add_copy(node.parents[0], copies, is_looked_up=is_looked_up)
-            copy = self.add(replace(node, name=f"{parent.name}-{node.name}", parents=(parent,)))
-        else:
-            assert node.add_copy is not None
-            copy = node.add_copy(is_looked_up)
-        copy.original = node
-        copies[node] = copy
-        return copy
 
     def _remove_copies(self) -> None:
         """Make the topology what the application has declared."""
@@ -286,13 +265,15 @@ class Topology:
 
     def _find_cyclic(self, upstream_of: list[Node]) -> set[Node]:
         """Return the nodes of each subtopology that is in a cycle, and has or reaches one of these nodes."""
-        return find_cyclic(self.nodes, self._list_internal_topics(), upstream_of)
+        return find_cyclic(self.nodes, self._list_internal_topics(), self._layout, upstream_of)
 
     def _list_uncut_joins(self) -> list[str]:
         """Return the names of the operations that close the cycles of the `uncertain` topics."""
         cyclic = self._find_cyclic(self._list_time_dependent())
-        plan = plan_cuts(self.nodes, self._list_internal_topics(), cyclic)
+        plan = plan_cuts(self.nodes, self._list_internal_topics(), cyclic, Layout())
         children = {child for connections in plan.values() for _, child in connections}
+        if not children:  # the cycle passes topics that only the stored state keeps in one subtopology
+            children = {node for node in cyclic if len(node.parents) > 1}
         # The name of a foreign-key join is that of the store of its step `answer`.
         names = (node.stores[0] if node.operation == "answer" else node.name for node in children)
         return sorted(set(names))
@@ -338,6 +319,8 @@ class Topology:
         else:
             code = compute_fingerprint(source.timestamp)
             arguments = {"timestamp": source.timestamp is not None}
+        if node in self._copies:  # "" if it only transports the records
+            arguments = arguments | {"original": "" if node.original is None else node.get_declared().name}
         return Operation(
             name=node.name,
             operation=node.operation,

@@ -16,11 +16,11 @@ from redbroker.app.topics.own_topics import (
     add_missing_work_configs,
     build_dead_letter_configs,
 )
-from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.streams.applications import Applications
-from redbroker.streams.continuation import adopt, adopt_topics, list_possible_cuts
+from redbroker.streams.continuation import adopt, adopt_topics
 from redbroker.streams.description import Application, read_application
 from redbroker.streams.nodes import Node, build_topology_error
+from redbroker.streams.stored_layout import lay_out_as_before
 from redbroker.streams.topology import Topology
 
 if TYPE_CHECKING:
@@ -69,21 +69,9 @@ async def prepare(engine: Engine, application_id: str, topology: Topology) -> No
 
         This is called again if another process changes the description meanwhile.
         """
-        refusals = []
         previous = Application(id=application_id) if stored is None else read_application(application_id, stored)
-        for cuts in list_possible_cuts(previous):
-            topology._lay_out(cuts)
-            try:
-                return await adopt_previous(previous.model_copy(deep=True))
-            except KafkaError as error:
-                if error.code is not ErrorCode.STREAMS_INVALID_TOPOLOGY:
-                    raise
-                refusals.append(error)
-        raise refusals[0]
-
-    async def adopt_previous(previous: Application) -> bytes:
-        """Check the topology against the `previous` one, adopt its names, and return the description to store."""
         topology.names = {}
+        lay_out_as_before(topology, previous)
         internal_topics, must_be_empty = adopt_topics(previous, topology.describe(application_id))
         topology.move_topics(internal_topics)
         partition_counts.update(await _plan_partition_counts(engine, topology))

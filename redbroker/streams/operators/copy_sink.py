@@ -1,4 +1,4 @@
-"""Sends the records of a task to the task with the same partition in another subtopology: see `cycles.py`."""
+"""Sends the records of a task to the task with the same partition in another subtopology: see `layout/cycles.py`."""
 
 from __future__ import annotations
 

@@ -168,7 +168,7 @@ async def test_the_copy_of_a_table_has_its_history_and_ttl(options: dict[str, An
     ]
     seen = await run_backlog(app, events)
     assert [seen[0], seen[1]] == rows
-    assert "copy-1" in str(app.topology.describe())
+    assert "table_lookup-2-copy" in str(app.topology.describe())
 
 
 async def test_a_row_leaves_a_join_by_foreign_key_when_it_expires() -> None:
@@ -205,10 +205,10 @@ def test_tables_alone_get_no_copies_and_declared_names_stay() -> None:
     declared_names = {node.name for node in app.topology.nodes}
 
     app.stream("clicks").join(joined, attach, name="attach")
-    assert "copy-1" in str(app.topology.describe())
+    assert "foreign-join-1-copy" in str(app.topology.describe())
     app.stream("clicks").to_table()
     names = {operation.name for operation in app.topology.describe().operations()}
-    copy_names = {"copy-1-number", "copy-1-sink", "copy-1-source", "copy-1"}
+    copy_names = {f"foreign-join-1-copy{suffix}" for suffix in ("-number", "-sink", "-source", "")}
     assert names - declared_names == {"clicks-source", "attach", "table-1", *copy_names}
     assert app.topology.uncertain() == []
 
@@ -265,7 +265,7 @@ async def change_partner(app: RedBroker, value: int) -> bool:
         await app.send("b", value, key="k1")
         await until_settled(app)
         assert await app.query("joined").get("k0") == pair(1, value)
-        return "copy-1" in str(app.topology.stored)
+        return "partners-copy" in str(app.topology.stored)
 
 
 async def test_an_app_with_state_gets_its_copies_after_a_reset(
@@ -274,9 +274,10 @@ async def test_an_app_with_state_gets_its_copies_after_a_reset(
     assert not await change_partner(build_shop(valkey.url, has_lookup=False), 1)
     assert "In a replay" not in caplog.text
     app = build_shop(valkey.url)
-    assert "copy-1" in str(app.topology.describe())
+    assert "partners-copy" in str(app.topology.describe())
     assert not await change_partner(app, 2)
     assert "In a replay, records of shop-partners-response, " in caplog.text
+    assert "Lag has the same effect." in caplog.text
     assert (
         "join or merge partners in a task that cannot wait for them. Fix: `redbroker streams reset shop`" in caplog.text
     )
@@ -287,9 +288,9 @@ async def test_an_app_with_state_gets_its_copies_after_a_reset(
     assert await change_partner(app, 3)
     assert "In a replay" not in caplog.text
     async with Connection(valkey.url) as connection:
-        assert await connection.engine.topics.find("shop-copy-1") is not None
+        assert await connection.engine.topics.find("shop-partners-copy") is not None
         await delete_application(OverRedis(connection.engine), "shop")
-        assert await connection.engine.topics.find("shop-copy-1") is None
+        assert await connection.engine.topics.find("shop-partners-copy") is None
     assert not valkey.command("KEYS", "rb:{s:shop:*")
 
 

@@ -12,6 +12,7 @@ The graph of nodes has no cycles. But connected nodes share a task, and a task c
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Generic, Protocol, Self, TypeVar
 
 
@@ -61,17 +62,49 @@ class Groups(Generic[N]):
         return downstream
 
 
-def connect(nodes: Sequence[N], topics: Iterable[tuple[N, N]] = ()) -> Groups[N]:
-    """Return the groups in which each node is together with all its parents."""
+@dataclass
+class Layout(Generic[N]):
+    """What the stored state of an app fixes of its groups and copies. It is empty for a new app.
+
+    homes         the name of the stored group of each source and join that has one
+    copies        by parent, child and the name of a stored group: the stored copies of the parent in that group
+    incomplete    the connections (parent, child) in which a new copy would lack rows
+    taken_names   the names that a new copy must not get
+    """
+
+    homes: dict[N, str] = field(default_factory=dict)
+    copies: dict[tuple[N, N, str], list[str]] = field(default_factory=dict)
+    incomplete: set[tuple[N, N]] = field(default_factory=set)
+    taken_names: set[str] = field(default_factory=set)
+
+    def list_shared_sources(self) -> list[list[N]]:
+        """Return the sources of each stored group. They stay together, even if nothing joins them any more."""
+        sources: dict[str, list[N]] = {}
+        for node, home in self.homes.items():
+            if not node.parents:
+                sources.setdefault(home, []).append(node)
+        return list(sources.values())
+
+    def find_home(self, group: frozenset[N]) -> str:
+        """Return the name of the stored group that has read the topics of a group, or "" if these are new."""
+        return min((self.homes[node] for node in group if node in self.homes and not node.parents), default="")
+
+
+def connect(nodes: Sequence[N], layout: Layout[N], topics: Iterable[tuple[N, N]] = ()) -> Groups[N]:
+    """Return the groups in which each node is together with all its parents, and each source with those of its home."""
     groups = Groups(nodes, topics)
+    for sources in layout.list_shared_sources():
+        groups.merge(*sources)
     for node in nodes:
         groups.merge(node, *node.parents)
     return groups
 
 
-def find_cyclic(nodes: Sequence[N], topics: Sequence[tuple[N, N]], upstream_of: Collection[N]) -> set[N]:
+def find_cyclic(
+    nodes: Sequence[N], topics: Sequence[tuple[N, N]], layout: Layout[N], upstream_of: Collection[N]
+) -> set[N]:
     """Return the nodes of each group that sends to itself, if it has or reaches one of the nodes `upstream_of`."""
-    groups = connect(nodes, topics)
+    groups = connect(nodes, layout, topics)
     cyclic: set[N] = set()
     for group in groups.list_all():
         downstream = groups.find_downstream(next(iter(group)))
@@ -81,7 +114,7 @@ def find_cyclic(nodes: Sequence[N], topics: Sequence[tuple[N, N]], upstream_of: 
 
 
 def plan_cuts(
-    nodes: Sequence[N], topics: Sequence[tuple[N, N]], cyclic: Collection[N]
+    nodes: Sequence[N], topics: Sequence[tuple[N, N]], cyclic: Collection[N], layout: Layout[N]
 ) -> Mapping[frozenset[N], Sequence[tuple[N, N]]]:
     """Return the connections (parent, child) that must go through a topic, so that no `cyclic` node is in a cycle.
 
@@ -91,17 +124,42 @@ def plan_cuts(
     cut off. The remaining parents reach none of the others, so merging their groups closes no cycle.
     """
     groups = Groups(nodes, topics)
+    for sources in layout.list_shared_sources():
+        groups.merge(*sources)
     cuts: list[tuple[N, N]] = []
     for node in nodes:
-        cut_parents = []
-        if node in cyclic:
-            parents = dict.fromkeys(node.parents)
-            cut_parents = [parent for parent in parents if not groups.find_downstream(parent).isdisjoint(parents)]
+        cut_parents = _choose_cut_parents(node, groups, layout, is_cyclic=node in cyclic)
         groups.merge(node, *(parent for parent in node.parents if parent not in cut_parents))
         for parent in cut_parents:
             cuts.append((parent, node))
             groups.topics.append((parent, node))
     cuts_by_group: dict[frozenset[N], list[tuple[N, N]]] = {}
     for parent, child in cuts:
-        cuts_by_group.setdefault(groups.get(child), []).append((parent, child))
+        if parent not in groups.get(child):  # a later join that is not cut can have brought them together again
+            cuts_by_group.setdefault(groups.get(child), []).append((parent, child))
     return cuts_by_group
+
+
+def _choose_cut_parents(node: N, groups: Groups[N], layout: Layout[N], *, is_cyclic: bool) -> list[N]:
+    """Return the parents whose records a node gets through a copy. At least one parent remains.
+
+    A stored copy stays. Where a new one would lack rows, the cycle is left as it is. That is impossible between two
+    stored groups: then the copy is planned, and `continuation.py` refuses it.
+    """
+    parents = list(dict.fromkeys(node.parents))
+    cut_parents: list[N] = []
+    for parent in parents:
+        others = [other for other in parents if other not in groups.get(parent) and other not in cut_parents]
+        if not others:
+            continue
+        home = layout.find_home(groups.get(parent))
+        if home == layout.homes.get(node):  # the node stays where it was
+            continue
+        other_homes = {layout.find_home(groups.get(other)) for other in others} - {""}
+        has_stored_copy = any((parent, node, other_home) in layout.copies for other_home in other_homes)
+        cannot_merge = bool(home and other_homes)
+        wants_copy = cannot_merge or (is_cyclic and (parent, node) not in layout.incomplete)
+        was_cut = cannot_merge and layout.homes.get(node) in other_homes
+        if has_stored_copy or was_cut or (wants_copy and not groups.find_downstream(parent).isdisjoint(others)):
+            cut_parents.append(parent)
+    return cut_parents

@@ -1,0 +1,1 @@
+"""Which nodes share a subtopology, and the copies that cut cycles of internal topics."""

@@ -1,0 +1,140 @@
+"""Finds the subtopologies and copies of the previous version of an app in its current topology.
+
+Stores cannot move to another subtopology. So each topic stays in the subtopology that has read it, and a join that has
+read a copy goes on with it, in whatever order the application now declares its operations.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from redbroker.streams.continuation import adopt_topics
+from redbroker.streams.layout.cycles import Layout
+from redbroker.streams.stateful_nodes import is_copy, list_stateful_nodes, match_nodes
+
+if TYPE_CHECKING:
+    from redbroker.streams.description import Application, Operation, StatefulNode
+    from redbroker.streams.nodes import Node
+    from redbroker.streams.topology import Topology
+
+
+def lay_out_as_before(topology: Topology, previous: Application) -> None:
+    """Add the copies with which a topology can continue after the `previous`, stored description.
+
+    An app that has never had copies gets none. Raises STREAMS_INVALID_TOPOLOGY if it is unclear which internal topic
+    is which.
+    """
+    if not previous.parts:
+        topology._lay_out(Layout())
+        return
+    topology._lay_out(None)
+    if any(map(is_copy, previous.operations())) or any(map(is_copy, previous.unused)):
+        topology._lay_out(_Comparison(topology, previous).build_layout())
+
+
+class _Comparison:
+    """Compares a topology that has no copies yet with the previous one."""
+
+    def __init__(self, topology: Topology, previous: Application) -> None:
+        self._topology = topology
+        self._previous = previous
+        self._current = topology.describe(previous.id)
+        self._operations = {operation.name: operation for operation in previous.operations()}
+        self._parts = {operation.name: part.name for part in previous.parts for operation in part.operations}
+        old_app = _prepare_for_matching(previous)
+        new_app = _prepare_for_matching(self._current)
+        self._old_nodes = list_stateful_nodes(old_app, new_app)
+        new_nodes = [node for node in list_stateful_nodes(new_app, old_app) if node.kind != "topic"]
+        self._names_with_state: set[str] = set()  # also with that of a still earlier version
+        self._continued: dict[tuple[str, bool], StatefulNode] = {}  # by name, and by whether it has a store
+        for old, new in match_nodes(self._old_nodes, previous.unused, new_nodes):
+            if old is not None and old.has_state:
+                self._names_with_state.add(new.name)
+            if old is not None and old in self._old_nodes:
+                self._continued[new.name, new.has_state] = old
+
+    def build_layout(self) -> Layout[Node]:
+        """Return what the stored state fixes of the layout."""
+        taken_names = {node.name for node in (*self._old_nodes, *self._previous.unused)}
+        layout: Layout[Node] = Layout(homes=self._find_homes_of_sources(), taken_names=taken_names)
+        for child in self._topology.nodes:
+            if len(child.parents) < 2:
+                continue
+            old_child = self._find_old_operation(child)
+            if old_child is not None:
+                layout.homes[child] = self._parts[old_child.name]
+            for parent in child.parents:
+                for copy in self._list_stored_copies(parent, child, old_child):
+                    names = layout.copies.setdefault((parent, child, self._parts[copy.name]), [])
+                    names.append(copy.name if copy.stores else copy.name.removesuffix("-source"))
+                if self._would_lack_rows(parent, child):
+                    layout.incomplete.add((parent, child))
+        return layout
+
+    def _find_homes_of_sources(self) -> dict[Node, str]:
+        """Return the stored subtopology of each source that has one.
+
+        An internal topic that the previous version did not use has none, because a new topic can take its place.
+        """
+        internal_topics, _ = adopt_topics(self._previous, self._current)
+        used_topics = {operation.topic for operation in self._operations.values()}
+        parts = {topic: part.name for part in self._previous.parts for topic in part.topics}
+        homes = {}
+        for source in self._topology.sources.values():
+            topic = internal_topics[source.node.name.removesuffix("-source")] if source.internal else source.topic
+            if topic in parts and (topic in used_topics or not source.internal):
+                homes[source.node] = parts[topic]
+        return homes
+
+    def _find_old_operation(self, node: Node) -> Operation | None:
+        """Return the operation of the previous version that a join or merge continues."""
+        old = self._continued.get((node.state_name, bool(node.stores)))
+        if old is None:
+            return None
+        for operation in self._operations.values():
+            if (operation.named or operation.name) == old.name and bool(operation.stores) == old.has_state:
+                return operation
+        return None
+
+    def _list_stored_copies(self, parent: Node, child: Node, old_child: Operation | None) -> list[Operation]:
+        """Return the stored copies from which `child` could get the records of `parent`, the most likely one first.
+
+        The copy of a table is found with that table. Any other copy is found with the join or merge that reads it.
+        """
+        if parent.is_table and child.add_own_copy is None:
+            old_names = self._find_old_names(parent)
+            arguments = {"copy_of": old_names, "join": None}
+            return [copy for copy in self._operations.values() if arguments.items() <= copy.arguments.items()]
+        if old_child is None:
+            return []
+        position = child.parents.index(parent)
+        names = old_child.parents[position:] + old_child.parents[:position]
+        copies = [self._operations[name] for name in names if is_copy(self._operations[name])]
+        if child.add_own_copy is not None:
+            return copies if parent is child.parents[1] else []
+        return [copy for copy in copies if copy.operation == "source"]
+
+    def _find_old_names(self, table: Node) -> list[str]:
+        """Return the names that the origins of a table's rows had in the previous version, or "" for new ones."""
+        old_nodes = [self._continued.get((node.state_name, bool(node.stores))) for node in table.list_row_origins()]
+        return sorted("" if old is None else old.name for old in old_nodes)
+
+    def _would_lack_rows(self, parent: Node, child: Node) -> bool:
+        """Return whether a new copy of `parent` would lack rows that `child` needs.
+
+        A join by foreign key needs only the rows that have changed since it began.
+        """
+        if child.add_own_copy is not None:
+            return child.name in self._names_with_state
+        return parent.is_table and any(node.state_name in self._names_with_state for node in parent.list_row_origins())
+
+
+def _prepare_for_matching(application: Application) -> Application:
+    """Return a description whose nodes can be matched before the layout is known, and whose merges count as joins."""
+    prepared = application.model_copy(deep=True)
+    for part in prepared.parts:
+        part.name = ""
+        for operation in part.operations:
+            if operation.operation == "merge":
+                operation.operation = "join"
+    return prepared

@@ -1,0 +1,234 @@
+"""An app with copies is changed at random. It continues with the results of the query, or is refused with a fix."""
+
+from __future__ import annotations
+
+import random
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import orjson
+import pytest
+
+from redbroker import Consumer, RedBroker
+from redbroker.base.errors import ErrorCode, KafkaError
+from tests.support.repetitions import in_long
+from tests.support.servers import Server
+from tests.support.streams import until_settled
+
+pytestmark = pytest.mark.virtual_time
+
+KEYS = ["k0", "k1", "k2", "k3"]
+Rows = dict[str, int]
+
+
+def refer(value: int) -> str:
+    return KEYS[value % len(KEYS)]
+
+
+def pair(left: int, right: int | None) -> int:
+    return (31 * left + 17 * (-1 if right is None else right)) % 1009
+
+
+def triple(value: int) -> int:
+    return 3 * value
+
+
+def keep(value: int) -> int:
+    return value
+
+
+class Statement(NamedTuple):
+    """One statement of an app, and the result that it must have for a click.
+
+    build      gets a function that returns the stream or table of a topic, and the name for its operations, or None
+    query      gets the rows of both tables, and the key and value of the click
+    has_rows   whether it has a join of tables, which lacks the rows from before it was added
+    """
+
+    build: Callable[[Callable[[str], Any], str | None], Any]
+    query: Callable[[dict[str, Rows], str, int], int]
+    has_rows: bool = False
+
+
+def look_up(topic: str) -> Statement:
+    return Statement(
+        lambda read, name: read("clicks").join(read(topic), pair, name=name),
+        lambda rows, key, click: pair(click, rows[topic][key]),
+    )
+
+
+def look_up_twice(topic: str, change: Callable[[int], int]) -> Statement:
+    def build(read: Callable[[str], Any], name: str | None) -> Any:
+        table = read(topic) if change is keep else read(topic).map(change)
+        first = read("clicks").join(table, pair, name=name)
+        return (
+            first.select_key(refer).repartition(name=name and f"{name}-moved").join(table, pair, name=name and name * 2)
+        )
+
+    def query(rows: dict[str, Rows], key: str, click: int) -> int:
+        first = pair(click, change(rows[topic][key]))
+        return pair(first, change(rows[topic][refer(first)]))
+
+    return Statement(build, query)
+
+
+def look_up_partner(change: Callable[[int], int]) -> Statement:
+    def build(read: Callable[[str], Any], name: str | None) -> Any:
+        joined = read("a").join(read("b").map(change), pair, on=refer, name=name, store=name and f"{name}-rows")
+        return read("clicks").join(joined, pair, name=name and name * 2)
+
+    def query(rows: dict[str, Rows], key: str, click: int) -> int:
+        row = rows["a"][key]
+        return pair(click, pair(row, change(rows["b"][refer(row)])))
+
+    return Statement(build, query, has_rows=True)
+
+
+def merge_with_moved(read: Callable[[str], Any], name: str | None) -> Any:
+    moved = read("clicks").repartition(name=name and f"{name}-moved").filter(lambda click: False)
+    return read("clicks").merge(moved, name=name).to_table(store=name and name * 2).to_stream()
+
+
+def read_without_join(read: Callable[[str], Any], name: str | None) -> Any:
+    read("a")
+    return read("clicks")
+
+
+STATEMENTS = {
+    "F": look_up_partner(keep),
+    "G": look_up_partner(triple),
+    "L": look_up("b"),
+    "M": Statement(merge_with_moved, lambda rows, key, click: click),
+    "P": Statement(read_without_join, lambda rows, key, click: click),
+    "S": look_up_twice("b", keep),
+    "T": look_up_twice("b", triple),
+    "U": look_up_twice("a", keep),
+}
+
+
+@dataclass
+class Deployments:
+    """Runs one version of an app after the other. A version is the letters of its statements."""
+
+    url: str
+    has_names: bool = True
+    rows: dict[str, Rows] = field(default_factory=lambda: {"a": {}, "b": {}})
+    version: str = ""
+    count: int = 0
+
+    def build(self, version: str) -> RedBroker:
+        app = RedBroker(self.url, application_id="shop")
+        flows: dict[str, Any] = {}
+
+        def read(topic: str) -> Any:
+            if topic not in flows:
+                flows[topic] = (app.stream if topic == "clicks" else app.table)(topic, partitions=2)
+            return flows[topic]
+
+        for letter in version:
+            results = STATEMENTS[letter].build(read, letter if self.has_names else None)
+            results.to(f"seen-{letter}")
+        return app
+
+    async def deploy(self, version: str) -> None:
+        """Start a version, change some rows, and check its results for a click on each key."""
+        app = self.build(version)
+        async with app:
+            await until_settled(app)
+            self.count += 1
+            begins_join = any(STATEMENTS[letter].has_rows for letter in set(version) - set(self.version))
+            self.version = version
+            for topic, rows in self.rows.items():
+                if topic not in app.topology.sources:
+                    continue
+                for index, key in enumerate(KEYS):
+                    if key not in rows or index == self.count % len(KEYS) or (begins_join and topic == "a"):
+                        rows[key] = 7 * self.count + index + ord(topic)
+                        await app.send(topic, rows[key], key=key)
+            await until_settled(app)
+            clicks = {key: 100 * self.count + index for index, key in enumerate(KEYS)}
+            await self.read_results(version)
+            for key, click in clicks.items():
+                await app.send("clicks", click, key=key)
+            await until_settled(app)
+        expected = [
+            (f"seen-{letter}", STATEMENTS[letter].query(self.rows, key, click))
+            for letter in version
+            for key, click in clicks.items()
+        ]
+        assert await self.read_results(version) == sorted(expected)
+
+    async def read_results(self, version: str) -> list[tuple[str, int]]:
+        """Return the results since the last call."""
+        results = []
+        topics = [f"seen-{letter}" for letter in version]
+        async with Consumer(*topics, storage=self.url, group_id="judge", auto_offset_reset="earliest") as consumer:
+            while records := await consumer.getmany(999, timeout_ms=5000):
+                results += [(record.topic, orjson.loads(record.value)) for record in records]
+            await consumer.commit()
+        return sorted(results)
+
+
+@pytest.mark.parametrize(
+    "versions", ["ST TS T", "FG GF G", "FS S", "S ST T", "F FG GF", "FL LF L", "LF F", "SF F", "LU LP LP", "MS SM M"]
+)
+async def test_a_change_keeps_the_copies(valkey: Server, versions: str, caplog: pytest.LogCaptureFixture) -> None:
+    deployments = Deployments(valkey.url)
+    for version in versions.split():
+        await deployments.deploy(version)
+    if versions != "S ST T":
+        assert "In a replay" not in caplog.text
+    assert "-copy" not in caplog.text
+
+
+@pytest.mark.parametrize("versions", ["ST TS", "FG GF", "FL LF", "MS SM"])
+async def test_joins_without_names_keep_their_copies(valkey: Server, versions: str) -> None:
+    deployments = Deployments(valkey.url, has_names=False)
+    for version in versions.split():
+        await deployments.deploy(version)
+
+
+@pytest.mark.parametrize("versions", ["S L S S", "S ST TS", "ST T ST TS"])
+async def test_a_join_whose_copy_would_lack_rows_reads_the_table(
+    valkey: Server, versions: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    deployments = Deployments(valkey.url)
+    for version in versions.split():
+        caplog.clear()
+        await deployments.deploy(version)
+    assert caplog.text.count("In a replay, records of shop-") == 1
+
+
+async def test_a_join_with_a_table_of_another_task_is_refused(valkey: Server) -> None:
+    deployments = Deployments(valkey.url)
+    await deployments.deploy("F")
+    with pytest.raises(KafkaError, match=r"a copy of 'b', which would not have the same rows\. Fix: undo this, or"):
+        await deployments.deploy("FL")
+    await deployments.deploy("F")
+
+
+def draw_change(generator: random.Random, version: str) -> str:
+    """Return the version with one more statement, one less, or the same ones, in any order."""
+    letters = set(version)
+    if generator.random() < 0.6:
+        letters ^= {generator.choice(list(STATEMENTS))}
+    ordered = sorted(letters or version)
+    return "".join(generator.sample(ordered, len(ordered)))
+
+
+@pytest.mark.parametrize("seed", [*range(4), *in_long(*range(4, 100))])
+async def test_random_changes_continue_with_right_results_or_are_refused(valkey: Server, seed: int) -> None:
+    generator = random.Random(seed)
+    deployments = Deployments(valkey.url)
+    await deployments.deploy("".join(generator.sample(list(STATEMENTS), 3)))
+    for _ in range(5):
+        version = draw_change(generator, deployments.version)
+        try:
+            await deployments.deploy(version)
+        except KafkaError as error:
+            adds_nothing = set(version) <= set(deployments.version)
+            asks_to_name_copy = re.search(r"unclear|'[\w-]+-copy[\w-]*'", str(error))
+            if adds_nothing or asks_to_name_copy or error.code is not ErrorCode.STREAMS_INVALID_TOPOLOGY:
+                raise
