@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redbroker.app.jobs.job import parse_result_keep_ms
 from redbroker.app.jobs.plain import build_unsupported_error
 from redbroker.app.jobs.queue import Queue, check_unique, check_user_headers, join_headers
-from redbroker.app.outbox.job_rows import build_origin, is_known_duplicate, store_duplicate
+from redbroker.app.outbox.job_rows import build_origin, load_job_state, needs_sending, store_duplicate
 from redbroker.app.values.encoding import encode_parts
 from redbroker.client.errors import SerializationError
 from redbroker.client.producer.validation import encode_record
@@ -171,7 +171,7 @@ async def _send_job(
     """Send a row that is a job. `job` has its options, as `make_job_event` has stored them.
 
     A delayed or unique job goes to the queue's waiting jobs, and any other one to its topic. One whose result is kept
-    is also registered, so that `app.job(id)` finds it.
+    is also registered, so that `app.job(id)` finds it. If Redis knows that the row was sent before, it is not sent.
     """
     sender = declared.sender
     queue = declared.queues[job["queue"]]
@@ -180,14 +180,17 @@ async def _send_job(
     origin = build_origin(job, value)
     if (origin or job["due_ms"] or job["unique"]) and queue._waiting_jobs.store.has_only_kafka_apis:
         raise build_unsupported_error(queue.name, "delay=, at=, unique= or result=")
-    if await is_known_duplicate(sender, job_id, job):
+    state = await load_job_state(sender, job_id, job)
+    if state is not None and not needs_sending(state):
+        if origin is not None and state.attempt and not state.sent:  # a relay has died before it could register it
+            await queue._waiting_jobs.register(job_id, origin, location=None)
         return
     if job["due_ms"] or job["unique"]:
         record = await sender.encode_bytes(event.topic, value, key, headers)
         location = await queue._waiting_jobs.add(
             record, due_ms=job["due_ms"], delay_ms=0, id=job_id, unique=job["unique"], origin=origin
         )
-        if origin is not None and location.id != job_id:
+        if location.id != job_id:
             await store_duplicate(sender, event.topic, job_id, job, first_id=location.id)
         return
     partition = queue._choose_partition(event.topic, event.key)

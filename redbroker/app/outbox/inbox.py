@@ -72,6 +72,9 @@ class Inbox:
 
         If another open transaction has recorded the same event, the call waits for its end.
 
+        If a batch shares one transaction, call this in a savepoint within `with record:`. Otherwise a record that fails
+        is committed as handled, and its retry is skipped.
+
         Send with `outbox.add` in the same transaction. Other sends and results for `to` can be lost, because a repeated
         event does not make them again: a warning is logged. The option `inbox` of `subscribe` has no such risk.
 
@@ -118,6 +121,8 @@ class Inbox:
             is_new = any(inserted_id == row_id for (inserted_id,) in rows)
             if not is_new:
                 self._count_skip(event, call)
+            elif isinstance(event, BatchRecord):
+                self._warn_if_record_fails(event)
             return is_new
 
         outbox = self._declared.outbox
@@ -134,14 +139,33 @@ class Inbox:
         return _hash(identity if self._replay is None else identity + self._replay.encode())
 
     def _count_skip(self, event: Context | BatchRecord | Job, call: HandlerCall | None) -> None:
-        """Count a repeated event for the subscription or queue that runs, and log the first one."""
+        """Count a repeated event for the subscription or queue that runs, and log the first one.
+
+        Warn of each skip that may lose an effect.
+        """
         if call is not None and call.counts is not None:
             call.counts.inbox_skipped += 1
+        warning = _describe_doubtful_skip(event)
+        if warning is not None:
+            log.warning("%s", warning)
+            return
         self._log_once(
             logging.INFO,
             f"{_describe_reader(event)} has got an event again, and its inbox skips it. Such events are counted as"
             ' inbox_skipped. To handle them again on purpose, use app.inbox(…, replay="a name").',
         )
+
+    def _warn_if_record_fails(self, record: BatchRecord) -> None:
+        """Warn if a record that was new fails alone, now or later. Whether its row is then committed is not known."""
+        message = (
+            f"{_describe_reader(record)} has failed a record of a batch for which inbox.is_new has returned True. If"
+            " that call was rolled back, all is well. If it is committed with the other records, the inbox skips the"
+            " retry, and the record has no effect. Fix: call is_new in a savepoint within `with record:`, and raise"
+            " there to fail the record."
+        )
+        record._on_failure = functools.partial(self._log_once, logging.WARNING, message)
+        if record.error is not None:
+            record._on_failure()
 
     def _warn_of_lost_sends(self, event: Context | BatchRecord | Job) -> None:
         """Warn if the handler that calls `is_new` has `to` or `exactly_once`. Otherwise warn when it sends."""
@@ -219,6 +243,31 @@ def _describe_reader(event: Context | BatchRecord | Job) -> str:
     if isinstance(event, Job):
         return f"The worker of {event.record.topic}"
     return f"Group {_get_group(event)!r} of {event._topic}"
+
+
+def _describe_doubtful_skip(event: Context | BatchRecord | Job) -> str | None:
+    """Return a warning if a skipped event is a retry, was resent, or is a dead letter. Otherwise return None."""
+    record = event.record
+    skip = f"{_describe_reader(event)} skips {record.topic}:{record.partition}:{record.offset}"
+    if isinstance(event, Job):
+        topic = record.topic
+        stored = record
+    else:
+        topic = event._topic
+        stored = event._stored
+    if event.attempt > 1 or read_original_position(stored, topic) is not None:
+        return (
+            f"{skip}, a retry or a resent dead letter, because its inbox knows the event. That is right if an earlier"
+            " attempt has done the work. If that attempt has committed inbox.is_new without the work, the effect is"
+            " missing. Fix: let a failure roll back is_new, too. In a batch, use a savepoint within `with record:`."
+        )
+    if not isinstance(event, Job) and event.origin.topic != topic:
+        return (
+            f"{skip}, a dead letter from {event.origin.topic}, because its inbox knows the event. The dead letters of"
+            " one event count as one, also if several groups have failed. Fix: to handle that of each group, give each"
+            " group its own dead-letter topic."
+        )
+    return None
 
 
 def _identify(event: Context | BatchRecord | Job, declared: Declarations) -> bytes:

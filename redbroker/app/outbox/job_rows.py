@@ -1,4 +1,4 @@
-"""Stores in Redis what `app.job(id)` needs for a row of the outbox that is a job with `result=`."""
+"""Stores in Redis what has become of a row that is a job: for `app.job(id)`, and in case the row is sent again."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from redbroker.app.jobs.duplicates import encode_duplicate, parse_first_id
+from redbroker.app.jobs.duplicates import encode_duplicate
 from redbroker.app.jobs.stores import get_queue_store, get_store_timeout_s
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.jobs.origin import Origin
@@ -15,12 +15,15 @@ from redbroker.jobs.store import ResultDroppedError
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
+    from redbroker.engine.shares.results import StoredJob
 
 log = logging.getLogger("redbroker.app.outbox.relay")
 
 DUPLICATE_MS = 86_400_000
 """The id of a duplicate leads to the first job for so long after that is due, plus the duration in `result=`. The end
 of the first job does not delete it, so a longer time would fill Redis if there are many duplicates."""
+DUPLICATE_WITHOUT_RESULT_MS = 3_600_000
+"""For how long a duplicate without `result=` is known. Only a relay that sends its row again needs that."""
 DENIED_CODES = (ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.GROUP_AUTHORIZATION_FAILED)
 """With `kafka://`, a process that may only send jobs cannot read or store results. It still sends the rows."""
 
@@ -33,21 +36,26 @@ def build_origin(job: dict[str, Any], value: bytes | None) -> Origin | None:
     return Origin(job["function"], job["keep_ms"], job["due_ms"], call=call)
 
 
-async def is_known_duplicate(sender: Sender, job_id: str, job: dict[str, Any]) -> bool:
-    """Return whether this row was sent before, and was a duplicate then. Raises KafkaError.
-
-    It must not become a job now: the first one may have been cancelled through its id.
-    """
-    if not (job["unique"] and job["keep_ms"]):
-        return False
+async def load_job_state(sender: Sender, job_id: str, job: dict[str, Any]) -> StoredJob | None:
+    """Return what Redis knows of the job of a row, or None. Raises KafkaError."""
+    if not (job["unique"] or job["keep_ms"]):
+        return None
     store = get_queue_store(sender, job["queue"])
     try:
-        state = await call_with_retries(partial(store.read, job_id), get_store_timeout_s(sender))
+        return await call_with_retries(partial(store.read, job_id), get_store_timeout_s(sender))
     except KafkaError as error:
         if error.code not in DENIED_CODES:
             raise
-        return False
-    return state is not None and parse_first_id(state.value) is not None
+        return None
+
+
+def needs_sending(state: StoredJob) -> bool:
+    """Return whether a row must be sent although Redis has this state for its id.
+
+    It must not if the job has ended, or was a duplicate: both have a result. Nor if a relay has stored the job's
+    position, which it does when the job is safe. Any other state does not prove that the job is stored.
+    """
+    return state.value is None and not Origin.from_state(state).topic
 
 
 async def store_duplicate(sender: Sender, topic: str, job_id: str, job: dict[str, Any], first_id: str) -> None:
@@ -55,19 +63,25 @@ async def store_duplicate(sender: Sender, topic: str, job_id: str, job: dict[str
     store = get_queue_store(sender, job["queue"])
 
     async def store_first_id() -> None:
-        first = await store.read(first_id)
-        delay_ms = 0 if first is None else max(0, Origin.from_state(first).due_ms - first.now_ms)
-        await store.end(job_id, topic, delay_ms + DUPLICATE_MS + job["keep_ms"], encode_duplicate(first_id))
+        keep_ms = DUPLICATE_WITHOUT_RESULT_MS
+        if job["keep_ms"]:
+            first = await store.read(first_id)
+            delay_ms = 0 if first is None else max(0, Origin.from_state(first).due_ms - first.now_ms)
+            keep_ms = delay_ms + DUPLICATE_MS + job["keep_ms"]
+        await store.end(job_id, topic, keep_ms, encode_duplicate(first_id))
 
+    # Without `result=`, the id has no use, and a job that runs once more is within the promise.
+    level = logging.WARNING if job["keep_ms"] else logging.DEBUG
     try:
         await call_with_retries(store_first_id, get_store_timeout_s(sender))
     except ResultDroppedError as reason:
         message = "Queue %s: job %s has the unique key of job %s, but its id does not lead there: %s"
-        log.warning(message, job["queue"], job_id, first_id, reason)
+        log.log(level, message, job["queue"], job_id, first_id, reason)
     except KafkaError as error:
         if error.code not in DENIED_CODES:
             raise
-        log.warning(
+        log.log(
+            level,
             "Queue %s: job %s has the unique key of job %s, but its id does not lead there: %s Fix: give this process"
             " the permissions to run the jobs of the queue.",
             job["queue"],

@@ -1,6 +1,8 @@
 """Which records the inbox takes for the same event."""
 
 import asyncio
+import contextlib
+import logging
 from pathlib import Path
 from typing import Any
 
@@ -124,13 +126,17 @@ async def test_an_event_with_the_headers_of_another_is_new(engine: sa.Engine, wa
     assert sorted(new) == ["items cup", "items cup", "items paid", "orders paid", "orders shipped"]
 
 
+def count_warnings(caplog: pytest.LogCaptureFixture, words: str) -> int:
+    return sum(record.levelno == logging.WARNING and words in record.getMessage() for record in caplog.records)
+
+
 async def resend(server: Server, *arguments: str) -> None:
     result = await asyncio.to_thread(own_process, "dlq", "resend", *arguments, "--yes", storage_url=server.unix_url)
     assert result.code == 0, result.err
 
 
 async def test_a_resent_record_is_its_original_until_it_is_corrected(
-    engine: sa.Engine, valkey: Server, tmp_path: Path
+    engine: sa.Engine, valkey: Server, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     app = RedBroker(valkey.unix_url)
     inbox = app.inbox(engine)
@@ -168,6 +174,7 @@ async def test_a_resent_record_is_its_original_until_it_is_corrected(
         await until(lambda: len(answers["dead"]) == len(answers["copies"]) == 5)
     assert answers["orders"] == [True, False, False, False, False, False, True, False, False, False]
     assert answers["copies"] == answers["dead"] == [True] * 5
+    assert count_warnings(caplog, "a retry or a resent dead letter") == answers["orders"].count(False)
     assert first_attempts == [[("trace", b"abc")]] * 5
 
 
@@ -193,3 +200,62 @@ async def test_a_resent_job_is_its_original(engine: sa.Engine, valkey: Server) -
         await resend(valkey, "work.dlq", "--all")
         await until(lambda: len(dead_letters) == 3)
     assert answers == [(True, []), (False, []), (False, [])]
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
+@pytest.mark.parametrize("has_savepoint", [False, True])
+async def test_a_failed_record_of_a_batch_is_retried_with_a_savepoint_and_reported_without(
+    engine: sa.Engine, caplog: pytest.LogCaptureFixture, has_savepoint: bool
+) -> None:
+    app = RedBroker()
+    inbox = app.inbox(engine)
+    orders = app.topic("orders", value=str, partitions=1)
+    handled = []
+
+    @orders.subscribe(group="billing", batch=3, retry=Retry(attempts=2), dlq="dead")
+    async def bill(values: list[str], ctx: BatchContext) -> None:
+        with engine.begin() as db:
+            for value, record in zip(values, ctx.records, strict=True):
+                with record, db.begin_nested() if has_savepoint else contextlib.nullcontext():
+                    if inbox.is_new(db, record):
+                        if (value, record.attempt) == ("b", 1):
+                            raise ConnectionError
+                        handled.append(value)
+
+    async with app.test() as t:
+        await t.send("orders", "first")
+        await t.advance(5)
+        assert not count_warnings(caplog, "inbox")
+        await asyncio.gather(*(orders.send(value) for value in "abc"))
+        await t.advance(5)
+    assert sorted(handled) == (["a", "b", "c", "first"] if has_savepoint else ["a", "c", "first"])
+    assert count_warnings(caplog, "has failed a record of a batch") == 1
+    assert count_warnings(caplog, "skips orders.billing.retry-1:0:0") == (0 if has_savepoint else 1)
+
+
+@pytest.mark.parametrize("driver", ["pysqlite"])
+@pytest.mark.parametrize("is_topic_shared", [False, True])
+async def test_the_dead_letter_of_a_second_group_is_handled_or_reported(
+    engine: sa.Engine, caplog: pytest.LogCaptureFixture, is_topic_shared: bool
+) -> None:
+    app = RedBroker()
+    inbox = app.inbox(engine)
+    orders = app.topic("orders", value=str, partitions=1)
+    dlq_by_group = {group: "dead" if is_topic_shared else f"dead.{group}" for group in ("billing", "shipping")}
+    tickets = []
+
+    async def fail(value: str) -> None:
+        raise ValueError
+
+    def open_ticket(value: str) -> None:
+        tickets.append(value)
+
+    for group, dlq in dlq_by_group.items():
+        orders.subscribe(group=group, dlq=dlq)(fail)
+    for dlq in set(dlq_by_group.values()):
+        app.topic(dlq, value=str, partitions=1).subscribe(group=f"tickets.{dlq}", inbox=inbox)(open_ticket)
+    async with app.test() as t:
+        await t.send("orders", "a")
+        await t.advance(5)
+    warning_count = count_warnings(caplog, "its own dead-letter topic")
+    assert (len(tickets), warning_count) == ((1, 1) if is_topic_shared else (2, 0))

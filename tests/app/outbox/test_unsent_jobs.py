@@ -288,3 +288,58 @@ async def test_a_process_with_another_cluster_cannot_cancel_a_row(engine: sa.Eng
             await script.app.job(job_id).cancel()
     async with service.app.sending():
         assert await service.app.job(job_id).cancel()
+
+
+async def send_and_keep_rows(shop: Shop) -> None:
+    with shop.engine.begin() as db:
+        db.exec_driver_sql("CREATE TABLE kept AS SELECT * FROM redbroker_outbox")
+    await shop.t.settle()
+
+
+async def send_rows_again(shop: Shop) -> None:
+    """Act as if the relay had died before it deleted the rows of `send_and_keep_rows`."""
+    with shop.engine.begin() as db:
+        db.exec_driver_sql("INSERT INTO redbroker_outbox SELECT * FROM kept")
+    await shop.t.advance(61)
+    assert not column(shop.engine, "SELECT id FROM redbroker_outbox")
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+@pytest.mark.parametrize("options", [{}, {"delay": "1m"}, {"unique": "u"}, {"delay": "1m", "unique": "u"}])
+async def test_a_job_with_a_result_runs_once_if_its_row_is_sent_again(
+    shop: Shop, options: dict[str, str], has_ended: bool
+) -> None:
+    job_id = shop.add(1, **options)
+    await send_and_keep_rows(shop)
+    if has_ended:
+        await shop.t.advance(61)
+    await send_rows_again(shop)
+    assert (shop.ran, await shop.app.job(job_id).result()) == ([1], 1)
+    assert len(await shop.t.records("work")) == 1
+
+
+async def test_a_job_that_has_ended_before_it_was_registered_runs_once(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def do_nothing(*_args: Any, **_kwargs: Any) -> None:
+        pass
+
+    job_id = shop.add(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(RedisStore, "register", do_nothing)
+        await send_and_keep_rows(shop)
+    await send_rows_again(shop)
+    status = await shop.app.job(job_id).status()
+    assert status is not None
+    assert (shop.ran, status.function, status.result) == ([1], "echo", 1)
+
+
+async def test_a_duplicate_without_a_result_stays_one(shop: Shop) -> None:
+    await shop.echo.options(delay="1m", unique="u", result=False).send(1)
+    job_id = shop.add(2, delay="1m", unique="u", result=False)
+    await send_and_keep_rows(shop)
+    assert await shop.load_state(job_id) is None
+    assert not await shop.app.job(job_id).cancel()
+    await shop.t.advance(61)
+    await send_rows_again(shop)
+    assert shop.ran == [1]
