@@ -200,13 +200,12 @@ async def test_a_deletion_has_its_place_among_times_in_values(app: RedBroker, op
     rows = app.table("rows", partitions=1, timestamp=lambda row: row["ms"], store="rows", **options)
     orders = app.stream("orders", partitions=1)
     orders.join(rows, lambda order, row: row["ms"] if row else 0, how="left").to("out")
-    written_later_ms = 86_400_000
     changes = [("a", {"ms": 1_000}, 1_000), ("a", None, 3_000), ("a", {"ms": 5_000}, 5_000), ("a", None, 7_000)]
     async with app.test() as t:
 
         async def send_all() -> None:
             for key, row, time_ms in changes:
-                await t.send("rows", row, key=key, timestamp_ms=time_ms + written_later_ms)
+                await t.send("rows", row, key=key, timestamp_ms=time_ms)
                 await t.send("orders", 1, key=key, timestamp_ms=time_ms + 1_000)
 
         if is_backlog:
@@ -216,6 +215,38 @@ async def test_a_deletion_has_its_place_among_times_in_values(app: RedBroker, op
             await send_all()
         assert await t.sent("out") == [b"1000", b"0", b"5000", b"0"]
         assert await app.query("rows").get("a") is None
+
+
+@pytest.mark.parametrize("options", [{}, {"history": "7d"}])
+async def test_a_deletion_follows_the_records_that_were_written_before_it(
+    app: RedBroker, options: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    users = app.table("users", partitions=1, timestamp=lambda user: user["updated"], **options)
+    app.stream("orders", partitions=1).join(users, lambda order, user: order).to("out")
+    async with app.test() as t:
+        async with t.backlog():
+            await t.send("users", {"updated": t.clock.now_ms() - 86_400_000}, key="ann")
+            for order in range(3):
+                await t.advance(60)
+                await t.send("orders", order, key="ann")
+            await t.advance(3600)
+            await t.send("users", None, key="ann")
+        assert await t.sent("out") == [b"0", b"1", b"2"]
+        assert await app.query("users").get("ann") is None
+    assert "timestamp= has no time for None" in caplog.text
+
+
+@pytest.mark.parametrize("options", [{"history": "1h"}, {"ttl": "5m"}])
+async def test_a_deletion_after_a_pause_moves_no_time(app: RedBroker, options: Any) -> None:
+    app.table("rows", partitions=1, timestamp=lambda row: row["ms"], store="rows", **options)
+    async with app.test() as t:
+        old_ms = t.clock.now_ms() - 7_200_000
+        for key in "ab":
+            await t.send("rows", {"ms": old_ms}, key=key)
+        await t.advance(600)
+        await t.send("rows", None, key="b")
+        await t.send("rows", {"ms": old_ms + 1}, key="b")
+        assert {key: row["ms"] async for key, row in app.query("rows").items()} == {"a": old_ms, "b": old_ms + 1}
 
 
 @pytest.mark.parametrize(("value", "row"), [(Row, Row(1)), (int, 1), (str, "one"), (bytes, b"one"), (dict, {"n": 1})])

@@ -58,6 +58,17 @@ class TimestampGuard:
             )
         self._check_not_in_future(max(times_ms), self._now_ms())
 
+    def warn_of_untimed(self, tombstone: ConsumerRecord, runs: Sequence[Run]) -> None:
+        """Warn that `timestamp=` has no time for a tombstone of these runs, if a result can depend on that time."""
+        source = next(task_input.source for task_input, _ in runs if task_input.source.topic == tombstone.topic)
+        if source.is_table and source.depends_on_time:
+            self._counts.warn(
+                ("untimed", tombstone.topic),
+                "%s deletes its key, but timestamp= has no time for None. So it gets the stream time, and records near"
+                " it may see the wrong row. Fix: if that matters, omit timestamp=, and send each record with its time.",
+                format_record_position(tombstone.topic, tombstone.partition, tombstone.offset),
+            )
+
     def compute_effective_times(
         self, runs: Sequence[Run], records: Sequence[ConsumerRecord], times_ms: Sequence[int], seen_ms: int
     ) -> Sequence[int]:

@@ -19,6 +19,7 @@ from redbroker.wire.schema_ids import prepend_header_id
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
+    from redbroker.streams.nodes import Source
     from redbroker.streams.stream_time import StreamTime
     from redbroker.streams.tasks.clocks import TimestampGuard
     from redbroker.streams.tasks.inputs import Input, Run
@@ -42,10 +43,10 @@ def decode_batch(runs: Sequence[Run], time: StreamTime, guard: TimestampGuard, o
     values: list[Any] = []
     times_ms: list[int] = []
     headers: list[Headers] = []
-    estimated: set[int] = set()  # the indexes of tombstones whose times are estimates
+    untimed: set[int] = set()  # the indexes of tombstones for which `timestamp=` has no time
     for task_input, records in runs:
-        columns, untimed_indexes = _decode_run(task_input, records)
-        estimated.update(len(keys) + index for index in untimed_indexes)
+        columns, untimed_indexes = _decode_run(task_input.source, records)
+        untimed.update(len(keys) + index for index in untimed_indexes)
         keys += columns.keys
         values += columns.values
         times_ms += columns.times_ms
@@ -61,12 +62,13 @@ def decode_batch(runs: Sequence[Run], time: StreamTime, guard: TimestampGuard, o
         values = [values[index] for index in indexes]
         times_ms = [times_ms[index] for index in indexes]
         headers = [headers[index] for index in indexes]
-        if estimated:
-            estimated = {position for position, index in enumerate(indexes) if index in estimated}
+        if untimed:
+            untimed = {position for position, index in enumerate(indexes) if index in untimed}
         groups = groupby(task_input.source.internal for task_input in order)
         segments = [(is_internal, len(list(group))) for is_internal, group in groups]
-    if estimated:
-        _raise_estimates(times_ms, estimated, time.seen_ms)
+    if untimed:
+        _assign_stream_times(times_ms, untimed, time.seen_ms)
+        guard.warn_of_untimed(raw_records[min(untimed)], runs)
     now_ms: list[int] = []
     for is_internal, count in segments:
         start = len(now_ms)  # the earlier segments have their stream times already
@@ -79,24 +81,23 @@ def decode_batch(runs: Sequence[Run], time: StreamTime, guard: TimestampGuard, o
     return Records(keys, values, times_ms, remove_internal_headers(headers), now_ms)
 
 
-def _raise_estimates(times_ms: list[int], estimated: set[int], seen_ms: int) -> None:
-    """Raise the times at the indexes `estimated` to the latest time before them, beginning with the stream time.
+def _assign_stream_times(times_ms: list[int], untimed: set[int], seen_ms: int) -> None:
+    """Set the times at the indexes `untimed` to the latest time before them, beginning with the stream time.
 
-    So a deletion is never late, and never before the row that it deletes.
+    So a deletion is never late, is never before the row that it deletes, and moves no time.
     """
     latest_ms = seen_ms
     for index, time_ms in enumerate(times_ms):
         latest_ms = max(latest_ms, time_ms)
-        if index in estimated:
+        if index in untimed:
             times_ms[index] = latest_ms
 
 
-def _decode_run(task_input: Input, records: Sequence[ConsumerRecord]) -> tuple[Records, list[int]]:
+def _decode_run(source: Source, records: Sequence[ConsumerRecord]) -> tuple[Records, list[int]]:
     """Decode the keys, values and times of one topic's records. The result has no stream times yet.
 
-    Also return the indexes of the tombstones for which `timestamp=` has no time, so that theirs is an estimate.
+    Also return the indexes of the tombstones for which `timestamp=` has no time. Theirs is 0.
     """
-    source = task_input.source
     # `zip(*records)` would create an iterator for each record, and so keep the garbage collector busy.
     times_ms = [record.timestamp_ms for record in records]
     raw_keys = [record.key for record in records]
@@ -120,7 +121,7 @@ def _decode_run(task_input: Input, records: Sequence[ConsumerRecord]) -> tuple[R
     if source.timestamp is not None:
         times, untimed_indexes = _call_timestamp(source.timestamp, values)
         for index in untimed_indexes:
-            times[index] = max(0, task_input.get_time_ms(records[index]))
+            times[index] = 0
         record_times_ms = convert_to_epoch_ms(times)
     keys = _decode_column("key", source.key.decode, raw_keys)
     return Records(keys, values, record_times_ms, headers, now_ms=()), untimed_indexes

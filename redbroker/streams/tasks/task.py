@@ -183,7 +183,7 @@ class Task:
         self._cached_store_count = sum(len(node.stores) for node in self.subtopology.nodes)
         self._cache.store_count += self._cached_store_count
 
-        inputs = [self._create_input(source, fields) for source in self.subtopology.sources]
+        inputs = [self._create_input(source, fields, at_end) for source in self.subtopology.sources]
         context.inputs = Inputs(inputs, at_end, context.time, self._clock.now_ms, read_to)
         topics = context.inputs.by_topic
         leader_epochs = {topic: int(fields.get(f"epoch {topic}", -1)) for topic in topics}
@@ -242,14 +242,14 @@ class Task:
             clock_ms=self._clock.now_ms(),
         )
 
-    def _create_input(self, source: Source, fields: Mapping[str, bytes]) -> Input:
+    def _create_input(self, source: Source, fields: Mapping[str, bytes], at_end: Callable[[str], bool]) -> Input:
         """Create the input of a topic at its stored offset. That of an awaited internal topic sorts by time."""
         operator = self._pipeline.sources[source.topic]
         stored_offset = fields.get(f"in {source.topic}")
         offset = None if stored_offset is None else int(stored_offset)
         one_by_one = self.subtopology.is_one_by_one(source)
         if source.timestamp is not None:
-            return TimedInput(source, operator, offset, one_by_one)
+            return TimedInput(source, operator, offset, one_by_one, at_end)
         if not source.is_awaited:
             return Input(source, operator, offset, one_by_one)
         order = fields.get(f"order {source.topic}", b"").decode()
