@@ -148,7 +148,7 @@ class Handler:
         """
         task = asyncio.current_task()
         assert task is not None
-        call = HandlerCall(results, self._counts)
+        call = HandlerCall(results, self._counts, context)
         token = CURRENT_CALL.set(call)
         try:
             if self._is_bare:  # a shortcut: there is no time limit, and no hook runs in the event loop

@@ -182,3 +182,8 @@ class BatchContext(SendingContext):
     ) -> None:
         super().__init__(group, send, app)
         self.records = records
+
+    @property
+    def _topic(self) -> str | None:
+        """The subscription's topic; None without records."""
+        return self.records[0]._topic if self.records else None

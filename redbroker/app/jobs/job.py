@@ -49,6 +49,10 @@ class Job:
         """Stores the progress of this attempt, and knows whether it was cancelled. None without `result=`."""
 
     @property
+    def _topic(self) -> str:
+        return self.record.topic
+
+    @property
     def id(self) -> str:
         """The id of the job. It is the `SentJob.id` that `send` has returned, and the same in all attempts."""
         return read_job_id(self.record)

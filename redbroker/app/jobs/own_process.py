@@ -70,7 +70,7 @@ class ChildFunction:
         signature = self._signature
         value = self._queue.topic.decode(record).value if signature is None else signature.decode(record.value)
         job.followed = ChildAttempt(report_progress) if wants_result(record) else None
-        with track_child_sends():
+        with track_child_sends(job):
             result = self._handler.call_in_this_thread(value, job)
         return encode_result(result, self._result_type) if wants_result(record) else b""
 

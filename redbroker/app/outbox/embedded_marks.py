@@ -14,8 +14,8 @@ import json
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from redbroker.app.outbox.events import HEADER
 from redbroker.app.outbox.marks import UNMARKED, make_storage_mark
+from redbroker.app.sending.forwarded_ids import HEADER
 from redbroker.base.errors import value_or_raise
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.log.log import Read

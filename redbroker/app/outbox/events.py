@@ -12,6 +12,7 @@ from redbroker.app.jobs.job import parse_result_keep_ms
 from redbroker.app.jobs.plain import build_unsupported_error
 from redbroker.app.jobs.queue import Queue, check_unique, check_user_headers, join_headers
 from redbroker.app.outbox.job_rows import build_origin, load_job_state, needs_sending, store_duplicate
+from redbroker.app.sending.forwarded_ids import HEADER
 from redbroker.app.values.encoding import encode_parts
 from redbroker.client.errors import SerializationError
 from redbroker.client.producer.validation import encode_record
@@ -25,8 +26,6 @@ if TYPE_CHECKING:
     from redbroker.base.durations import Duration
     from redbroker.jobs.records import Priority
 
-HEADER = "outbox-id"
-"""`<topic>/<id>`. With the topic, a record to which a handler has copied the headers is not taken for the event."""
 REGISTRY_S = 1.0
 """How long an attempt to send an event waits for a schema registry."""
 NOT_DECLARED = "The process that sends does not declare"

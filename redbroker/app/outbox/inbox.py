@@ -14,11 +14,11 @@ from redbroker.app.calls.context import Context
 from redbroker.app.handlers.batch_context import BatchRecord
 from redbroker.app.jobs.job import Job
 from redbroker.app.outbox.database import AsyncTransaction, Database, Statements, describe_error
-from redbroker.app.outbox.events import HEADER
 from redbroker.app.outbox.handler_transaction import TransactionalHandler
 from redbroker.app.outbox.table_schema import ON_SHARED_INBOX
 from redbroker.app.outbox.transaction_sends import check_outbox
 from redbroker.app.retries import format_origin, parse_origin
+from redbroker.app.sending.forwarded_ids import HEADER
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
 from redbroker.base.durations import TIMEDELTA_MS_MAX, Duration, to_ms
 from redbroker.base.resent_header import read_original_position

@@ -69,6 +69,7 @@ class HandlerCall:
         "_has_returned",
         "_running_count",
         "_unawaited_sends",
+        "context",
         "counts",
         "limit",
         "on_send",
@@ -76,9 +77,10 @@ class HandlerCall:
         "results",
     )
 
-    def __init__(self, results: Results | None = None, counts: InboxCounts | None = None) -> None:
+    def __init__(self, results: Results | None = None, counts: InboxCounts | None = None, context: Any = None) -> None:
         self.results = results
         self.counts = counts
+        self.context = context  # the `Context`, `BatchContext` or `Job`, if the function gets one
         self.outbox_sends: OutboxSends | None = None  # with `inbox=`
         self.on_send: Callable[[], None] | None = None  # after `Inbox.is_new`, it warns
         self.limit: asyncio.Timeout | None = None  # enforces the handler's `timeout_s`

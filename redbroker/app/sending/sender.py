@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.app.sending.app_loop import NOT_RUNNING, AppLoop
+from redbroker.app.sending.forwarded_ids import warn_of_forwarded_id
 from redbroker.app.sending.handler_call import CURRENT_CALL, OutboxSends
 from redbroker.app.topics.app_schemas import AppSchemas
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -153,6 +154,8 @@ class Sender:
             return await outbox_sends.add_record(
                 topic, value, key, headers, partition=partition, timestamp_ms=timestamp_ms
             )
+        if headers:
+            warn_of_forwarded_id(self.app, topic, headers)
         results = self.results
         if results is not None:
             record = await self.encode_bytes(topic, value, key, headers, partition=partition, timestamp_ms=timestamp_ms)
@@ -181,6 +184,8 @@ class Sender:
         if topic in self.schemas:
             await self.schemas.register(topic, without_time_limit=True)
         key_bytes, value_bytes = self.to_bytes(topic, key, value)
+        if headers:
+            warn_of_forwarded_id(self.app, topic, headers)
         return await self.encode_bytes(topic, value_bytes, key_bytes, headers)
 
     async def encode_bytes(

@@ -130,6 +130,51 @@ def count_warnings(caplog: pytest.LogCaptureFixture, words: str) -> int:
     return sum(record.levelno == logging.WARNING and words in record.getMessage() for record in caplog.records)
 
 
+@pytest.mark.parametrize("driver", ["pysqlite"])
+@pytest.mark.parametrize("sender", ["handler", "batch", "job", "delayed-job", "other-topic", "without-id"])
+async def test_passing_on_the_id_to_the_same_topic_warns_once(
+    engine: sa.Engine, sender: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = RedBroker()
+    outbox = app.outbox(engine)
+    name = f"forwarded-{sender}"
+    source = app.queue(name, value=str) if "job" in sender else app.topic(name, value=str, partitions=1)
+    target = app.topic("other", value=str, partitions=1) if sender == "other-topic" else source
+    options = {"delay": "1s"} if sender == "delayed-job" else {}
+    event_ids = []
+
+    async def forward(value: str, ctx: Any) -> None:
+        headers = dict(ctx.headers)
+        event_ids.append(headers.get("outbox-id"))
+        if sender == "without-id":
+            headers.pop("outbox-id", None)
+        if len(event_ids) < 3:
+            await target.send(value, headers={**headers, "step": "next"}, **options)
+
+    async def forward_job(value: str, job: Job) -> None:
+        await forward(value, job)
+
+    async def forward_record(value: str, ctx: Context) -> None:
+        await forward(value, ctx)
+
+    async def forward_batch(values: list[str], ctx: BatchContext) -> None:
+        await forward(*values, *ctx.records)
+
+    if "job" in sender:
+        source.worker(forward_job)
+    elif sender == "batch":
+        source.subscribe(group="shop", batch=5)(forward_batch)
+    else:
+        source.subscribe(group="shop")(forward_record)
+    async with app.test() as t:
+        with engine.begin() as db:
+            outbox.add(db, source, "placed")
+        await t.advance(5)
+    keeps_id = sender in ("handler", "batch", "job", "delayed-job")
+    assert event_ids.count(event_ids[0]) == (3 if keeps_id else 1)
+    assert count_warnings(caplog, "leave out outbox-id") == int(keeps_id)
+
+
 async def resend(server: Server, *arguments: str) -> None:
     result = await asyncio.to_thread(own_process, "dlq", "resend", *arguments, "--yes", storage_url=server.unix_url)
     assert result.code == 0, result.err

@@ -22,8 +22,8 @@ T = TypeVar("T")
 class ChildCall(HandlerCall):
     """Tracks what one call of a function sends in a child process."""
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, job: Any) -> None:
+        super().__init__(context=job)
         self._calls: AppLoop | None = None
 
     def add(self, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
@@ -40,9 +40,9 @@ class ChildCall(HandlerCall):
 
 
 @contextlib.contextmanager
-def track_child_sends() -> Iterator[None]:
+def track_child_sends(job: Any) -> Iterator[None]:
     """Track what the block sends. At its end, wait until all is stored, also what was sent without `await`."""
-    call = ChildCall()
+    call = ChildCall(job)
     token = CURRENT_CALL.set(call)
     try:
         yield
