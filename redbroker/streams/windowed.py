@@ -229,6 +229,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
             retention_ms=self._retention_ms or 0,
             late_topic=self._late_topic,
             takes_none=takes_none,
+            uses_value=operation != "count",
         )
 
         def make(task: TaskContext) -> Operator:

@@ -11,7 +11,7 @@ from typing import Any
 import orjson
 import pytest
 
-from redbroker import RedBroker, tumbling
+from redbroker import RedBroker, hopping, sliding, tumbling
 from redbroker.base.errors import KafkaError
 from redbroker.streams.flow import Flow
 from redbroker.streams.operators.process import KeyContext
@@ -186,6 +186,44 @@ async def test_functions_may_change_their_arguments(app: RedBroker, case: str) -
         await send_together(t, "left", [("k", {"sum": each}, 100 + each) for each in (1, 2)])
         results = [orjson.loads(each) for each in await t.sent("out")]
     assert [each["sum"] if isinstance(each, dict) else each for each in results] == expected
+
+
+@pytest.mark.parametrize("is_final", [False, True])
+@pytest.mark.parametrize("windows", [hopping("10s", "5s"), sliding("5s")], ids=["hopping", "sliding"])
+async def test_each_window_of_a_record_gets_its_own_value(app: RedBroker, windows: Any, is_final: bool) -> None:
+    """Functions that change their arguments give the same totals as one that adds plain numbers."""
+
+    def group(topic: str) -> Any:
+        windowed = app.stream(topic, partitions=1).group_by_key().windowed_by(windows)
+        return windowed.final() if is_final else windowed
+
+    group("numbers").reduce(lambda total, number: total + number).to("expected")
+    group("to-reduce").reduce(with_other).map(lambda total: total["sum"]).to("reduced")
+    group("to-aggregate").aggregate(int, lambda value, total: total + value.pop("sum", 0)).to("aggregated")
+    async with app.test() as t:
+        numbers = [(1, 11_000), (20, 12_000), (300, 17_000), (4000, 60_000)]
+        await send_together(t, "numbers", [("k", number, time_ms) for number, time_ms in numbers])
+        for topic in ("to-reduce", "to-aggregate"):
+            await send_together(t, topic, [("k", {"sum": number}, time_ms) for number, time_ms in numbers])
+        expected = await t.sent("expected")
+        assert b"320" in expected or b"321" in expected
+        assert await t.sent("aggregated") == expected
+        # Without `final`, the first result of a window is the value itself, so it must not change afterwards either.
+        assert await t.sent("reduced") == expected
+
+
+@pytest.mark.parametrize("how", ["inner", "left"])
+async def test_the_function_for_a_foreign_key_may_change_its_argument(app: RedBroker, how: Any) -> None:
+    orders = app.table("orders", partitions=1)
+    customers = app.table("customers", partitions=1)
+    orders.join(customers, lambda order, name: [order, name], on=lambda order: order.pop("customer"), how=how).to("out")
+    async with app.test() as t:
+        await t.send("customers", 1, key="ann")
+        await t.send("orders", {"customer": "ann"}, key="k")
+        await t.send("customers", 2, key="ann")
+        await t.send("orders", None, key="k")
+        results = [result and orjson.loads(result) for result in await t.sent("out")]
+    assert results == [[{"customer": "ann"}, 1], [{"customer": "ann"}, 2], None]
 
 
 def add_all(value: int, items: list[int]) -> list[int] | None:

@@ -24,6 +24,7 @@ class Aggregation:
     retention_ms   how long a window is kept at least; see `Grouped.windowed_by`
     late_topic     the topic for late records
     takes_none     `update` declares that it takes None, so it gets records without a value, except in sliding windows
+    uses_value     `update` passes the value to a function of the application, which may change it
     """
 
     store: str
@@ -37,3 +38,4 @@ class Aggregation:
     retention_ms: int
     late_topic: str | None
     takes_none: bool = False
+    uses_value: bool = True

@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import orjson
 
 from redbroker.base.types import TopicPartition
+from redbroker.streams.functions import copy_if_mutable
 from redbroker.streams.operator import Operator
 from redbroker.streams.operators.key_forms import KeyFormCheck
 from redbroker.streams.operators.sink import Sink
@@ -107,8 +108,11 @@ class ForeignKey:
     serde: Serde
 
     def find(self, key: Any, row: Any) -> Any:
-        """Return the key that a row refers to. None if it has none, or if `row` is None."""
-        return None if row is None else self.function(key, row)
+        """Return the key that a row refers to. None if it has none, or if `row` is None.
+
+        The function gets a copy, because it may change its argument, and the join still needs the row.
+        """
+        return None if row is None else self.function(key, copy_if_mutable(row))
 
 
 def _decode_subscription(data: bytes | None) -> Subscription:
@@ -162,6 +166,7 @@ def make_subscriber(
     """Return a function that turns changes of a table into subscriptions, whose keys are the rows' foreign keys.
 
     `foreign_key(key, row)` returns the key that a row refers to. `partition` is that of the task, for the responses.
+    The function gets copies, because it may change its argument, and the rows are still hashed and passed on.
     """
 
     def subscribe(records: Records) -> Records:
@@ -172,8 +177,8 @@ def make_subscriber(
         for index, (row_key, new, old) in enumerate(zip(records.keys, records.values, records.old, strict=True)):
             if new is None and old is None:
                 continue
-            old_foreign_key = None if old is None else foreign_key(row_key, old)
-            new_foreign_key = None if new is None else foreign_key(row_key, new)
+            old_foreign_key = None if old is None else foreign_key(row_key, copy_if_mutable(old))
+            new_foreign_key = None if new is None else foreign_key(row_key, copy_if_mutable(new))
             if instructions := _plan_subscriptions(old_foreign_key, new_foreign_key, left_join):
                 encoded_key = key.encode(row_key)
                 assert encoded_key is not None
@@ -372,8 +377,6 @@ class Responses(Operator):
 
         A left join forwards nothing, because each change gets a response there.
         """
-        if self._joiner.keeps_left:
-            return
         if self._joiner.keeps_left:
             return
         assert records.old is not None

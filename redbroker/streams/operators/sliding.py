@@ -13,6 +13,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from typing import TYPE_CHECKING, Any
 
+from redbroker.streams.functions import copy_if_mutable
 from redbroker.streams.operators.key_windows import Change, KeyWindows
 from redbroker.streams.stores.key_window import KeyWindow, get_start_ms
 
@@ -33,6 +34,7 @@ class Sliding(KeyWindows):
         # A record that is not late needs the windows that begin up to twice the difference before it.
         super().__init__(task, aggregation, close_ms=close_ms, keep_ms=close_ms + 2 * size_ms)
         self._size_ms = size_ms
+        self._uses_value = aggregation.uses_value
 
     def add(
         self, windows: list[KeyWindow], key: Any, value: Any, time_ms: int, now_ms: int
@@ -63,6 +65,8 @@ class Sliding(KeyWindows):
         None stands for an empty window.
         """
         aggregate = self._initial() if window is None else self._value.decode(window.data)
+        if self._uses_value:  # the function may change the value, which the record's other windows need, too
+            value = copy_if_mutable(value)
         aggregate = self._update(key, value, aggregate)
         return aggregate, self._value.encode(aggregate)
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import compress
 from typing import TYPE_CHECKING, Any
 
+from redbroker.streams.functions import IMMUTABLE_TYPES, copy_if_mutable
 from redbroker.streams.operator import Operator
 from redbroker.streams.operators.late import LateRecords
 from redbroker.streams.records import Records
@@ -47,6 +48,7 @@ class TimeWindowAggregate(Operator):
         self._value = aggregation.result
         self._initial = aggregation.initial
         self._update = aggregation.update
+        self._shares_values = aggregation.uses_value and windows.advance_ms < windows.size_ms
         self._needs_value = not aggregation.takes_none
         self._retention_ms = aggregation.retention_ms
 
@@ -84,6 +86,16 @@ class TimeWindowAggregate(Operator):
         """Add the record `indexes[i]` to the window that begins at `starts[i]`, for each i."""
         raise NotImplementedError
 
+    def _choose_update(self, values: Sequence[Any]) -> Callable[[Any, Any, Any], Any]:
+        """Return the `update` for a batch. If windows overlap, it gives each one its own copy of a mutable value.
+
+        The application's function may change the value, or return it as the aggregate.
+        """
+        update = self._update
+        if not self._shares_values or IMMUTABLE_TYPES.issuperset(map(type, values)):
+            return update
+        return lambda key, value, aggregate: update(key, copy_if_mutable(value), aggregate)
+
     async def _load_windows(
         self, fields: Sequence[bytes], starts: Sequence[int], indexes: Sequence[int]
     ) -> OpenedWindows:
@@ -117,6 +129,7 @@ class TimeWindowUpdates(TimeWindowAggregate):
         keys = records.keys
         values = records.values
         times_ms = records.times_ms
+        update = self._choose_update(values)
         fields: list[Any] = self._key.encode_all(keys)
         windows = await self._load_windows(fields, starts, indexes)
         ends = {start: self.windows.end_ms(start) for start in windows}
@@ -136,7 +149,7 @@ class TimeWindowUpdates(TimeWindowAggregate):
                 old_aggregate = decode(stored[TIME.size :])
                 aggregate = decode(stored[TIME.size :])  # a second copy, which `update` may change
                 time_ms = max(time_ms, TIME.unpack_from(stored)[0])
-            aggregate = self._update(keys[index], values[index], aggregate)
+            aggregate = update(keys[index], values[index], aggregate)
             data = encode(aggregate)
             window.put(field, None if data is None else TIME.pack(time_ms) + data)
             new_keys.append(WindowedKey(keys[index], start, ends[start]))
@@ -179,7 +192,7 @@ class FinalTimeWindows(TimeWindowAggregate):
         values = records.values
         times_ms = records.times_ms
         initial = self._initial
-        update = self._update
+        update = self._choose_update(values)
         fields: list[Any] = self._key.encode_all(keys)
         for window, window_indexes in (await self._load_windows(fields, starts, indexes)).values():
             aggregates: dict[bytes, Any] = {}
