@@ -33,6 +33,11 @@ class Operator:
         return math.inf
 
     @property
+    def next_result_ms(self) -> float:
+        """Like `next_due_ms`, but without work that has no results. Other tasks do not wait for such work."""
+        return self.next_due_ms
+
+    @property
     def next_due_clock_ms(self) -> float:
         """The earliest wall-clock time at which `advance` may have work; infinite if no work depends on the clock.
 

@@ -179,6 +179,18 @@ async def test_idle_makes_the_results_due_for_which_it_waits(app: RedBroker) -> 
         assert list(map(int, await t.sent("totals")))[:1] == [2]
 
 
+async def test_a_quiet_join_without_waiting_records_does_not_follow_step_by_step(app: RedBroker) -> None:
+    sales = app.stream("sales", partitions=2)
+    pairs = sales.join(sales, add, how="left", within="1s")
+    pairs.group_by(lambda total: "all").windowed_by(tumbling("1m")).final().count().to("totals")
+    async with app.test() as t:
+        start_ms = t.clock.now_ms() - 3_600_000
+        await t.send("sales", 1, key="k2", timestamp_ms=start_ms)
+        await t.send("sales", 1, key="k3", timestamp_ms=start_ms + 600_000)  # the other partition
+        assert await t.sent("totals") == [b"1"]
+        assert app.health()["streams"]["commits"] < 50
+
+
 async def test_a_partition_keeps_its_time_if_nothing_behind_it_needs_one(app: RedBroker) -> None:
     count_minutes(app.stream("sales", partitions=2)).group_by(lambda count: "all").reduce(add, store="total")
     async with app.test() as t:

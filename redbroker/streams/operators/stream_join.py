@@ -439,6 +439,11 @@ class StreamJoin(Operator):
         """The stream time at which the next result without a partner is due, or a stored window can be deleted."""
         return min(self._unmatched_timers.next_due_ms, self._left.windows.next_due_ms, self._right.windows.next_due_ms)
 
+    @property
+    def next_result_ms(self) -> float:
+        """The stream time at which the next result without a partner is due."""
+        return self._unmatched_timers.next_due_ms
+
     async def advance(self, now_ms: int) -> bool:
         """Forward records that have found no partner in time, and return True if there were some.
 

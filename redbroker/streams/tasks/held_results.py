@@ -33,6 +33,6 @@ class HeldResults:
     def compute_due_ms(self) -> dict[str, float]:
         """Return the stream time before which no result is due, for each internal topic that gets delayed results."""
         return {
-            topic: min((holder.next_due_ms + self._delays[holder] for holder in holders), default=math.inf)
+            topic: min((holder.next_result_ms + self._delays[holder] for holder in holders), default=math.inf)
             for topic, holders in self._holders_by_topic.items()
         }
