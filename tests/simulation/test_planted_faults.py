@@ -69,7 +69,10 @@ FAULTS = {
         "service-cluster", "app/handlers/commits.py", "(offset, metadata, leader_epoch)", "(offset, metadata, -1)"
     ),
     "a lost commit is not reported": Planted(
-        "service-cluster", "client/consumer/lost_commits.py", 'log.error("%s: %s has lost', 'log.debug("%s: %s has lost'
+        "service-cluster",
+        "client/consumer/lost_commits.py",
+        'log.error(\n            "%s: %s has lost',
+        'log.debug(\n            "%s: %s has lost',
     ),
     "a commit of a stream task that is sent again runs again": Planted(
         "streams", "engine/lua/commit_task.lua", "if tonumber(stored_number) == number then return 0 end", ""
