@@ -114,6 +114,8 @@ class AppTest:
             assert [record.offset for record in await t.records("lines")] == [0, 1]
             await greet.send("ann")
             assert await t.jobs(greet) == [{"name": "ann"}]
+            async with t.backlog():  # the app reads these records only at the end of the block
+                await t.send("lines", "third")
 
     - To test a handler that hangs until its `timeout_s`, use `app.send`, then `t.advance`.
     - Call the synchronous `TestClient` of a web application in a thread: `await asyncio.to_thread(client.post, …)`.
