@@ -170,6 +170,16 @@ def adapt_to_batch(function: Callable[..., Any], *, allow_generator: bool = Fals
     return lambda records: map(function, records.values)
 
 
+def warn_if_on_timer_never_runs(on_timer: Callable[..., Any] | None) -> None:
+    """Warn if a call of `on_timer` would only create a coroutine or a generator."""
+    kinds = inspect.iscoroutinefunction, inspect.isasyncgenfunction, inspect.isgeneratorfunction
+    if any(is_kind(on_timer) for is_kind in kinds):
+        log.warning(
+            "on_timer=%s is async or has a yield, so its code never runs. Fix: use a plain function, and ctx.forward",
+            getattr(on_timer, "__name__", on_timer),
+        )
+
+
 class CallGuard(Protocol):
     """Makes the calls of a function for a batch, and decides what becomes of the records that it cannot take."""
 

@@ -21,6 +21,7 @@ def list_shape_warnings(topology: Topology, application_id: str) -> list[str]:
     """Return a warning, with its fix, for each part of a topology whose results can differ from those of SQL."""
     topology.subtopologies()  # this adds the copies, and sets the delays of internal topics
     warnings = _list_cycle_warnings(topology, application_id)
+    warnings += _list_own_topic_warnings(topology)
     warnings += list_lookup_warnings(topology)
     warnings += list_order_warnings(topology)
     warnings += list_window_join_warnings(topology.nodes)
@@ -37,6 +38,18 @@ def _list_cycle_warnings(topology: Topology, application_id: str) -> list[str]:
         f"In a replay, records of {', '.join(topics)} can be processed after later ones, so results can differ. Lag"
         f" has the same effect. The stored state keeps the join or merge {', '.join(joins)} in a task that cannot wait"
         f" for them. Fix: `redbroker streams reset {application_id}`."
+    ]
+
+
+def _list_own_topic_warnings(topology: Topology) -> list[str]:
+    """Return a warning for each topic that the app writes with `to`, and reads again where time matters."""
+    written_topics = {node.topic for node in topology.nodes if node.operation == "sink"}
+    return [
+        f"The app writes {source.topic} and reads it again, but waits only for the senders of internal topics. So its"
+        " records can be processed after later ones, and results can differ. Fix: go on with the stream itself, as in"
+        " stream.to_table() or stream.repartition()"
+        for source in topology.sources.values()
+        if source.topic in written_topics and source.depends_on_time and not source.internal
     ]
 
 

@@ -26,6 +26,7 @@ from redbroker.streams.functions import (
     adapt_to_key,
     check_initial,
     copy_if_mutable,
+    warn_if_on_timer_never_runs,
     warn_if_return_missing,
 )
 from redbroker.streams.global_table import GlobalRows, GlobalTable
@@ -774,6 +775,7 @@ class Grouped(Flow[K, V]):
         label = store or self._app.topology.new_name("process")
         key = self._key
         call = adapt_to_key(function, extra_arguments=1)
+        warn_if_on_timer_never_runs(on_timer)
         value = self._types.register_value_functions(function, on_timer)
         # `value` is a special serde if `on_timer` is annotated to return an enum or a UUID. Then state uses it, too.
         state = self._types.state if value is self._types.value else value

@@ -271,3 +271,19 @@ async def test_none_deletes_an_aggregate_on_purpose(app: RedBroker, caplog: pyte
         assert [await app.query("all").get(key) for key in "ab"] == [None, [1, -1]]
         assert [await app.query("sum").get(key) for key in "ab"] == [1, None]
     assert "Fix" not in caplog.text
+
+
+async def forward_async(key: str, ctx: Any) -> None:
+    ctx.forward(key)
+
+
+def forward_by_yield(key: str, ctx: Any) -> Any:
+    yield key
+
+
+@pytest.mark.parametrize("on_timer", [forward_async, forward_by_yield, None, lambda key, ctx: ctx.forward(key)])
+def test_an_on_timer_that_would_never_run_has_a_warning(
+    app: RedBroker, on_timer: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    app.stream("in").process(lambda value, ctx: None, on_timer=on_timer)
+    assert ("so its code never runs" in caplog.text) == (on_timer in (forward_async, forward_by_yield))

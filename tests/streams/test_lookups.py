@@ -232,6 +232,23 @@ async def test_final_results_that_look_up_windows_have_a_warning_whose_fix_works
     assert len(list_lookup_warnings(app.topology)) == (0 if is_final else 1)
 
 
+@pytest.mark.parametrize("is_own_topic", [False, True])
+async def test_a_table_behind_a_topic_that_the_app_writes_has_a_warning_whose_fix_works(
+    app: RedBroker, is_own_topic: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    rows = app.stream("rows", partitions=1)
+    rows.to("copied")
+    table = app.table("copied", partitions=1) if is_own_topic else rows.to_table()
+    app.stream("in", partitions=1).join(table, lambda value, row: row, how="left").to("out")
+    async with app.test() as t:
+        async with t.backlog():
+            for number in (1, 2):
+                await t.send("rows", number, key="a", timestamp_ms=2 * number)
+                await t.send("in", number, key="a", timestamp_ms=2 * number + 1)
+        assert ("The app writes copied and reads it again" in caplog.text) == is_own_topic
+        assert is_own_topic or await t.sent("out") == [b"1", b"2"]
+
+
 async def test_a_table_of_final_results_has_a_warning(app: RedBroker, caplog: pytest.LogCaptureFixture) -> None:
     counts = build_final_counts(app, app.stream("rows")).to_table()
     app.stream("in").join(counts, describe, name="usual")
