@@ -31,7 +31,9 @@ class Drawn(NamedTuple):
 
 
 def combine(left: int | None, right: int | None) -> int:
-    return (31 * (-1 if left is None else left) + 17 * (-2 if right is None else right)) % 1_009
+    left_number = -1 if left is None else left
+    right_number = -2 if right is None else right
+    return (31 * left_number + 17 * right_number) % 1_009
 
 
 def check_value(value: int) -> int:

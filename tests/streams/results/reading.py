@@ -85,7 +85,9 @@ class Reader:
 
 
 def decode(key: bytes | None, value: bytes | None) -> Pair:
-    return (None if key is None else key.decode(), None if value is None else json.loads(value))
+    decoded_key = None if key is None else key.decode()
+    decoded_value = None if value is None else json.loads(value)
+    return decoded_key, decoded_value
 
 
 def run_on_virtual_time(work: Coroutine[Any, Any, T]) -> T:
