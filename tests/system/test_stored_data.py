@@ -23,7 +23,7 @@ from tests.support.command import command
 from tests.support.repetitions import in_long
 from tests.support.servers import Server, redis_binary
 from tests.support.worker import response_of
-from tests.system.stored import losses, outbox_marks, streams_group
+from tests.system.stored import losses, outbox_marks, routes, streams_group
 from tests.system.stored.cluster import GROUPS, TOPICS, YEAR_2020_MS, a_worker, read_audit, until_forgotten
 from tests.system.stored.fixture import FIXTURES, a_folder, commands_of, finish, make, read, unpack
 
@@ -130,8 +130,11 @@ def test_the_fixture_of_the_next_release_can_be_written_and_opens(server: Server
     make(archive)
     with a_folder() as folder:
         facts = unpack(archive, folder)
+        commands = commands_of(folder).read_bytes()
+    assert [name for name in routes.STORED_NAMES if name not in commands] == []
     assert facts["losses"] == [["a.b_c-D", 0, 20, 12, YEAR_2020_MS + 1000]]
     assert facts["apps"]["mailing"]["states"]["duplicate"] == "delayed"
+    assert facts["apps"]["routes"] == routes.RESULTS
     [mark] = facts["outbox_marks"]
     assert mark != UNMARKED
     test_the_storage_knows_which_rows_of_an_outbox_are_its_own(archive, server)

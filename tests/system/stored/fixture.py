@@ -26,7 +26,7 @@ from typing import Any
 from examples.processes import Process
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
-from tests.system.stored import apps, cluster, depot, losses, mailing, outbox_marks
+from tests.system.stored import apps, cluster, depot, losses, mailing, outbox_marks, routes
 
 FIXTURES = Path(__file__).parent / "fixtures"
 REWRITTEN_BYTES = 200
@@ -88,6 +88,8 @@ async def begin_apps(storage: str, folder: Path) -> None:
             await losses.fill(engine)
         if outbox_marks.HAS_MARKS:
             await outbox_marks.fill(engine)
+        if routes.HAS_COPIES:
+            await routes.begin(storage)
         await depot.begin(storage, engine)
         await mailing.begin(storage, engine, folder)
     await apps.begin(storage)
@@ -131,6 +133,8 @@ def finish(worker: Process, storage: str, folder: Path, *, has_all: bool) -> Any
         return others | {"depot": of_depot, "mailing": of_mailing}
 
     finished = asyncio.run(finish_apps())
+    if of_routes := asyncio.run(routes.finish(storage)):
+        finished["routes"] = of_routes
     outputs = apps.topics(has_all=has_all) + (depot.OUTPUTS if is_after_0_7 else ())
     return as_json({"apps": finished, "cluster": cluster.finish(worker, outputs, has_all=has_all)})
 
