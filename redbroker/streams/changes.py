@@ -128,10 +128,9 @@ RULES = (
     Rule(
         "",
         "a join that had a copy is removed, and added again later",
-        "as a new join. Refused if its stores would be in another task: give them other names",
+        "continues with its copy if it is by foreign key, or if the table was removed with it. Otherwise as a new join",
     ),
-    Rule("", "a table begins anew while a join by foreign key goes on with its copy", REFUSED),
-    Rule("", "the copy of a table with `history` gets its first join with a stream, or loses its last", REFUSED),
+    Rule("", "a table begins anew while a join by foreign key goes on with its copy", "continues with an empty copy"),
     Rule("", "topics are joined that had different tasks", REFUSED),
     Rule("", "nothing joins the topics of a task any more", "refused, except in an app that has or had copies"),
     Rule(

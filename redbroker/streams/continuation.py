@@ -44,24 +44,31 @@ def adopt_topics(previous: Application, current: Application) -> tuple[dict[str,
     Raises STREAMS_INVALID_TOPOLOGY if it is unclear which topic is which.
     """
     previous_topics = _select_topics(list_stateful_nodes(previous, current))
-    unused_topics = _select_topics(previous.unused)  # only still earlier topologies had these
-    current_topics = _select_topics(list_stateful_nodes(current, previous))
-    for topic in current_topics:
-        topic.stored_as = topic.arguments["topic"]
-    pairs = match_nodes(previous_topics, unused_topics, current_topics)
+    pairs = match_topics(previous, current)
+    current_topics = [topic for _, topic in pairs]
     _replace_stranded_topics(previous, current, current_topics)
     # Destinations are the topics and stores that records reach. "" stands for all those with generated names.
     named_destinations = set(list_destinations(current.operations())) - {""}
     _check_rivals(current.id, current_topics)
     must_be_empty = {}
     for old in previous_topics:
-        successor = next((new for matched, new in pairs if matched is old), None)
+        successor = next((new for matched, new in pairs if matched == old), None)
         lost_destinations = set(old.ends).difference(successor.ends if successor else ())
         # A destination of the old topic still exists, but no longer gets its records through this topic.
         is_bypassed = not named_destinations.isdisjoint(lost_destinations)
         if successor is None or is_bypassed or _is_misread(old, successor):
             must_be_empty[old.stored_as] = successor is not None or is_bypassed
     return {topic.name: topic.stored_as for topic in current_topics}, must_be_empty
+
+
+def match_topics(previous: Application, current: Application) -> list[tuple[StatefulNode | None, StatefulNode]]:
+    """Return (old topic or None, topic) for each internal topic of the `current` topology, with its `stored_as`."""
+    previous_topics = _select_topics(list_stateful_nodes(previous, current))
+    unused_topics = _select_topics(previous.unused)  # only still earlier topologies had these
+    current_topics = _select_topics(list_stateful_nodes(current, previous))
+    for topic in current_topics:
+        topic.stored_as = topic.arguments["topic"]
+    return match_nodes(previous_topics, unused_topics, current_topics)
 
 
 def _replace_stranded_topics(previous: Application, current: Application, topics: list[StatefulNode]) -> None:
@@ -166,10 +173,11 @@ def _adopt_stores(previous: Application, current: Application, warn: Callable[[s
     matched_ids = {id(old) for old, _ in pairs}
     unmatched = [node for node in previous_nodes if id(node) not in matched_ids]
     continued_names = {new.name for old, new in pairs if old in previous_nodes}
+    messages: dict[str, str] = {}  # by the name of a store. A generated name can mean another store in each version
 
     for old, new in pairs:  # `old` is None, or a node of the previous topology or of a still earlier one
         if is_copy(new):
-            _check_copy(current.id, old, new, pairs, continued_names)
+            _check_copy(current.id, old, new, pairs)
             continue
         _check_change(current.id, old, new, unmatched)
         was_in_previous = old in previous_nodes
@@ -183,7 +191,8 @@ def _adopt_stores(previous: Application, current: Application, warn: Callable[[s
         if new.has_state:
             had_state = old is not None and was_in_previous and old.has_state
             has_processed_input = not already_read_topics.isdisjoint(new.origins)
-            _warn_about_change(old, new, warn, lacks_records=has_processed_input and not had_state)
+            if message := _describe_change(old, new, lacks_records=has_processed_input and not had_state):
+                messages[new.name] = message
     _rename_stores(current, {node.name: node.stored_as for node in current_nodes if node.kind == "store"})
 
     taken = {(node.kind, node.stored_as) for node in current_nodes}
@@ -191,8 +200,13 @@ def _adopt_stores(previous: Application, current: Application, warn: Callable[[s
     unused = [node for key, node in old_nodes.items() if key not in taken and (node.has_state or node.kind == "topic")]
     for node in unused:
         if node.has_state and node in previous_nodes and not is_copy(node):
-            warn(f"The store {node.name!r} is not used any more. Results that wait in it do not come out.")
-    return unused
+            subject = f"The store {node.name!r}"
+            if node.name in messages:
+                subject = f"{messages[node.name]} The store that had the name {node.name!r} before"
+            messages[node.name] = f"{subject} is not used any more. Results that wait in it do not come out."
+    for message in messages.values():
+        warn(message)
+    return _mark_outdated_copies(unused, continued=[old for old, _ in pairs if old is not None])
 
 
 def _check_copy(
@@ -200,24 +214,35 @@ def _check_copy(
     old: StatefulNode | None,
     new: StatefulNode,
     pairs: list[tuple[StatefulNode | None, StatefulNode]],
-    continued_names: set[str],
 ) -> None:
     """Raise STREAMS_INVALID_TOPOLOGY unless the store of a copy has the rows that its readers need.
 
-    `copy_of` names the stores and joins that make these rows. A stored copy needs all of them to continue, and a new
-    one needs them to be empty. The exception is the copy for a new join by foreign key, which begins with that `join`.
+    `copy_of` names the stores and joins that make these rows. A stored copy has them, or `stored_layout.py` would not
+    have chosen it. A new one has them if these stores are empty, or if it is for a `join` by foreign key that is new.
     """
     origins = new.arguments["copy_of"]
-    matched = [(before, node) for before, node in pairs if before is not None]
     if old is None:
-        must_be_new = [new.arguments["join"]] if new.arguments["join"] else origins
-        has_rows = not any(before.has_state and node.name in must_be_new for before, node in matched)
+        names_with_state = {node.name for before, node in pairs if before is not None and before.has_state}
+        join = new.arguments["join"]
+        is_for_new_join = join is not None and join not in names_with_state
+        has_rows = is_for_new_join or names_with_state.isdisjoint(origins)
     else:
-        old_origins = {before.name for before, node in matched if node.name in continued_names.intersection(origins)}
-        has_rows = old_origins == set(old.arguments["copy_of"]) and find_broken_rule(old, new) is None
+        has_rows = find_broken_rule(old, new) is None
     if not has_rows:
         problem = f"a join needs a copy of {_join_names(map(repr, origins))}, which would not have the same rows"
         raise build_refusal(application_id, problem, "undo this, or ")
+
+
+def _mark_outdated_copies(unused: list[StatefulNode], continued: list[StatefulNode]) -> list[StatefulNode]:
+    """Return the `unused` nodes, with the argument `is_outdated` for each copy whose table goes on without it."""
+    continued_names = {node.name for node in continued}
+    marked = []
+    for node in unused:
+        if continued_names.isdisjoint(node.arguments.get("copy_of", ())):
+            marked.append(node)
+        else:
+            marked.append(node.model_copy(update={"arguments": node.arguments | {"is_outdated": True}}))
+    return marked
 
 
 def _check_change(
@@ -246,21 +271,20 @@ def _check_change(
         raise build_refusal(application_id, f"{new.name!r} has {rule.change.replace('`', '')}", alternative)
 
 
-def _warn_about_change(
-    old: StatefulNode | None, new: StatefulNode, warn: Callable[[str], None], *, lacks_records: bool
-) -> None:
-    """Call `warn` if a store lacks records that were processed before, has other functions, or has another name."""
+def _describe_change(old: StatefulNode | None, new: StatefulNode, *, lacks_records: bool) -> str | None:
+    """Return a warning if a store lacks records that were processed before, or has other functions or another name."""
     if lacks_records:
-        warn(f"The store {new.name!r} goes on with the next record, and lacks those that were processed without it.")
-    elif old is not None and old.keys != new.keys:  # `keys` is a hash of the node's functions
+        return f"The store {new.name!r} goes on with the next record, and lacks those that were processed without it."
+    if old is not None and old.keys != new.keys:  # `keys` is a hash of the node's functions
         message = (
             f"The store {new.name!r} has another function for its keys, times or values. What it has stored stays."
         )
         if new.rows:  # it aggregates the rows of a grouped table
             message += " If it puts rows into other groups than before, totals are wrong. Fix: reset the app."
-        warn(message)
-    elif old is not None and old.name != new.name:
-        warn(f"The store {new.name!r} continues with the state of {old.name!r}.")
+        return message
+    if old is not None and old.name != new.name:
+        return f"The store {new.name!r} continues with the state of {old.name!r}."
+    return None
 
 
 def _rename_stores(application: Application, stored_names: dict[str, str]) -> None:

@@ -1,4 +1,4 @@
-"""The nodes with which a foreign-key join reads a copy of its own table: see `layout/cycles.py`."""
+"""The nodes that store the copy of a table, as a foreign-key join needs of its own: see `layout/cycles.py`."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.flow import Flow
+from redbroker.streams.joined_windows import compute_copy_retention_ms
 from redbroker.streams.nodes import StoreFormat
 from redbroker.streams.operators.early_responses import Numbering, OrderedResponses
 from redbroker.streams.operators.table_source import TableSource
+from redbroker.streams.operators.window_copy import WindowCopy
 from redbroker.streams.stores.view import StoredView
 
 if TYPE_CHECKING:
@@ -19,6 +21,14 @@ if TYPE_CHECKING:
     from redbroker.streams.operators.foreign_key import Responses
     from redbroker.streams.stores.view import View
     from redbroker.streams.values.serdes import Serde
+
+
+def make_copy_operator(task: TaskContext, copy: Node, table: Flow[Any, Any], *, with_old: bool) -> Operator:
+    """Create the operator of the node `copy`, which stores the rows of `table` for as long as the table has them."""
+    kept_ms = compute_copy_retention_ms(copy, table._app.topology.nodes)
+    if kept_ms is None:
+        return TableSource(task, copy.name, table._key, table._value, with_old)
+    return WindowCopy(task, copy.name, table._key, table._value, with_old, kept_ms)
 
 
 @dataclass
@@ -46,9 +56,9 @@ class ReferringRows:
         numbering.original = table._node
         self.referring.parents = (numbering,)
         source = Flow(table._app, numbering, key, value)._send_to_copy_topic(label, is_table=True)
-        copy = Flow(table._app, source)._add_node(
+        copy: Node = Flow(table._app, source)._add_node(
             "table",
-            lambda task: TableSource(task, label, key, value, with_old=True),
+            lambda task: make_copy_operator(task, copy, table, with_old=True),
             name=label,
             stores=(label,),
             format=StoreFormat(key, value),

@@ -107,7 +107,7 @@ class Flow(Generic[K, V]):
         self._app.topology.internal[topic] = node, partitions
         return topic
 
-    def _add_copy(self, label: str, is_looked_up: bool) -> Node:
+    def _add_copy(self, label: str) -> Node:
         """Add the nodes that bring these records to another subtopology, and return the last one: `Node.add_copy`."""
         return self._send_to_copy_topic(label, is_table=False)
 

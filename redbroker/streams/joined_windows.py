@@ -26,17 +26,27 @@ def compute_joined_retention_ms(windows: Node, nodes: Sequence[Node]) -> int:
     retention_ms = 0
     for _, tables in _list_joins(nodes):
         if windows in tables:
-            close_ms = max(table.arguments["open"] + get_delay_ms(table) for table in tables if _is_windowed(table))
+            close_ms = max(_get_open_ms(table) + get_delay_ms(table) for table in tables if _is_windowed(table))
             retention_ms = max(retention_ms, close_ms - get_delay_ms(windows))
-    return retention_ms if retention_ms > windows.arguments["open"] else 0
+    return retention_ms if retention_ms > _get_open_ms(windows) else 0
+
+
+def compute_copy_retention_ms(copy: Node, nodes: Sequence[Node]) -> int | None:
+    """Return how long after its end a window stays in a stored copy. It is None if the rows are not windows."""
+    if not _is_windowed(copy):
+        return None
+    retentions_ms = [_get_open_ms(copy), compute_joined_retention_ms(copy, nodes)]
+    for windows in _list_window_stores(copy):
+        retentions_ms += [windows.arguments["retention"], compute_joined_retention_ms(windows, nodes)]
+    return max(retentions_ms) + 1  # sessions and sliding windows include their end
 
 
 def list_window_join_warnings(nodes: Sequence[Node]) -> list[str]:
     """Return a warning, with its fix, for each join that may need a window at any time after it has closed."""
     warnings = []
     for join, tables in _list_joins(nodes):
-        names = sorted(table.name for table in tables if _is_windowed(table))
-        if names and len(names) < len(tables):
+        names = sorted({windows.name for table in tables for windows in _list_window_stores(table)})
+        if names and not all(map(_is_windowed, tables)):
             warnings.append(
                 f"{join.name} joins the windows of {', '.join(names)} with rows that can change after these windows are"
                 " deleted. Its results then lack the window. Fix: join a copy that is kept, as in"
@@ -65,5 +75,20 @@ def _find_stored_tables(join: Node) -> set[Node]:
     return tables
 
 
-def _is_windowed(node: Node) -> bool:
-    return node.format is not None and bool(node.format.window)
+def _list_window_stores(table: Node) -> list[Node]:
+    """Return the stores of windows that all rows of a stored table come from: itself, or those behind a copy."""
+    if table.original is None:
+        return [table] if table.format is not None and table.format.window else []
+    declared = table.get_declared()
+    origins = {declared} if declared.stores or not declared.parents else _find_stored_tables(declared)
+    if not all(map(_is_windowed, origins)):
+        return []
+    return [windows for origin in origins for windows in _list_window_stores(origin)]
+
+
+def _is_windowed(table: Node) -> bool:
+    return bool(_list_window_stores(table))
+
+
+def _get_open_ms(table: Node) -> int:
+    return max(int(windows.arguments["open"]) for windows in _list_window_stores(table))

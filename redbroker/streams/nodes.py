@@ -61,7 +61,7 @@ class Node:
                     after a failure: see tasks/left_out.py
     table_store     its store, if it is a table without windows that has one
     add_copy        adds the nodes that bring its records to another subtopology, and returns the last of them. Its
-                    arguments are the name of the copy, and whether streams look up rows in it
+                    argument is the name of the copy
     add_own_copy    adds a copy of its second parent that no other node reads, and returns it. It takes the place of
                     that parent's `add_copy`
     is_table        whether its results are a table
@@ -86,7 +86,7 @@ class Node:
     joined_key: Serde | None = None  # for a join of streams: the serde of the keys under which it stores records
     row_serdes: tuple[Serde, Serde] | None = None
     table_store: Any = None  # a `TableStore`, whose module knows the topology and so cannot be imported here
-    add_copy: Callable[[str, bool], Node] | None = None
+    add_copy: Callable[[str], Node] | None = None
     add_own_copy: Callable[[str], Node] | None = None
     is_table: bool = False
     is_derived: bool = False

@@ -287,10 +287,24 @@ def match_nodes(
     matches.match_by_name(old_declared, fits=_has_data_to_take_over)
     matches.match_by_name(earlier_declared, fits=_may_have_same_keys)
     copies = _Matches([node for node in current if is_copy(node)])
-    copies.match_by_name(used, fits=lambda old, new: is_copy(old))
-    pairs = [(matches.get_old(node) or copies.get_old(node), node) for node in current]
+    copies.match_by_name([*used, *reversed(unused)], fits=lambda old, new: is_copy(old))  # the latest one first
+    old_names = {new.name: old.name for new in declared if (old := matches.get_old(new))}
+    pairs = []
+    for node in current:
+        old = matches.get_old(node) or copies.get_old(node)
+        pairs.append((None if old is None or _copies_other_table(old, node, old_names) else old, node))
     _assign_stored_names(pairs, taken={(node.kind, node.stored_as) for node in (*used, *unused)})
     return pairs
+
+
+def _copies_other_table(old: StatefulNode, new: StatefulNode, old_names: Mapping[str, str]) -> bool:
+    """Return whether two nodes store copies of tables that have nothing in common. The new one then begins empty.
+
+    `old_names` has the previous name of each node that continues.
+    """
+    if "copy_of" not in new.arguments:
+        return False
+    return {old_names.get(name) for name in new.arguments["copy_of"]}.isdisjoint(old.arguments["copy_of"])
 
 
 def _has_data_to_take_over(old: StatefulNode, new: StatefulNode) -> bool:

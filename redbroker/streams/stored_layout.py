@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from redbroker.streams.continuation import adopt_topics
+from redbroker.streams.continuation import match_topics
 from redbroker.streams.layout.cycles import Layout
 from redbroker.streams.stateful_nodes import is_copy, list_stateful_nodes, match_nodes
 
@@ -21,8 +21,7 @@ if TYPE_CHECKING:
 def lay_out_as_before(topology: Topology, previous: Application) -> None:
     """Add the copies with which a topology can continue after the `previous`, stored description.
 
-    An app that has never had copies gets none. Raises STREAMS_INVALID_TOPOLOGY if it is unclear which internal topic
-    is which.
+    An app that has never had copies gets none.
     """
     if not previous.parts:
         topology._lay_out(Layout())
@@ -46,17 +45,21 @@ class _Comparison:
         self._old_nodes = list_stateful_nodes(old_app, new_app)
         new_nodes = [node for node in list_stateful_nodes(new_app, old_app) if node.kind != "topic"]
         self._names_with_state: set[str] = set()  # also with that of a still earlier version
+        self._resumed: dict[str, str] = {}  # the former name of each store that only a still earlier version had
         self._continued: dict[tuple[str, bool], StatefulNode] = {}  # by name, and by whether it has a store
         for old, new in match_nodes(self._old_nodes, previous.unused, new_nodes):
             if old is not None and old.has_state:
                 self._names_with_state.add(new.name)
             if old is not None and old in self._old_nodes:
                 self._continued[new.name, new.has_state] = old
+            elif old is not None:
+                self._resumed[new.name] = old.name
 
     def build_layout(self) -> Layout[Node]:
         """Return what the stored state fixes of the layout."""
         taken_names = {node.name for node in (*self._old_nodes, *self._previous.unused)}
-        layout: Layout[Node] = Layout(homes=self._find_homes_of_sources(), taken_names=taken_names)
+        layout: Layout[Node] = Layout(taken_names=taken_names)
+        resumed_parts = set()
         for child in self._topology.nodes:
             if len(child.parents) < 2:
                 continue
@@ -67,22 +70,28 @@ class _Comparison:
                 for copy in self._list_stored_copies(parent, child, old_child):
                     names = layout.copies.setdefault((parent, child, self._parts[copy.name]), [])
                     names.append(copy.name if copy.stores else copy.name.removesuffix("-source"))
+                for unused_copy in self._list_unused_copies(parent, child):
+                    part = unused_copy.form[0]
+                    layout.copies.setdefault((parent, child, part), []).append(unused_copy.name)
+                    resumed_parts.add(part)
                 if self._would_lack_rows(parent, child):
                     layout.incomplete.add((parent, child))
+        layout.homes |= self._find_homes_of_sources(resumed_parts)
         return layout
 
-    def _find_homes_of_sources(self) -> dict[Node, str]:
+    def _find_homes_of_sources(self, resumed_parts: set[str]) -> dict[Node, str]:
         """Return the stored subtopology of each source that has one.
 
         An internal topic that the previous version did not use has none, because a new topic can take its place.
+        The exception is a topic of the `resumed_parts`, whose copies are used again.
         """
-        internal_topics, _ = adopt_topics(self._previous, self._current)
+        internal_topics = {topic.name: topic.stored_as for _, topic in match_topics(self._previous, self._current)}
         used_topics = {operation.topic for operation in self._operations.values()}
         parts = {topic: part.name for part in self._previous.parts for topic in part.topics}
         homes = {}
         for source in self._topology.sources.values():
             topic = internal_topics[source.node.name.removesuffix("-source")] if source.internal else source.topic
-            if topic in parts and (topic in used_topics or not source.internal):
+            if topic in parts and (topic in used_topics or not source.internal or parts[topic] in resumed_parts):
                 homes[source.node] = parts[topic]
         return homes
 
@@ -113,6 +122,24 @@ class _Comparison:
         if child.add_own_copy is not None:
             return copies if parent is child.parents[1] else []
         return [copy for copy in copies if copy.operation == "source"]
+
+    def _list_unused_copies(self, parent: Node, child: Node) -> list[StatefulNode]:
+        """Return the copies of the table `parent` with which a join that comes back can go on, the latest one first.
+
+        A join by foreign key goes on with its own copy, which lacks the same changes as its other stores. Any other
+        join needs a copy that lacks none, because its table was removed together with it.
+        """
+        copies = [node for node in reversed(self._previous.unused) if "copy_of" in node.arguments]
+        if child.add_own_copy is not None:
+            if parent is not child.parents[1] or child.name not in self._resumed:
+                return []
+            return [copy for copy in copies if copy.arguments["join"] == self._resumed[child.name]]
+        if not parent.is_table:
+            return []
+        old_names = sorted(self._resumed.get(node.state_name, "") for node in parent.list_row_origins())
+        arguments = {"copy_of": old_names, "join": None}
+        complete_copies = [copy for copy in copies if not copy.arguments.get("is_outdated")]
+        return [copy for copy in complete_copies if arguments.items() <= copy.arguments.items()]
 
     def _find_old_names(self, table: Node) -> list[str]:
         """Return the names that the origins of a table's rows had in the previous version, or "" for new ones."""

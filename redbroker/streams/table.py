@@ -7,11 +7,10 @@ users.filter(lambda user: user["active"]).to("active-users")
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, cast, overload
 
 from redbroker.base.durations import Span
-from redbroker.streams.copied_rows import ReferringRows
+from redbroker.streams.copied_rows import ReferringRows, make_copy_operator
 from redbroker.streams.flow import App, Flow, K, MakeOperator, New, Result, V, add_source
 from redbroker.streams.functions import adapt_to_key, call_for_each_row, check_initial, warn_if_return_missing
 from redbroker.streams.joins import How, check_join_arguments
@@ -294,22 +293,25 @@ class Table(Flow[K, V]):
         table.with_old = True
         return table
 
-    def _add_copy(self, label: str, is_looked_up: bool) -> Node:
+    def _add_copy(self, label: str) -> Node:
         """Add a stored copy of this table for another subtopology, and return its node.
 
-        With `is_looked_up`, it has the table's `history`. Its rows are deleted only by the tombstones of this table,
-        but lookups do not see those whose `ttl` has passed.
+        It has the table's `history` even if no stream looks it up, because one may in a later version. Its rows are
+        deleted by the tombstones of this table, but lookups do not see those whose `ttl` has passed.
         """
         key = self._key
         value = self._value
-        history_ms = self._node.arguments.get("history") if is_looked_up else None
+        history_ms = self._node.arguments.get("history")
         ttl_ms = self._node.arguments.get("ttl")
         # A versioned table passes on only its latest rows, so a copy of its history needs the records before it.
         sender = self._node if history_ms is None else self._node.parents[0]
         source = Flow(self._app, sender, key, value)._send_to_copy_topic(label, is_table=True)
         records: Flow[K, V] = Flow(self._app, source, key, value)
+
+        def make(task: TaskContext) -> Operator:
+            return make_copy_operator(task, copy._node, self, with_old=self.with_old)
+
         if history_ms is None:
-            make = partial(TableSource, store=label, key=key, value=value, with_old=self.with_old)
             copy = add_stored_table(records, "table", make, value, store=label, hidden_after_ms=ttl_ms)
         else:
             copy = add_versioned_table(records, label, history_ms)

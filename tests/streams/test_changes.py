@@ -193,6 +193,13 @@ def test_stores_that_begin_anew_or_are_left_are_logged() -> None:
     assert "'x' is not used any more" in left
 
 
+def test_a_number_that_passes_to_another_store_has_one_warning() -> None:
+    assert Deployed(counts(USER, CITY), counts(CITY)).warnings == [
+        "The store 'count-1' continues with the state of 'count-2'. The store that had the name 'count-1' before is not"
+        " used any more. Results that wait in it do not come out."
+    ]
+
+
 def test_a_store_that_gets_a_name_and_another_function_at_once_is_refused() -> None:
     def total(function: Callable[[int, int], int], store: str | None = None) -> Build:
         return lambda app: app.stream("a").group_by_key().reduce(function, store=store)

@@ -190,6 +190,16 @@ async def test_joins_without_names_keep_their_copies(valkey: Server, versions: s
         await deployments.deploy(version)
 
 
+@pytest.mark.parametrize("versions", ["F M F", "FG G FG", "MS M MS"])
+async def test_a_join_that_comes_back_goes_on_with_its_copy(
+    valkey: Server, versions: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    deployments = Deployments(valkey.url)
+    for version in versions.split():
+        await deployments.deploy(version)
+    assert "In a replay" not in caplog.text
+
+
 @pytest.mark.parametrize("versions", ["S L S S", "S ST TS", "ST T ST TS"])
 async def test_a_join_whose_copy_would_lack_rows_reads_the_table(
     valkey: Server, versions: str, caplog: pytest.LogCaptureFixture

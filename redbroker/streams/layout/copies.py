@@ -40,8 +40,7 @@ def add_copies(topology: Graph, connections: Sequence[tuple[Node, Node]], layout
             _replace_parent(child, parent, copy)
     for original, readers in sharing.items():
         assert original.add_copy is not None
-        is_looked_up = any(child.operation == "table_lookup" for _, child in readers)
-        copy = original.add_copy(_choose_name(topology, readers, layout, home), is_looked_up)
+        copy = original.add_copy(_choose_name(topology, readers, layout, home))
         copy.original = original
         if original.is_table:
             copy.arguments |= {"copy_of": _list_origin_names(original), "join": None}

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import orjson
 import pytest
 
-from redbroker import Connection, RedBroker
+from redbroker import Connection, RedBroker, session, sliding, tumbling
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Position
 from redbroker.admin.streams import delete_application, reset_application
@@ -298,5 +298,89 @@ async def test_an_app_with_state_gets_its_copies_after_a_reset(
 async def test_an_app_keeps_its_copies_through_changes(valkey: Server) -> None:
     for value, has_lookup in enumerate([True, True, False, True], 1):
         assert await change_partner(build_shop(valkey.url, has_lookup=has_lookup), value)
-    with pytest.raises(KafkaError, match="a join needs a copy of 'others', which would not have the same rows"):
-        await change_partner(build_shop(valkey.url, store="others"), 5)
+
+
+@pytest.mark.virtual_time
+async def test_the_copy_of_a_table_that_begins_anew_does_so_too(valkey: Server) -> None:
+    await change_partner(build_shop(valkey.url), 1)
+    async with build_shop(valkey.url, store="others") as app:
+        await app.send("a", 0, key="k2")
+        await app.send("b", 5, key="k1")
+        await until_settled(app)
+        assert {key: row async for key, row in app.query("joined").items()} == {"k0": pair(1, 1), "k2": pair(1, 5)}
+
+
+@pytest.mark.virtual_time
+async def test_a_join_by_foreign_key_that_comes_back_goes_on_with_its_copy(valkey: Server) -> None:
+    await change_partner(build_shop(valkey.url), 1)
+    app = RedBroker(valkey.url, application_id="shop")
+    app.stream("a", partitions=1).group_by_key().count(store="counts")
+    async with app:
+        await until_settled(app)
+    assert await change_partner(build_shop(valkey.url), 2)
+
+
+def build_groups(url: str, *, has_table: bool = True, has_groups: bool = True, has_lookup: bool = False) -> RedBroker:
+    app = RedBroker(url, application_id="shop")
+    app.stream("other").to("others")
+    if has_table:
+        table = app.table("a", partitions=1, history="1h")
+    if has_table and has_groups:
+        groups = table.group_by(refer, name="groups").count(store="counts")
+        groups.join(table, attach, name="attach").to_stream().to_table(store="joined")
+        if has_lookup:
+            groups.to_stream().join(table, attach, name="look-up").to("seen")
+    return app
+
+
+async def add_row(app: RedBroker, key: str) -> Any:
+    """Run the app, add a row to the group `k0`, and return the count of this group with the row `k0`."""
+    async with app:
+        await app.send("a", 6, key=key)
+        await until_settled(app)
+        assert "attach-copy" in str(app.topology.stored)
+        return await app.query("joined").get("k0")
+
+
+@pytest.mark.virtual_time
+async def test_the_copy_of_a_table_with_history_gets_and_loses_a_lookup(valkey: Server) -> None:
+    for number, has_lookup in enumerate([False, True, False]):
+        assert await add_row(build_groups(valkey.url, has_lookup=has_lookup), f"k{number}") == [number + 1, 6]
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("has_table", [False, True])
+async def test_a_copy_comes_back_unless_its_table_went_on_without_it(valkey: Server, has_table: bool) -> None:
+    await add_row(build_groups(valkey.url), "k0")
+    async with build_groups(valkey.url, has_table=has_table, has_groups=False) as app:
+        await until_settled(app)
+    if has_table:
+        with pytest.raises(KafkaError, match="cannot continue with its stored state"):
+            await add_row(build_groups(valkey.url), "k1")
+    else:
+        assert await add_row(build_groups(valkey.url), "k1") == [2, 6]
+
+
+# --- windows -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("windows", [tumbling("10s"), sliding("10s"), session("10s")], ids=repr)
+@pytest.mark.parametrize("is_by_foreign_key", [False, True])
+async def test_the_copy_of_a_windowed_table_does_not_grow(
+    valkey: Server, windows: Any, is_by_foreign_key: bool
+) -> None:
+    app = RedBroker(valkey.url, application_id="shop")
+    counts = app.stream("a", partitions=1).group_by_key().windowed_by(windows).count(store="counts")
+    if is_by_foreign_key:
+        counts.join(counts, attach, on=lambda window, count: window, name="attach", store="joined")
+    else:
+        counts.to_stream().repartition().join(counts, attach, name="attach").to_table(store="joined")
+    async with app:
+        for minute in range(20):
+            for _ in range(2):
+                await app.send("a", 0, key="k0", timestamp_ms=START_MS + minute * 60_000)
+            await until_settled(app)
+        assert [row async for _, row in app.query("joined").items()] == [[2, 2]] * 20
+    [copy] = valkey.command("KEYS", "*store:attach-copy")
+    assert valkey.command("HLEN", copy) == 1
