@@ -47,19 +47,21 @@ IDLE_CAUSE = "the clock, because of idle="
 class Held(NamedTuple):
     """The first of the results that tasks upstream hold back, such as those of open windows. Infinite without any.
 
-    time_ms      none of them has an earlier time. So nothing after this time is due in the task that will get them
-    release_ms   the first one is sent when a task that it meets has this time
+    time_ms       up to this time, the task that will get them can still use all of them. So nothing after it is due
+    release_ms    the first one is sent when a task that it meets has this time
+    earliest_ms   none of them has an earlier time
     """
 
     time_ms: float = math.inf
     release_ms: float = math.inf
+    earliest_ms: float = math.inf
 
     @staticmethod
     def find_first(all_held: Iterable[Held]) -> Held:
-        """Return the earliest `time_ms` and the earliest `release_ms`."""
+        """Return the earliest of each of the three times."""
         first = Held()
         for held in all_held:
-            first = Held(min(first.time_ms, held.time_ms), min(first.release_ms, held.release_ms))
+            first = Held(*map(min, first, held))
         return first
 
 

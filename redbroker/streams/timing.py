@@ -22,7 +22,6 @@ class Timing:
                     self.sender_by_topic[node.topic] = subtopology
         self._upstream = {subtopology: self._find_upstream(subtopology) for subtopology in subtopologies}
         self._peers = {subtopology: self._find_peers(subtopology) for subtopology in subtopologies}
-        self._lookup_only = set(filter(self._uses_time_only_for_lookups, subtopologies))
 
     def _find_upstream(self, reader: Subtopology) -> list[Subtopology]:
         """Return a subtopology, and all whose records reach it through internal topics."""
@@ -67,18 +66,9 @@ class Timing:
         """Return whether a subtopology upstream holds results back that later ones wait for."""
         return any(self._peers[sender] for sender in self._upstream[reader] if sender is not reader)
 
-    def only_looks_up(self, reader: Subtopology) -> bool:
-        """Return whether a subtopology joins with tables, and neither it nor one behind it closes anything by time.
-
-        It can still use a delayed result whose time it has passed. So it has no reason to hurry such a result.
-        """
-        return reader in self._lookup_only
-
-    def _uses_time_only_for_lookups(self, reader: Subtopology) -> bool:
-        has_lookup = any(node.operation == "table_lookup" for node in reader.nodes)
-        if not has_lookup or any(map(_has_due_work, reader.nodes)):
-            return False
-        return not any(_uses_time(later) for later in self.list_downstream(reader) if later is not reader)
+    def get_upstream(self, reader: Subtopology) -> list[Subtopology]:
+        """Return a subtopology, and all whose records move its time."""
+        return self._upstream[reader]
 
     def _find_peers(self, sender: Subtopology) -> set[Subtopology]:
         peers: set[Subtopology] = set()
@@ -121,16 +111,20 @@ def _uses_time(subtopology: Subtopology) -> bool:
 
 def _uses_order(subtopology: Subtopology) -> bool:
     """Return whether the order of two records can change a result here, even if neither is late."""
+    has_lookup = any(node.operation == "table_lookup" for node in subtopology.nodes)
+    return has_lookup or bool(list_ordered(subtopology))
+
+
+def list_ordered(subtopology: Subtopology) -> list[Node]:
+    """Return the operations whose results depend on the order of their records, except lookups."""
+    ordered = []
     # The nodes that get records of several partitions or topics. A table of them keeps the last one of each key.
     mixing = {source.node for source in subtopology.sources if source.internal and not source.has_row_changes}
     for node in subtopology.nodes:
-        if node.operation == "table_lookup" or has_timers(node):
-            return True
-        if node.add_own_copy is not None and node.parents[1].original is not None:  # responses meet copied rows
-            return True
         has_mixed_input = not mixing.isdisjoint(node.parents)
-        if node.operation == "table" and has_mixed_input:
-            return True
+        responses_meet_copied_rows = node.add_own_copy is not None and node.parents[1].original is not None
+        if has_timers(node) or responses_meet_copied_rows or (node.operation == "table" and has_mixed_input):
+            ordered.append(node)
         if has_mixed_input or node.operation == "merge":
             mixing.add(node)
-    return False
+    return ordered

@@ -117,6 +117,11 @@ class TimeWindows:
         """Return the exclusive end of the window with this start."""
         return start_ms + self.size_ms
 
+    def find_close_ms(self, time_ms: int) -> int:
+        """Return the stream time at which the first of the windows closes that contain a time."""
+        starts, _ = self.starts([time_ms])
+        return self.end_ms(starts[0]) + self.grace_ms
+
 
 @dataclass(frozen=True)
 class CalendarWindows(TimeWindows):
@@ -171,11 +176,16 @@ def make_window_end_function(layout: str) -> Callable[[int], int]:
 
     `layout` comes from the stored description: "<size>/<advance>" in ms, or "<period> <time zone>".
     """
-    size, _, _ = layout.partition("/")
+    return parse_time_windows(layout, grace_ms=0).end_ms
+
+
+def parse_time_windows(layout: str, grace_ms: int) -> TimeWindows:
+    """Return the windows that have this `TimeWindows.layout`."""
+    size, _, advance = layout.partition("/")
     if size.isdigit():
-        return lambda start_ms: start_ms + int(size)
+        return TimeWindows(int(size), int(advance), grace_ms)
     period, _, tz = layout.partition(" ")
-    return tumbling(period, tz=tz).end_ms
+    return tumbling(period, tz=tz, grace=timedelta(milliseconds=grace_ms))
 
 
 @dataclass(frozen=True)

@@ -179,13 +179,18 @@ class History:
         the windows that this jump closes still find their rows.
         """
         if self.horizon is not None:
-            self._horizon_ms = self.horizon.compute_ms(self._time.now_ms, self.latest_ms)
+            self._horizon_ms = self.horizon.compute_ms(self._time.now_ms, self.latest_ms, self._held_ms)
 
     def _compute_outdated_ms(self) -> int:
         """Return the time before which no delayed record asks for versions, also if the table does not change."""
         if self.horizon is None:
             return NO_HORIZON_MS
-        return max(self._horizon_ms, self.horizon.compute_ms(self._time.now_ms, table_ms=-1))
+        return max(self._horizon_ms, self.horizon.compute_ms(self._time.now_ms, table_ms=-1, held_ms=self._held_ms))
+
+    @property
+    def _held_ms(self) -> float:
+        """The time of the earliest result that tasks upstream hold back."""
+        return self._time.held_upstream.earliest_ms
 
     @property
     def has_parts(self) -> bool:

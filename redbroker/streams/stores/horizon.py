@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 
 MARGIN_MS = 60_000
@@ -33,10 +34,14 @@ class Horizon:
         """Return whether a record is further behind its stream time than any delay explains."""
         return now_ms - time_ms > max(self._delays_ms.values()) + MARGIN_MS
 
-    def compute_ms(self, now_ms: int, table_ms: int) -> int:
-        """Return the horizon at the stream time `now_ms`, if the latest change of the table has the time `table_ms`."""
+    def compute_ms(self, now_ms: int, table_ms: int, held_ms: float = math.inf) -> int:
+        """Return the horizon at the stream time `now_ms`, if the latest change of the table has the time `table_ms`.
+
+        `held_ms` is the time of the earliest result that tasks upstream hold back, such as in a quiet partition.
+        """
         horizons_ms = []
         for lookup, delay_ms in self._delays_ms.items():
-            reached_ms = min(self._reached_ms[lookup], now_ms)  # a record from the future must not delete rows
+            # A record from the future must not delete rows.
+            reached_ms = int(min(self._reached_ms[lookup], now_ms, held_ms))
             horizons_ms.append(max(reached_ms - MARGIN_MS, table_ms - QUIET_MS) - delay_ms)
         return min(horizons_ms)

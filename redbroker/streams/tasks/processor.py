@@ -18,6 +18,7 @@ from redbroker.base.types import split_into_chunks
 from redbroker.engine.streams.stored_task import StateError
 from redbroker.streams.batch_size import TooManyResults
 from redbroker.streams.functions import treat_cancel_as_failure
+from redbroker.streams.tasks.blocked_idle import BlockedIdle
 from redbroker.streams.tasks.dead_letters import add_origin_marks
 from redbroker.streams.tasks.decoding import decode_batch, load_schemas
 from redbroker.streams.tasks.inputs import Input, Interleaved, Run
@@ -79,6 +80,7 @@ class Processor:
         self._spans = spans
         self._on_progress = on_progress
         self._has_awaited_topic = any(source.is_awaited for source in context.subtopology.sources)
+        self._blocked_idle = BlockedIdle(pipeline.idle_ms, context.counts, context.partition)
         self._last_record_ms = -1  # the stream time at the last record that was decoded
 
     # --- records -------------------------------------------------------------------------------------------------
@@ -114,6 +116,8 @@ class Processor:
                 await self.process(runs, is_retry=True)
                 return
             await self._handle_failed_record(task_input, records[0], failure)
+        else:
+            self._blocked_idle.note_success()
         self._buffer.mark_done(runs)
         self._accept()
 
@@ -222,8 +226,10 @@ class Processor:
         try:
             if failure is None:
                 await context.dead_letters.report_left_out(context.left_out.results, cause=(source, record))
+                self._blocked_idle.note_success()
             else:
                 await context.dead_letters.report_record(source, record, failure)
+                self._blocked_idle.note_failure(source.topic, self._clock())
         except Exception:
             await self._commit_before_stop()
             raise

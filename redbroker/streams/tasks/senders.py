@@ -2,7 +2,8 @@
 
 A task that has more to process holds its readers at its own time. One that is at the end of its topics holds back only
 the results that are not due yet, such as those of open windows. No record may come that makes them due. So it follows
-the *shared time*: the largest one among the tasks whose records meet these results.
+the *shared time*: the largest one among the tasks whose records meet these results. Its producer may only be behind, so
+it follows as late and as little as it can: only for results that have reached their deadline (`deadlines.py`).
 
     sales:0 ─► task 0, at 12:05 ─────────────────────────────────────┐
     sales:1 ─► task 1, at its end, with a window that closes at 12:01 ─┴─► the reader waits, until task 1 has followed
@@ -21,6 +22,7 @@ from redbroker.streams.stream_time import Held
 
 if TYPE_CHECKING:
     from redbroker.streams.nodes import Source, Subtopology
+    from redbroker.streams.tasks.deadlines import Deadlines
     from redbroker.streams.timing import Timing
 
 
@@ -86,7 +88,6 @@ class TaskSnapshot(NamedTuple):
     latest_ms     the largest time that it has seen, or at which a record waits for the results of others
     due_ms        the stream time at which it has any delayed work
     outbox_size   how many batches of outputs may not be delivered yet
-    wanted_ms     the largest time at which a record has waited for the results of others
     """
 
     sent_ms: Mapping[str, int]
@@ -99,7 +100,6 @@ class TaskSnapshot(NamedTuple):
     latest_ms: int
     due_ms: int
     outbox_size: int
-    wanted_ms: int = -1
 
 
 class CatchUpTracker:
@@ -166,6 +166,7 @@ Trackers = defaultdict[tuple[str, int], CatchUpTracker]
 class Survey:
     """The state of some subtopologies at one moment, and what follows from it for the readers of their topics.
 
+    deadlines   by internal topic
     snapshots   those of all tasks of each subtopology, by partition. They were read after `began_s`
     ends        where each (topic, partition) of these subtopologies ends. They were read after all snapshots. So a task
                 that has reached them has nothing that was written before any of the times in the snapshots
@@ -174,6 +175,7 @@ class Survey:
     def __init__(
         self,
         timing: Timing,
+        deadlines: Mapping[str, Deadlines],
         snapshots: Mapping[Subtopology, Sequence[TaskSnapshot]],
         ends: Mapping[tuple[str, int], int],
         trackers: Trackers,
@@ -184,6 +186,7 @@ class Survey:
         self.began_s = began_s
         self.progress_by_topic: dict[str, SenderProgress] = {}
         self._timing = timing
+        self._deadlines = deadlines
         self._trackers = trackers
 
     def compute_progress(self, topic: str) -> SenderProgress:
@@ -199,7 +202,7 @@ class Survey:
         will_get_records = any(progress.behind for progress in awaited)
         held_upstream = self.compute_held(sender)
         upstream_ms = min(max((progress.fastest_ms for progress in awaited), default=-1), held_upstream.time_ms)
-        shared_ms = self._compute_shared_ms(sender)
+        overdue_ms = self._compute_overdue_ms(sender, topic)
         result = SenderProgress()
         for partition, snapshot in enumerate(self.snapshots[sender]):
             sent_ms = snapshot.sent_ms[topic]
@@ -208,11 +211,11 @@ class Survey:
             # -1.
             due_ms = self._get_due_ms(snapshot, topic)
             has_due_work = snapshot.now_ms < snapshot.due_ms <= upstream_ms
-            must_follow = due_ms <= shared_ms and self._is_at_end(sender, partition)
+            must_follow = due_ms <= overdue_ms and self._is_at_end(sender, partition)
             reached = [*snapshot.offsets, snapshot.now_ms, due_ms]
             targets: list[float] = [*self._list_ends(sender, partition)]
             targets.append(upstream_ms if has_due_work else -1)
-            targets.append(shared_ms + 1 if must_follow else -1)
+            targets.append(overdue_ms + 1 if must_follow else -1)
             if snapshot.outbox_size or will_get_records or not _has_reached(reached, targets):
                 result.working[partition] = sent_ms
             if partition in result.working or not are_upstream_done:
@@ -234,26 +237,28 @@ class Survey:
         for source in reader.sources:
             if source.is_awaited:
                 held = self.compute_progress(source.topic).held
-                all_held.append(Held(held.time_ms + _get_allowed_delay_ms(source), held.release_ms))
+                if not self._deadlines[source.topic].leaders:
+                    held = Held(earliest_ms=held.earliest_ms)
+                all_held.append(held._replace(time_ms=held.time_ms + _get_allowed_delay_ms(source)))
         return Held.find_first(all_held)
 
     def compute_follow_ms(self, sender: Subtopology, partition: int) -> int:
         """Return the stream time to which a task must go although it gets no records; -1 if it need not move.
 
-        That is the shared time, or an earlier one at which all results are due that the task holds now.
+        That is as far as the results need that have reached their deadline, among those that the task holds now.
         """
         if not self._timing.get_peers(sender) or not self._is_at_end(sender, partition):
             return -1
         snapshot = self.snapshots[sender][partition]
-        shared_ms = self._compute_shared_ms(sender)
         follow_ms = -1
         for topic, (_, delay_ms) in snapshot.delayed.items():
             due_ms = self._get_due_ms(snapshot, topic)
-            if due_ms > shared_ms:
+            overdue_ms = self._compute_overdue_ms(sender, topic)
+            if due_ms > overdue_ms:
                 continue
             # Timers have no delay, and nothing says when the last one is due.
-            last_due_ms = max(int(due_ms), snapshot.now_ms + delay_ms) if delay_ms else shared_ms
-            follow_ms = max(follow_ms, min(shared_ms, last_due_ms))
+            last_due_ms = max(int(due_ms), snapshot.now_ms + delay_ms) if delay_ms else overdue_ms
+            follow_ms = max(follow_ms, min(overdue_ms, last_due_ms))
         return follow_ms
 
     def describe_shared_time(self, sender: Subtopology) -> str:
@@ -264,17 +269,25 @@ class Survey:
                 causes |= snapshot.causes
         return causes[max(causes)] if causes else ""
 
-    def _compute_shared_ms(self, sender: Subtopology) -> int:
-        """Return the largest time of the tasks that the delayed results of a subtopology meet; -1 if there are none.
+    def _compute_overdue_ms(self, sender: Subtopology, topic: str) -> int:
+        """Return the stream time up to which the results for a topic must be sent now; -1 if none must."""
+        first_due_ms = min(self._get_due_ms(snapshot, topic) for snapshot in self.snapshots[sender])
+        if first_due_ms == math.inf:
+            return -1
+        delay_ms = self._compute_own_delay_ms(sender, topic)
+        deadlines = self._deadlines[topic]
+        reader_ms = self._compute_shared_ms(sender, topic) - delay_ms
+        return deadlines.find_latest_overdue_ms(int(first_due_ms) - delay_ms, reader_ms) + delay_ms
+
+    def _compute_shared_ms(self, sender: Subtopology, topic: str) -> int:
+        """Return the largest time of the tasks that the delayed results for a topic meet; -1 if there are none.
 
         It is reduced by the delay of the sender's own inputs, so that records that are still to come there are in time.
         """
         latest_ms = -1
-        for peer in self._timing.get_peers(sender):
-            # A table that was loaded before old records of the stream must not close the windows of these records.
-            only_looks_up = self._timing.only_looks_up(peer)
-            for snapshot in self.snapshots[peer]:
-                latest_ms = max(latest_ms, snapshot.wanted_ms if only_looks_up else snapshot.latest_ms)
+        for leader in self._deadlines[topic].leaders & self._timing.get_peers(sender):
+            for snapshot in self.snapshots[leader]:
+                latest_ms = max(latest_ms, snapshot.latest_ms)
         return max(-1, latest_ms - self._compute_input_delay_ms(sender))
 
     def _find_first_held(self, sender: Subtopology, topic: str, held_upstream: Held) -> Held:
@@ -283,16 +296,21 @@ class Survey:
             return Held()
         delay_ms = self._compute_own_delay_ms(sender, topic)
         input_delay_ms = self._compute_input_delay_ms(sender)
-        all_held = [Held(held_upstream.time_ms - delay_ms, held_upstream.release_ms)]
+        all_held = [
+            Held(held_upstream.time_ms - delay_ms, held_upstream.release_ms, held_upstream.earliest_ms - delay_ms)
+        ]
         passes_on_delayed = self._timing.has_delayed_input(sender)
         for partition, snapshot in enumerate(self.snapshots[sender]):
-            if passes_on_delayed and (snapshot.outbox_size or not self._is_at_end(sender, partition)):
-                # A result that an earlier task has released is still on its way.
-                all_held.append(Held(snapshot.sent_ms[topic], release_ms=math.inf))
-            if topic in snapshot.delayed:
-                due_ms = self._get_due_ms(snapshot, topic)
-                time_ms = snapshot.sent_ms[topic] if snapshot.outbox_size else due_ms - delay_ms
-                all_held.append(Held(time_ms, release_ms=due_ms + input_delay_ms))
+            is_passing_on = passes_on_delayed and (snapshot.outbox_size or not self._is_at_end(sender, partition))
+            if is_passing_on or (snapshot.outbox_size and topic in snapshot.delayed):
+                # A result that this task or an earlier one has released is still on its way.
+                all_held.append(Held(time_ms=snapshot.sent_ms[topic], earliest_ms=snapshot.sent_ms[topic]))
+            due_ms = self._get_due_ms(snapshot, topic)
+            if due_ms < math.inf:
+                earliest_ms = int(due_ms) - delay_ms
+                deadline_ms = self._deadlines[topic].compute_ms(earliest_ms)
+                release_ms = deadline_ms + delay_ms + input_delay_ms
+                all_held.append(Held(max(earliest_ms, deadline_ms - 1), release_ms, earliest_ms))
         return Held.find_first(all_held)
 
     def _get_due_ms(self, snapshot: TaskSnapshot, topic: str) -> float:

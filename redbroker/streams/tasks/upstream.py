@@ -17,7 +17,8 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.engine.keys import TaskKeys
-from redbroker.streams.stream_time import Held, Limit, StreamTime, read_cause
+from redbroker.streams.stream_time import Limit, StreamTime, read_cause
+from redbroker.streams.tasks.deadlines import find_deadlines
 from redbroker.streams.tasks.inputs import LIVE_MS
 from redbroker.streams.tasks.log_ends import get_topic, load_end_offsets
 from redbroker.streams.tasks.senders import (
@@ -60,6 +61,7 @@ class Upstream:
         self._clock = clock
         self._in_flight_ms = in_flight_ms
         self._timing = Timing(subtopologies)
+        self._deadlines = find_deadlines(self._timing)
         self._awaited_topics: set[str] = set()  # internal topics whose readers wait for the slowest sender
         for subtopology in subtopologies:
             self._awaited_topics |= {source.topic for source in subtopology.sources if source.is_awaited}
@@ -125,8 +127,6 @@ class Upstream:
             elif source.depends_on_time:
                 task.inputs.known_ends[source.topic] = end
         held = survey.compute_held(task.subtopology)
-        if held.release_ms < task.time.seen_ms and self._timing.only_looks_up(task.subtopology):
-            held = Held()  # the table has passed these results already, so waiting gains nothing
         if task.time.set_limit(Limit(slowest_ms, fastest_ms, ends, latest_ms, held)):
             return True
         # If a fetch finds that a topic is at its end, no record wakes the task.
@@ -178,7 +178,7 @@ class Upstream:
             for source in subtopology.sources:
                 logs.update((source.topic, partition) for partition in range(len(task_snapshots)))
         ends = await load_end_offsets(self._engine, logs)
-        return Survey(timing, snapshots, ends, self._trackers, began_s)
+        return Survey(timing, self._deadlines, snapshots, ends, self._trackers, began_s)
 
     async def _load_snapshots(self, subtopology: Subtopology) -> list[TaskSnapshot]:
         """Read the last commit of each task of a subtopology.
@@ -228,7 +228,6 @@ def _decode_snapshot(
         latest_ms=max(int(stored["seen"] or -1), int(stored["wanted"] or -1)),
         due_ms=int(stored["due"] or -1),
         outbox_size=outbox_size,
-        wanted_ms=int(stored["wanted"] or -1),
     )
 
 

@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 from redbroker import RedBroker
 from redbroker.streams.nodes import Subtopology
 from redbroker.streams.stream_time import Limit, StreamTime
+from redbroker.streams.tasks.deadlines import find_deadlines
 from redbroker.streams.tasks.senders import CatchUpTracker, DelayedResults, Survey, TaskSnapshot
 from redbroker.streams.timing import Timing
 
@@ -108,7 +109,9 @@ class World:
             self.snapshots = {self.sending: [sender.take_snapshot() for sender in self.senders], self.reading: [reader]}
             return
         ends = {("sales", partition): len(sender.log) for partition, sender in enumerate(self.senders)}
-        survey = Survey(self.timing, self.snapshots, ends, defaultdict(CatchUpTracker), began_s=0)
+        survey = Survey(
+            self.timing, find_deadlines(self.timing), self.snapshots, ends, defaultdict(CatchUpTracker), began_s=0
+        )
         self.snapshots = None
         for partition, sender in enumerate(self.senders):
             if sender.offset == len(sender.log):
@@ -159,7 +162,7 @@ def test_a_result_is_held_until_the_task_in_between_has_passed_it_on() -> None:
             last: [idle],
         }
         ends = {("sales", 0): 0, ("app-first", 0): 1}
-        survey = Survey(timing, snapshots, ends, defaultdict(CatchUpTracker), began_s=0)
+        survey = Survey(timing, find_deadlines(timing), snapshots, ends, defaultdict(CatchUpTracker), began_s=0)
         return survey.compute_held(last).time_ms
 
     assert compute_held_ms(offset=0, outbox_size=0) == 40

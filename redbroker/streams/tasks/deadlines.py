@@ -1,0 +1,96 @@
+"""Until when the operations behind an internal topic can still use a result that a quiet partition holds back.
+
+To get that result, the partition must move on, which can make its own next records late. So it does that only at the
+result's *deadline*: the stream time of the readers from which on the result itself would be lost (`senders.py`).
+
+    windows                      the first window of the result closes
+    a join of streams            its `grace` is over
+    what depends on the order    at once: nothing says what a later record would change
+    a lookup                     never: the table keeps the rows that it replaces (`stores/horizon.py`)
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import TYPE_CHECKING
+
+from redbroker.streams.timing import Timing, list_ordered
+from redbroker.streams.windows import parse_time_windows
+
+if TYPE_CHECKING:
+    from redbroker.streams.nodes import Node, Subtopology
+
+
+class Deadlines:
+    """The deadlines of the results in one internal topic.
+
+    leaders   the subtopologies whose records move the time of an operation with a deadline behind the topic
+    """
+
+    def __init__(self, timing: Timing, source: Node) -> None:
+        children = _find_children(timing)
+        ordered = {node for subtopology in timing.subtopologies for node in list_ordered(subtopology)}
+        reached = _list_reached(source, children, is_last=lambda node: False)
+        self.leaders: set[Subtopology] = set()
+        for reader in timing.subtopologies:
+            if any(node in reached and _find_rule(node, reached, ordered) for node in reader.nodes):
+                self.leaders.update(timing.get_upstream(reader))
+        # What is in time for a final window is in time behind it, because those operations wait for the window.
+        direct = _list_reached(source, children, is_last=lambda node: bool(node.arguments.get("final")))
+        self._rules = [rule for node in direct if (rule := _find_rule(node, direct, ordered))]
+
+    def compute_ms(self, time_ms: int) -> float:
+        """Return the deadline of a result with this time; infinite if it has none."""
+        return min((rule(max(0, time_ms)) for rule in self._rules), default=math.inf)
+
+    def find_latest_overdue_ms(self, first_ms: int, now_ms: int) -> int:
+        """Return the latest time from `first_ms` on whose deadline is reached at `now_ms`; `first_ms - 1` if none."""
+        overdue_count = bisect_right(range(first_ms, now_ms + 1), now_ms, key=self.compute_ms)
+        return first_ms + overdue_count - 1
+
+
+def find_deadlines(timing: Timing) -> dict[str, Deadlines]:
+    """Return the deadlines of each internal topic."""
+    sources = [source for subtopology in timing.subtopologies for source in subtopology.sources if source.internal]
+    return {source.topic: Deadlines(timing, source.node) for source in sources}
+
+
+def _find_children(timing: Timing) -> Mapping[Node, list[Node]]:
+    """Return the nodes that get the records of each node, also through an internal topic."""
+    children: defaultdict[Node, list[Node]] = defaultdict(list)
+    for subtopology in timing.subtopologies:
+        for node in subtopology.nodes:
+            for parent in node.parents:
+                children[parent].append(node)
+        for source in subtopology.sources:
+            if not source.internal:
+                continue
+            for node in timing.sender_by_topic[source.topic].nodes:
+                if node.topic == source.topic and node.operation == "sink":
+                    children[node].append(source.node)
+    return children
+
+
+def _list_reached(source: Node, children: Mapping[Node, Iterable[Node]], is_last: Callable[[Node], bool]) -> list[Node]:
+    """Return a source, and the nodes that its records reach without passing one for which `is_last` is true."""
+    reached = [source]
+    for node in reached:  # the loop appends to the list
+        if not is_last(node):
+            reached += [child for child in children[node] if child not in reached]
+    return reached
+
+
+def _find_rule(node: Node, reached: Collection[Node], ordered: Collection[Node]) -> Callable[[int], int] | None:
+    """Return a function that gives the deadline of a record at a node, by its time. None if there is no deadline."""
+    is_table_of_lookup = node.operation == "table_lookup" and node.parents[1] in reached
+    if node in ordered or is_table_of_lookup:
+        return lambda time_ms: time_ms
+    grace_ms = node.arguments.get("grace")
+    if grace_ms is None:
+        return None
+    if node.format is not None and node.format.kind == "windows":
+        return parse_time_windows(node.format.window, grace_ms).find_close_ms
+    return lambda time_ms: time_ms + int(grace_ms) + 1  # a join of streams, sessions, or sliding windows
