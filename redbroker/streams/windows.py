@@ -117,11 +117,6 @@ class TimeWindows:
         """Return the exclusive end of the window with this start."""
         return start_ms + self.size_ms
 
-    def find_close_ms(self, time_ms: int) -> int:
-        """Return the stream time at which the first of the windows closes that contain a time."""
-        starts, _ = self.starts([time_ms])
-        return self.end_ms(starts[0]) + self.grace_ms
-
 
 @dataclass(frozen=True)
 class CalendarWindows(TimeWindows):

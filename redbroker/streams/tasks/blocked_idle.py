@@ -5,7 +5,6 @@ They still count as arrivals. Otherwise their windows would close, and they woul
 
 from __future__ import annotations
 
-import math
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -13,24 +12,24 @@ if TYPE_CHECKING:
 
 
 class BlockedIdle:
-    """Follows for how long a task has got only records that fail, without a pause of `idle_ms`."""
+    """Follows for how long a task has got only records that fail, while its stream time stands still."""
 
     def __init__(self, idle_ms: float, counts: Counts, partition: int) -> None:
         self._idle_ms = idle_ms
         self._counts = counts
         self._partition = partition
         self._first_failure_ms = 0
-        self._last_failure_ms = -math.inf
+        self._stuck_at_ms: int | None = None  # the stream time at that failure
 
     def note_success(self) -> None:
         """Note that a record was processed."""
-        self._last_failure_ms = -math.inf
+        self._stuck_at_ms = None
 
-    def note_failure(self, topic: str, clock_ms: int) -> None:
-        """Note that a record has failed, and log a warning if `idle=` would have moved the time without such ones."""
-        if clock_ms - self._last_failure_ms >= self._idle_ms:
+    def note_failure(self, topic: str, clock_ms: int, seen_ms: int) -> None:
+        """Note that a record has failed at the stream time `seen_ms`. Warn if that has not moved for `idle_ms`."""
+        if seen_ms != self._stuck_at_ms:
+            self._stuck_at_ms = seen_ms
             self._first_failure_ms = clock_ms
-        self._last_failure_ms = clock_ms
         failing_ms = clock_ms - self._first_failure_ms
         if failing_ms >= self._idle_ms:
             self._counts.warn(

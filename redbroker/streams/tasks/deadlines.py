@@ -15,10 +15,11 @@ import math
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING
 
 from redbroker.streams.timing import Timing, list_ordered
-from redbroker.streams.windows import parse_time_windows
+from redbroker.streams.windows import TimeWindows, parse_time_windows
 
 if TYPE_CHECKING:
     from redbroker.streams.nodes import Node, Subtopology
@@ -48,7 +49,7 @@ class Deadlines:
 
     def find_latest_overdue_ms(self, first_ms: int, now_ms: int) -> int:
         """Return the latest time from `first_ms` on whose deadline is reached at `now_ms`; `first_ms - 1` if none."""
-        overdue_count = bisect_right(range(first_ms, now_ms + 1), now_ms, key=self.compute_ms)
+        overdue_count = bisect_right(range(first_ms, now_ms + 1), float(now_ms), key=self.compute_ms)
         return first_ms + overdue_count - 1
 
 
@@ -83,6 +84,12 @@ def _list_reached(source: Node, children: Mapping[Node, Iterable[Node]], is_last
     return reached
 
 
+def _find_close_ms(windows: TimeWindows, time_ms: int) -> int:
+    """Return the stream time at which the first of the windows closes that contain a time."""
+    starts, _ = windows.starts([time_ms])
+    return windows.end_ms(starts[0]) + windows.grace_ms
+
+
 def _find_rule(node: Node, reached: Collection[Node], ordered: Collection[Node]) -> Callable[[int], int] | None:
     """Return a function that gives the deadline of a record at a node, by its time. None if there is no deadline."""
     is_table_of_lookup = node.operation == "table_lookup" and node.parents[1] in reached
@@ -92,5 +99,5 @@ def _find_rule(node: Node, reached: Collection[Node], ordered: Collection[Node])
     if grace_ms is None:
         return None
     if node.format is not None and node.format.kind == "windows":
-        return parse_time_windows(node.format.window, grace_ms).find_close_ms
+        return partial(_find_close_ms, parse_time_windows(node.format.window, grace_ms))
     return lambda time_ms: time_ms + int(grace_ms) + 1  # a join of streams, sessions, or sliding windows

@@ -8,7 +8,8 @@ from redbroker import RedBroker, tumbling
 
 
 @pytest.mark.parametrize(
-    ("values", "pause_s", "is_blocked"), [([0] * 8, 10, True), ([0, 0, 1] * 3, 10, False), ([0] * 8, 40, False)]
+    ("values", "pause_s", "is_blocked"),
+    [([0] * 8, 10, True), ([0, 0, 1] * 3, 10, False), ([0] * 3, 40, True), ([0] * 3, 70, False)],
 )
 async def test_a_warning_comes_if_only_failed_records_keep_the_time_from_moving(
     app: RedBroker, caplog: pytest.LogCaptureFixture, values: list[int], pause_s: int, is_blocked: bool
