@@ -35,10 +35,73 @@ class TableStore:
 
 def list_table_stores(table: Node) -> list[TableStore]:
     """Return the stores from which the rows of a table are read or computed, except stores of windows."""
-    if table.stores:
-        return [] if table.table_store is None else [table.table_store]
-    stores = [store for parent in table.parents for store in list_table_stores(parent)]
+    stores = [node.table_store for node in _list_store_nodes(table) if node.table_store is not None]
     return list(dict.fromkeys(stores))
+
+
+@dataclass(frozen=True)
+class LookupShape:
+    """What a lookup must know of its topology to warn of changes that its records have missed.
+
+    shares_source    its records and the changes of its table can come from the same topic
+    stores           those of the task whose input changes the row of the same key
+    windows          the grace and the retention, in ms, of each store of windows that it reads
+    fix              what to do if changes come after their records
+    """
+
+    shares_source: bool
+    stores: list[str]
+    windows: list[tuple[int, int]]
+    fix: str
+
+
+def describe_lookup(topology: Topology, lookup: Node) -> LookupShape:
+    """Return the shape of a lookup."""
+    stream, table = lookup.parents
+    delays_ms = _compute_delays(topology)
+    if delays_ms[table] is not None:
+        fix = "join the results that make the table as a stream, with before=, after= and grace="
+    elif all(node.operation == "table" for node in _list_store_nodes(table)) and not any(
+        source.internal for source in _list_sources(topology, table)
+    ):
+        fix = "let records wait for changes, with history= of the table and grace= of the join"
+    else:
+        fix = "write the records that make the table in the order of time, and before those of the stream"
+    windows = [node.arguments for node in _list_store_nodes(table) if "retention" in node.arguments]
+    return LookupShape(
+        shares_source=not _find_origins(topology, stream).isdisjoint(_find_origins(topology, table)),
+        stores=_list_same_key_stores(table),
+        windows=[(window["grace"], window["retention"]) for window in windows],
+        fix=fix,
+    )
+
+
+def _find_origins(topology: Topology, node: Node) -> set[Node]:
+    """Return the sources of the application's topics whose records cause the results of a node, through all tasks."""
+    origins = set()
+    for source in _list_sources(topology, node):
+        if source.topic in topology.internal:
+            sink, _ = topology.internal[source.topic]
+            origins |= _find_origins(topology, sink)
+        else:
+            origins.add(source.node)
+    return origins
+
+
+def _list_same_key_stores(table: Node) -> list[str]:
+    """Return the stores of a table, and those of the tables of its task that it is made of, which have its keys."""
+    stores = list(table.stores[:1])
+    for parent in table.parents:
+        if parent.is_table or parent.operation == "table":  # the latter: the copy of a join by foreign key
+            stores += _list_same_key_stores(parent)
+    return list(dict.fromkeys(stores))
+
+
+def _list_store_nodes(table: Node) -> list[Node]:
+    """Return the nodes from whose stores the rows of a table are read or computed."""
+    if table.stores:
+        return [table]
+    return [node for parent in table.parents for node in _list_store_nodes(parent)]
 
 
 def plan_lookups(topology: Topology) -> None:
@@ -154,9 +217,7 @@ def list_lookup_warnings(topology: Topology) -> list[str]:
 
 def _reads_windows(table: Node) -> bool:
     """Return whether the rows of a table are read or computed from a store of windows, which keeps no earlier ones."""
-    if table.stores:
-        return table.table_store is None
-    return any(map(_reads_windows, table.parents))
+    return any(node.table_store is None for node in _list_store_nodes(table))
 
 
 def _passes_own_change(topology: Topology, lookup: Node) -> bool:

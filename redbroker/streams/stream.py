@@ -31,13 +31,14 @@ from redbroker.streams.functions import (
 )
 from redbroker.streams.global_table import GlobalRows, GlobalTable
 from redbroker.streams.joins import How, Joiner, JoinWindow, build_join_window, check_join_arguments
-from redbroker.streams.lookups import list_table_stores, plan_lookups
+from redbroker.streams.lookups import describe_lookup, list_table_stores, plan_lookups
 from redbroker.streams.nodes import Delay, Node, StoreFormat, build_topology_error
 from redbroker.streams.operator import Operator, Transform
 from redbroker.streams.operators.aggregate import Aggregate
 from redbroker.streams.operators.branch import Branch
 from redbroker.streams.operators.delayed_lookup import DelayedLookup
 from redbroker.streams.operators.map_async import MapAsync
+from redbroker.streams.operators.missed_changes import MissedChanges
 from redbroker.streams.operators.process import KeyContext, Process
 from redbroker.streams.operators.sink import Sink, SinkByRecord
 from redbroker.streams.operators.stream_join import StreamJoin
@@ -530,7 +531,8 @@ class Stream(Flow[K, V]):
         )
         node.joined_key = left._key
         if how != "inner":  # pairs come at once, and records without a partner when they have waited
-            node.delay = Delay(0, max(window.before_ms, window.after_ms) + window.grace_ms, is_ordered=False)
+            # + 1, because a partner can still come at the very end of the wait
+            node.delay = Delay(0, max(window.before_ms, window.after_ms) + window.grace_ms + 1, is_ordered=False)
         node.arguments = {
             "within": [window.before_ms, window.after_ms, window.storage_window_ms],
             "grace": window.grace_ms,
@@ -566,6 +568,7 @@ class Stream(Flow[K, V]):
                 rows=rows.view(task),
                 joiner=task.left_out.wrap_joiner(label, joiner),
                 stores=list_table_stores(node.parents[1]),
+                missed=MissedChanges(task, label, rows._key, describe_lookup(self._app.topology, node)),
             ),
             name=label,
             other_parents=(rows._node,),

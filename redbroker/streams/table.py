@@ -337,7 +337,9 @@ class Table(Flow[K, V]):
 
         node = self._add_node("join", make, name=name, other_parents=(other._node,), ports=("left", "right"))
         node.row_serdes = self._key, self._types.value
-        return Table(self._app, node, self._key, self._types.value, make_view)
+        joined: Table[K, Any] = Table(self._app, node, self._key, self._types.value, make_view)
+        joined.is_versioned = self.is_versioned and other.is_versioned
+        return joined
 
     def _join_by_foreign_key(
         self, other: Table[Any, Any], join: RowJoiner, on: Callable[[Any, Any], Any], name: str | None

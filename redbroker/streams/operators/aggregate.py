@@ -33,6 +33,7 @@ class Aggregate(Operator):
     ) -> None:
         super().__init__()
         self._store = task.state.get_store(store)
+        self._watchers = task.state.input_watchers[store]
         self._key = key
         self._value = value
         self._initial = initial
@@ -46,6 +47,8 @@ class Aggregate(Operator):
         store = self._store
         update = self._update
         encode, decode = self._value
+        for watch in self._watchers:
+            watch(records)
         fields: list[Any] = self._key.encode_all(records.keys)
         await store.load(fields)
         old_values = []

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.joins import Joiner
     from redbroker.streams.lookups import TableStore
+    from redbroker.streams.operators.missed_changes import MissedChanges
     from redbroker.streams.records import Headers, Row
     from redbroker.streams.stores.view import RowLookup
     from redbroker.streams.values.serdes import Serde
@@ -42,8 +43,18 @@ class DelayedLookup(TableLookup):
         serdes: tuple[Serde, Serde],
         grace_ms: int,
         stores: Sequence[TableStore],
+        missed: MissedChanges,
     ) -> None:
-        super().__init__(task, name, rows, joiner, is_left_join=is_left_join, needs_key=not is_left_join, stores=stores)
+        super().__init__(
+            task,
+            name,
+            rows,
+            joiner,
+            is_left_join=is_left_join,
+            needs_key=not is_left_join,
+            stores=stores,
+            missed=missed,
+        )
         self._late_after_ms = grace_ms
         self._time = task.time
         self._store = task.state.get_store(name)

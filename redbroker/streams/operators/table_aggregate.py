@@ -121,6 +121,7 @@ class TableAggregate(Operator):
     ) -> None:
         super().__init__()
         self._store = task.state.get_store(store)
+        self._watchers = task.state.input_watchers[store]
         self._key = key
         self._value = value
         self._initial = initial
@@ -132,6 +133,8 @@ class TableAggregate(Operator):
         store = self._store
         encode = self._value.encode
         decode = self._value.decode
+        for watch in self._watchers:
+            watch(records)
         fields: list[Any] = list(map(self._key.encode, records.keys))
         await store.load(fields)
         old_values: list[Any] = []

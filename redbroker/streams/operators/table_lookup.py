@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import compress
 from operator import lt, or_
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.functions import call_for_each_row
 from redbroker.streams.operator import Operator
@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.joins import Joiner
     from redbroker.streams.lookups import TableStore
+    from redbroker.streams.operators.missed_changes import MissedChanges
     from redbroker.streams.records import Records
     from redbroker.streams.stores.view import RowLookup
 
@@ -26,6 +27,7 @@ class TableLookup(Operator):
     is_left_join   records without a row are in the result, too
     needs_key      records without a key are skipped
     stores         those from which the rows are read or computed. A global table has none here
+    missed         warns of changes that records have missed. None for a global table
     """
 
     def __init__(
@@ -38,6 +40,7 @@ class TableLookup(Operator):
         is_left_join: bool,
         needs_key: bool,
         stores: Sequence[TableStore] = (),
+        missed: MissedChanges | None = None,
     ) -> None:
         super().__init__()
         self._task = task
@@ -52,9 +55,10 @@ class TableLookup(Operator):
         self._has_warned = False
         self._joined_ms = -1  # the time of the latest record that was joined, if the table has versions
         self._late_after_ms = 1  # a change that is so far behind the stream time can be late
-        self._has_versions = False
-        for view in self.store_views:
-            self._has_versions |= view.watch_versions(name, self._count_late_changes)
+        are_versioned = [view.watch_versions(name, self._count_late_changes) for view in self.store_views]
+        self._has_versions = any(are_versioned)
+        self._knows_deleted_rows = all(are_versioned)
+        self.missed = missed
 
     @property
     def is_delayed(self) -> bool:
@@ -62,11 +66,9 @@ class TableLookup(Operator):
         return bool(self._horizons)
 
     async def ignore(self, records: Records) -> None:
-        """Do nothing with changes of the table.
-
-        The table is connected to this operator only so that the table and the stream are in the same task, which
-        processes the records of both in the order of time.
-        """
+        """Take changes of the table. They have no results, but can show that a record was joined too early."""
+        if self.missed is not None:
+            self.missed.note_changes(records)
 
     async def process(self, records: Records) -> None:
         """Join each record with its row, and forward the results.
@@ -76,6 +78,9 @@ class TableLookup(Operator):
         records = self._counts.skip_incomplete(self._name, records, needs_key=self._needs_key, needs_value=True)
         rows = await self.rows.look_up(records)
         await self._count_late(records)
+        if self.missed is not None:
+            self.missed.note_records(records)
+            self._check_missing_rows(self.missed, records, rows)
         if self._has_versions and records.keys:
             # A record from the future must not make all changes late.
             latest_ms = min(max(records.times_ms), max(records.now_ms))
@@ -87,6 +92,17 @@ class TableLookup(Operator):
             records = records.select_where(has_row)
             rows = list(compress(rows, has_row))
         await self.forward(records.with_values(call_for_each_row(self._joiner, records.keys, records.values, rows)))
+
+    def _check_missing_rows(self, missed: MissedChanges, records: Records, rows: Sequence[Any]) -> None:
+        """Warn if a record has got no row because the table has not kept it."""
+        may_be_deleted = not self._knows_deleted_rows and records.times_ms != records.now_ms
+        if not may_be_deleted and not missed.reads_windows:
+            return
+        records = records.select_where([row is None for row in rows])
+        missed.check_closed(records)
+        for horizon in self._horizons:  # the table keeps deleted rows for all others
+            records = records.select_where(list(map(horizon.is_overdue, records.times_ms, records.now_ms)))
+        missed.check_deleted(records)
 
     def _count_late_changes(self, changes: Records) -> None:
         """Count the changes of a versioned table that come after a record that should have seen them, of any key."""

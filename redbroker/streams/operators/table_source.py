@@ -26,12 +26,15 @@ class TableSource(Operator):
         self._counts = task.counts
         self._name = store
         self._store = task.state.get_store(store)
+        self._watchers = task.state.input_watchers[store]
         self._key = key
         self._value = value
 
     async def process(self, records: Records) -> None:
         """Store each record as the row of its key, and forward it, with the previous value if that is needed."""
         records = self._counts.skip_incomplete(self._name, records)
+        for watch in self._watchers:
+            watch(records)
         fields: list[Any] = list(map(self._key.encode, records.keys))
         values = map(self._value.encode, records.values)
         rows = [

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
@@ -17,6 +18,7 @@ from redbroker.streams.stores.window_store import WindowStore
 if TYPE_CHECKING:
     from redbroker.engine.keys import TaskKeys
     from redbroker.engine.streams.stored_task import StateReads
+    from redbroker.streams.records import Records
     from redbroker.streams.stores.state import State
     from redbroker.streams.stream_time import StreamTime
 
@@ -31,6 +33,8 @@ class TaskState:
     is_new   the task has never committed, so Redis has nothing to read
 
     `on_roll_back` has functions that `roll_back` calls, for operators that keep a part of a batch in memory.
+    `accept` calls those of `on_accept`. `input_watchers` has, by store, the functions that lookups have added: the
+    operator of the store calls them with its input.
     """
 
     def __init__(
@@ -45,6 +49,8 @@ class TaskState:
         self._replaced_rows: dict[str, ReplacedRows] = {}  # by store
         self._time_before_batch: tuple[int, int] | None = None  # `now_ms` and `seen_ms`
         self.on_roll_back: list[Callable[[], None]] = []
+        self.on_accept: list[Callable[[], None]] = []
+        self.input_watchers: defaultdict[str, list[Callable[[Records], None]]] = defaultdict(list)
 
     def get_store(self, name: str) -> Store:
         """Return the key-value store with this name."""
@@ -111,6 +117,8 @@ class TaskState:
         self._time_before_batch = None
         for part in self._parts.values():
             part.accept()
+        for keep in self.on_accept:
+            keep()
 
     def roll_back(self) -> None:
         """Undo all changes that are not accepted, and restore the stream time of `begin_batch`."""

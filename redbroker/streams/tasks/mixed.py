@@ -230,6 +230,9 @@ class MixedBatches:
             if isinstance(operator, DiamondJoin):
                 await self._run_diamond_join(operator, arrivals)
                 return
+            if isinstance(operator, TableLookup):
+                await _run_lookup(operator, arrivals)
+                return
             for port in dict.fromkeys(port for port, _ in arrivals):
                 # A list makes the stores record their writes in it, and None switches that off.
                 self._task.reads.written = [] if isinstance(_unwrap(operator), TABLE_OPERATORS) else None
@@ -253,6 +256,20 @@ class MixedBatches:
         changes = assign_positions(changes, [last_positions[cause] for cause in causes])
         lookups = assign_positions(changes, [(cause + 1) * step - 1 for cause in causes])
         await join.join_together(ports, changes, causes, lookups)
+
+
+async def _run_lookup(lookup: TableLookup, arrivals: list[PortRecords]) -> None:
+    """Give a lookup the changes of its table and then its records, and check the order in which they have come."""
+    for port, changes in arrivals:
+        if port == "ignore":
+            await lookup.ignore(changes)
+    stream_arrivals = [(port, records) for port, records in arrivals if port == "process"]
+    if not stream_arrivals:
+        return
+    records, _ = merge_by_position(stream_arrivals)
+    await lookup.process(records)
+    if lookup.missed is not None and not lookup.is_delayed:  # a delayed record has seen all changes of the batch
+        lookup.missed.check_mixed_batch()
 
 
 def _unwrap(operator: Operator) -> Operator:

@@ -1,0 +1,155 @@
+"""A record that does not get the row of its time causes a warning, also where no store shows that."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import nullcontext
+from typing import Any
+
+import pytest
+
+from redbroker import RedBroker, tumbling
+from redbroker.streams.operators import missed_changes
+from redbroker.streams.stream import Stream
+from redbroker.streams.table import Table
+
+START_MS = 1_700_000_000_000
+Step = tuple[str, str, Any, int]
+"""Topic, key, value and time."""
+
+
+async def join(app: RedBroker, stream: Stream, table: Table, steps: Sequence[Step], **options: Any) -> list[Any]:
+    """Send the steps, and return the row that each record has got."""
+    is_backlog = options.pop("is_backlog", False)
+    stream.join(table, lambda value, row: [row], how="left", name="named", **options).to("out")
+    async with app.test() as t:
+        async with t.backlog() if is_backlog else nullcontext():
+            for topic, key, value, time_ms in steps:
+                await t.send(topic, value, key=key, timestamp_ms=START_MS + time_ms)
+        return [json.loads(result)[0] for result in await t.sent("out")]
+
+
+def read(app: RedBroker) -> tuple[Stream, Table]:
+    return app.stream("in", partitions=1), app.table("rows", partitions=1)
+
+
+@pytest.mark.parametrize("is_backlog", [False, True])
+@pytest.mark.parametrize(
+    ("key", "time_ms", "is_missed"), [("a", 5, True), ("a", 10, True), ("a", 11, False), ("b", 5, False)]
+)
+async def test_a_change_after_a_record_of_its_key_and_time_warns_once(
+    app: RedBroker, key: str, time_ms: int, is_missed: bool, is_backlog: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    steps = [("rows", "a", 1, 0), ("in", "a", 1, 10), ("rows", "c", 2, 20)]
+    steps += [("rows", key, 3, time_ms), ("rows", key, 4, time_ms), ("in", "c", 1, 30)]
+    assert await join(app, *read(app), steps, is_backlog=is_backlog) == [1, 2]
+    assert caplog.text.count("grace= of the join") == is_missed
+
+
+@pytest.mark.parametrize("is_backlog", [False, True])
+@pytest.mark.parametrize(("key", "time_ms", "is_missed"), [("a", 5, True), ("a", 10, False), ("b", 5, False)])
+async def test_a_record_before_the_deletion_of_its_row_warns(
+    app: RedBroker, key: str, time_ms: int, is_missed: bool, is_backlog: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    steps = [("rows", "a", 1, 0), ("rows", "a", None, 10), ("in", "c", 1, 20), ("in", key, 1, time_ms)]
+    assert await join(app, *read(app), steps, is_backlog=is_backlog) == [None, None]
+    assert caplog.text.count("can have been deleted") == is_missed
+
+
+async def test_a_change_before_forgotten_records_warns(
+    app: RedBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(missed_changes, "KEYS_MAX", 1)
+    steps = [("in", key, 1, 10) for key in "abcd"]
+    await join(app, *read(app), [*steps, ("rows", "a", 1, 5)])
+    assert "can have missed it" in caplog.text
+
+
+@pytest.mark.parametrize("timer_ms", [10, None])
+async def test_a_result_of_process_that_is_ahead_of_a_change_warns(
+    app: RedBroker, timer_ms: int | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    def delay(value: int, ctx: Any) -> None:
+        if timer_ms is None:
+            ctx.forward(value, timestamp_ms=START_MS + 10)
+        else:
+            ctx.set_timer(START_MS + timer_ms)
+
+    stream, table = read(app)
+    results = stream.process(delay, on_timer=lambda key, ctx: ctx.forward(1))
+    steps = [("rows", "a", 1, 0), ("in", "a", 1, 1), ("rows", "b", 2, 10), ("rows", "a", 3, 10)]
+    assert await join(app, results, table, steps) == [1]
+    assert "can have missed it" in caplog.text
+
+
+async def test_a_record_before_a_final_result_warns(app: RedBroker, caplog: pytest.LogCaptureFixture) -> None:
+    rows = app.stream("rows", partitions=1)
+    unmatched = rows.join(rows.filter(lambda value: False), lambda value, _: value, how="left", within="20ms")
+    steps = [("rows", "a", 1, 0), ("in", "a", 1, 10), ("in", "a", 1, 100)]
+    assert await join(app, app.stream("in", partitions=1), unmatched.to_table(), steps) == [None, 1]
+    assert "as a stream, with before=" in caplog.text
+
+
+@pytest.mark.parametrize("retention", [None, "1h"])
+async def test_a_record_of_a_closed_window_warns(
+    app: RedBroker, retention: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    def count(topic: str, **options: Any) -> Table:
+        return app.stream(topic, partitions=1).group_by_key().windowed_by(**options).count()
+
+    stream = count("in", windows=tumbling("1s", grace="1h")).to_stream()
+    table = count("rows", windows=tumbling("1s"), retention=retention)
+    steps = [("rows", "a", 1, 0), ("rows", "b", 1, 5_000), ("in", "a", 1, 10)]
+    assert await join(app, stream, table, steps) == [1 if retention else None]
+    assert ("its window has closed" in caplog.text) == (retention is None)
+
+
+@pytest.mark.parametrize("is_backlog", [False, True])
+async def test_a_table_of_the_same_stream_has_no_warning(
+    app: RedBroker, is_backlog: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    stream = app.stream("in", partitions=1)
+    steps = [("in", "a", 1, 0)] * 3
+    assert await join(app, stream, stream.group_by_key().count(), steps, is_backlog=is_backlog) == [1, 2, 3]
+    assert "named" not in caplog.text
+
+
+@pytest.mark.parametrize("is_backlog", [False, True])
+async def test_records_wait_for_a_join_of_tables_with_history(
+    app: RedBroker, is_backlog: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    left = app.table("left", history="1h", partitions=1)
+    table = left.join(app.table("right", history="1h", partitions=1), lambda one, other: one + other)
+    steps = [("left", "a", 1, 0), ("right", "a", 10, 0), ("in", "a", 1, 10), ("left", "a", 3, 12)]
+    steps += [("left", "a", 2, 5), ("right", "a", 20, 10), ("right", "a", 30, 100)]
+    assert await join(app, app.stream("in", partitions=1), table, steps, grace="20ms", is_backlog=is_backlog) == [22]
+    assert "named" not in caplog.text
+
+
+@pytest.mark.parametrize("is_backlog", [False, True])
+@pytest.mark.parametrize("shape", ["group_by", "count", "foreign_key"])
+async def test_a_missed_change_warns_although_its_row_has_a_later_time(
+    app: RedBroker, shape: str, is_backlog: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    steps = [("in", "a", 1, 10), ("rows", "a", 1, 20), ("rows", "a", 2, 5)]
+    if shape == "group_by":
+        table = app.table("rows", partitions=1).group_by(lambda row: "a").count()
+    elif shape == "count":
+        table = app.stream("rows", partitions=1).group_by_key().count()
+    else:
+        table = app.table("rows", partitions=1).join(app.table("other"), lambda row, other: row, on=lambda row: "b")
+        steps.insert(1, ("other", "b", 1, 15))
+    assert await join(app, app.stream("in", partitions=1), table, steps, is_backlog=is_backlog) == [None]
+    assert "can have missed it" in caplog.text
+
+
+@pytest.mark.parametrize("is_backlog", [False, True])
+async def test_a_missed_change_of_a_referenced_row_warns(
+    app: RedBroker, is_backlog: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    table = app.table("rows", partitions=1).join(app.table("other"), lambda row, other: other, on=lambda row: "b")
+    steps = [("other", "b", 1, 0), ("rows", "a", 1, 1), ("in", "a", 1, 10), ("rows", "a", 2, 15)]
+    steps += [("other", "b", 1, 20), ("other", "b", 2, 5)]
+    assert await join(app, app.stream("in", partitions=1), table, steps, is_backlog=is_backlog) == [1]
+    assert "can have missed it" in caplog.text
