@@ -74,6 +74,7 @@ class MemoryConnection(Connection):
         self.settings = settings.model_copy(update={"replicas": None, "min_insync_replicas": None})
         self.clock = clock
         self.first_jobs = defaultdict[str, asyncio.Event](asyncio.Event)  # by queue: it has a job or a schedule
+        self._session_keys: set[bytes] = set()  # each has the ends of the sessions of one group
 
     async def __aenter__(self) -> Connection:
         context = Engine.in_memory(self.settings, self.clock.now_ms)
@@ -84,12 +85,24 @@ class MemoryConnection(Connection):
         self.server.on_entry_added = self._on_key_added
         return self
 
+    def extend_sessions(self, duration_ms: int) -> None:
+        """Let the sessions of all group members end later by this time.
+
+        Sessions end by the test's clock, but heartbeats come in real time. So a move of the clock must not count.
+        """
+        for key in tuple(self._session_keys):
+            for member_id in self.server.command("ZRANGE", key, 0, -1):
+                self.server.command("ZINCRBY", key, duration_ms, member_id)
+
     def _on_key_added(self, key: bytes) -> None:
         """Wake the runner of a queue if this Redis key, which has got an entry, holds its jobs or schedules.
 
-        In a test, the runner of a queue begins only when its event in `first_jobs` is set.
+        In a test, the runner of a queue begins only when its event in `first_jobs` is set. The keys of
+        sessions are noted for `extend_sessions`.
         """
-        if match := JOBS_KEY.search(key):
+        if key.endswith(b":beats"):
+            self._session_keys.add(key)
+        elif match := JOBS_KEY.search(key):
             topic = match[1]
             without_priority, _, _ = topic.rpartition(b".")  # the topic can be `<queue>.high` or `<queue>.low`
             for name in (topic, without_priority):
@@ -154,6 +167,7 @@ class AppTest:
         async with contextlib.AsyncExitStack() as stack:
             stack.enter_context(keep_loop_clock_running())
             await stack.enter_async_context(connection)
+            self._connection = connection
             self._server = connection.server
             self._first_jobs = connection.first_jobs
             for host in self._hosts:
@@ -432,7 +446,9 @@ class AppTest:
 
     def _move_clock(self, now_ms: int) -> None:
         """Set the test's clock to `now_ms`, and notify the storage, so that waits for that time end."""
-        self.clock.advance((now_ms - self.clock.now_ms()) / 1000)
+        duration_ms = now_ms - self.clock.now_ms()
+        self._connection.extend_sessions(duration_ms)
+        self.clock.advance(duration_ms / 1000)
         notifications = self.engine.notifications
         assert isinstance(notifications, MemoryNotifications)
         notifications.wake_after_clock_change()

@@ -490,3 +490,19 @@ async def test_a_backlog_raises_what_stops_the_app_and_survives_errors_of_its_bl
         with pytest.raises(Exception, match="ZeroDivisionError"):
             async with t.backlog():
                 await t.send("numbers", 0)
+
+
+@pytest.mark.virtual_time
+async def test_advance_ends_no_session_between_two_heartbeats(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = RedBroker(application_id="shop", num_partitions=1)
+    app.stream("orders").to("out")
+    async with app.test() as t:
+        monkeypatch.setattr("redbroker.client.consumer.membership.SPREAD_S", 1e6)  # delays the next heartbeat
+        for number in range(8):
+            await t.advance(60)
+            await asyncio.sleep(4)  # the group is checked meanwhile
+            await t.send("orders", number)
+        assert len(await t.sent("out")) == 8
+    assert caplog.messages == []
