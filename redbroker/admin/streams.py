@@ -16,7 +16,12 @@ if TYPE_CHECKING:
 
 
 async def reset_application(
-    cluster: OverRedis, name: str, to: Position, *, skipped: dict[str, list[RecordId]] | None = None
+    cluster: OverRedis,
+    name: str,
+    to: Position,
+    *,
+    skipped: dict[str, list[RecordId]] | None = None,
+    originals: dict[str, list[RecordId]] | None = None,
 ) -> dict[str, list[int]]:
     """Delete the state of a stream application without members, and let it begin anew at a position.
 
@@ -25,7 +30,9 @@ async def reset_application(
     application = await load_application(cluster.engine, name)
     starts = await resolve_starts(cluster, application, to)
     # This description replaces the stored one. It has no subtopologies, only says what to read.
-    reset = Application(id=name, tables=application.tables, starts=starts, skipped=skipped or {})
+    reset = Application(
+        id=name, tables=application.tables, starts=starts, skipped=skipped or {}, originals=originals or {}
+    )
     await _delete_state(cluster, application, audited_as="reset stream application")
     await get_application_store(cluster.engine).change(name, lambda _: reset.model_dump_json().encode())
     return starts

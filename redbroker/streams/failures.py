@@ -46,6 +46,9 @@ class Failures:
         """Return the records of one partition without those that a reset skips, because they were resent."""
         return records
 
+    def report_deleted_originals(self, records: Sequence[ConsumerRecord], expected_offset: int) -> None:
+        """Log the records whose resent copies a reset skips, and that are missing from `expected_offset` on."""
+
     def handle(
         self, origins: Sequence[Source], record: ConsumerRecord, error: Exception, name: str = ""
     ) -> DeadLetter | None:

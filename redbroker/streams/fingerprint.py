@@ -10,6 +10,8 @@ from operator import attrgetter, itemgetter
 from types import CodeType, FunctionType, MethodType
 from typing import Any
 
+from redbroker.streams.values.first_result import remove_check
+
 PARTS_MAX = 1_000
 
 
@@ -51,7 +53,7 @@ def compute_fingerprint(make_operator: Any) -> str:
         ):
             hashed_values.append(item)
         free_slots = max(0, PARTS_MAX - len(queue))
-        queue += [(part, is_user_code) for part in parts[:free_slots]]
+        queue += [(remove_check(part), is_user_code) for part in parts[:free_slots]]
     digest = blake2b(repr(hashed_values).encode(), digest_size=6).hexdigest()
     return f"{sys.implementation.cache_tag} {digest}"
 

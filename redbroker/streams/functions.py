@@ -9,13 +9,13 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
-from os.path import basename
 from types import NoneType, UnionType
 from typing import Annotated, Any, Protocol, TypeVar, Union, get_args, get_origin
 
 from redbroker.base.callables import resolve_signature
 from redbroker.streams.nodes import build_topology_error
 from redbroker.streams.records import Records
+from redbroker.streams.values.first_result import FirstResultCheck, describe_function
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +44,7 @@ def takes_key(function: Callable[..., Any], extra_arguments: int = 0) -> bool:
 def adapt_to_key(
     function: Callable[..., Any], extra_arguments: int = 0, *, allow_generator: bool = False, allow_async: bool = False
 ) -> Callable[..., Any]:
-    """Return a version of an application's function that always takes key, value and `extra_arguments` more.
+    """Return a version of an application's function that always takes key, value and 0 or 1 `extra_arguments`.
 
     If the function does not take the key, a wrapper drops it. Raises STREAMS_INVALID_TOPOLOGY if it is no function, has
     other parameters, or is of a kind that is not allowed:
@@ -62,18 +62,25 @@ def adapt_to_key(
         raise build_topology_error(
             f"{function.__name__} has a yield, and only flat_map takes several results. Fix: return one value"
         )
-    if takes_key(function, extra_arguments):
-        return function
-    if not _accepts_arguments(function, 1 + extra_arguments):
+    has_key = takes_key(function, extra_arguments)
+    if not has_key and not _accepts_arguments(function, 1 + extra_arguments):
         name = getattr(function, "__name__", repr(function))
         argument_count = 1 + extra_arguments
         raise build_topology_error(
             f"{name} has the wrong number of parameters. Fix: {argument_count}, or {argument_count + 1} to get the"
             " key, too"
         )
-    if extra_arguments == 1:  # a common case, which is faster without *arguments
-        return lambda key, value, other: function(value, other)
-    return lambda key, *arguments: function(*arguments)
+    if allow_async:
+        return function if has_key else lambda key, *arguments: function(*arguments)
+    check = FirstResultCheck(function, allow_generator=allow_generator)
+    # These run for each record, and are faster without *arguments.
+    if extra_arguments and has_key:
+        return check.call_with_three
+    if extra_arguments:
+        return lambda key, value, other: check.call(value, other)
+    if has_key:
+        return check.call_with_two
+    return lambda key, value: check.call(value)
 
 
 def warn_if_return_missing(
@@ -107,9 +114,7 @@ def warn_if_changed(function: Callable[..., Any], key: Any, repr_before: str, va
     """
     if repr_before == repr(value):
         return False
-    name = getattr(function, "__name__", repr(function))
-    code = getattr(function, "__code__", None)
-    location = name if code is None else f"{name} ({basename(code.co_filename)}:{code.co_firstlineno})"
+    location = describe_function(function)
     log.warning("%s has changed the value of %r and returned None. Fix: return the value.", location, key)
     return True
 
@@ -165,19 +170,24 @@ def adapt_to_batch(function: Callable[..., Any], *, allow_generator: bool = Fals
     Raises STREAMS_INVALID_TOPOLOGY unless it takes a value, or a key and a value.
     """
     adapt_to_key(function, allow_generator=allow_generator)  # only checks the function
+    check = FirstResultCheck(function, allow_generator=allow_generator)
     if takes_key(function):
-        return lambda records: map(function, records.keys, records.values)
-    return lambda records: map(function, records.values)
+        return lambda records: map(check.call, records.keys, records.values)
+    return lambda records: map(check.call, records.values)
 
 
-def warn_if_on_timer_never_runs(on_timer: Callable[..., Any] | None) -> None:
-    """Warn if a call of `on_timer` would only create a coroutine or a generator."""
+def adapt_on_timer(on_timer: Callable[[Any, Any], Any] | None) -> Callable[[Any, Any], Any] | None:
+    """Return what calls `on_timer`. A warning is logged if a call only creates a coroutine or a generator."""
+    if on_timer is None:
+        return None
     kinds = inspect.iscoroutinefunction, inspect.isasyncgenfunction, inspect.isgeneratorfunction
     if any(is_kind(on_timer) for is_kind in kinds):
         log.warning(
             "on_timer=%s is async or has a yield, so its code never runs. Fix: use a plain function, and ctx.forward",
             getattr(on_timer, "__name__", on_timer),
         )
+        return on_timer
+    return FirstResultCheck(on_timer).call_with_two
 
 
 class CallGuard(Protocol):

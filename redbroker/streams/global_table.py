@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 from redbroker.base.errors import KafkaError
 from redbroker.streams.flow import K, V
 from redbroker.streams.functions import call_for_each_row
+from redbroker.streams.operators.key_forms import KeyFormCheck
 from redbroker.streams.query import Query, Stores
 from redbroker.streams.stores.view import RowLookup
 
@@ -56,9 +57,16 @@ class GlobalRows(RowLookup):
     """
 
     def __init__(
-        self, table: GlobalTable[Any, Any], task: TaskContext, topology: Topology, on: Callable[[Any, Any], Any]
+        self,
+        join: str,
+        table: GlobalTable[Any, Any],
+        task: TaskContext,
+        topology: Topology,
+        on: Callable[[Any, Any], Any],
     ) -> None:
+        self._join = join
         self._on = on
+        self._are_keys_checked = False
         self._is_complete = False
         self._table = table
         self._stores = Stores(task.engine, task.application_id, topology, task.reads)
@@ -73,7 +81,28 @@ class GlobalRows(RowLookup):
             await self._wait_until_complete()
             self._is_complete = True
         row_keys = call_for_each_row(self._on, records.keys, records.values)
-        return await self._query.get_each(row_keys)
+        rows = await self._query.get_each(row_keys)
+        if not self._are_keys_checked:
+            await self._check_keys(row_keys, rows)
+        return rows
+
+    async def _check_keys(self, row_keys: list[Any], rows: list[Any]) -> None:
+        """Warn if no row was found, and the keys of `on` have another form than a key of the table."""
+        if any(row is not None for row in rows):
+            self._are_keys_checked = True
+            return
+        if all(key is None for key in row_keys):
+            return
+        location = await self._stores.find(self._table.store)
+        for task in location.tasks:
+            store_key = task.store(self._table.store)
+            sample = await self._stores.call(store_key, "HRANDFIELD", store_key, 1, "WITHVALUES")
+            if sample:
+                check = KeyFormCheck(self._join, location.key)
+                check.note("on", row_keys)
+                check.note("table", [location.key.decode(sample[0])])
+                self._are_keys_checked = True
+                return
 
     async def _wait_until_complete(self) -> None:
         """Wait until the table's tasks have processed all that its topic has now. Logs a warning every `WARN_S`."""

@@ -9,7 +9,7 @@ that come after their time, such as those of closed windows.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import product
 from typing import TYPE_CHECKING
@@ -168,6 +168,14 @@ def _list_in_task(node: Node) -> list[Node]:
         parents = child.parents[:1] if child.operation == "table_lookup" else child.parents
         nodes += [parent for parent in parents if parent not in nodes]
     return nodes
+
+
+def find_lookup_sources(lookup: Node, sources: Sequence[Source]) -> tuple[list[Source], list[Source]]:
+    """Return those of `sources` that feed the stream of a lookup within its task, and those that feed its table."""
+    stream_nodes, table_nodes = map(_list_in_task, lookup.parents)
+    stream_sources = [source for source in sources if source.node in stream_nodes]
+    table_sources = [source for source in sources if source.node in table_nodes]
+    return stream_sources, table_sources
 
 
 def _list_sources(topology: Topology, node: Node) -> list[Source]:

@@ -22,11 +22,11 @@ from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.streams.flow import Flow, K, New, Result, V, add_source
 from redbroker.streams.functions import (
     adapt_mapper_to_batch,
+    adapt_on_timer,
     adapt_to_batch,
     adapt_to_key,
     check_initial,
     copy_if_mutable,
-    warn_if_on_timer_never_runs,
     warn_if_return_missing,
 )
 from redbroker.streams.global_table import GlobalRows, GlobalTable
@@ -591,7 +591,7 @@ class Stream(Flow[K, V]):
         label = name or topology.new_name("global_join")
 
         def make(task: TaskContext) -> TableLookup:
-            rows = GlobalRows(table, task, topology, row_key)
+            rows = GlobalRows(label, table, task, topology, row_key)
             join = task.left_out.wrap_joiner(label, joiner)
             return TableLookup(task, label, rows, join, is_left_join=how == "left", needs_key=False)
 
@@ -778,14 +778,14 @@ class Grouped(Flow[K, V]):
         label = store or self._app.topology.new_name("process")
         key = self._key
         call = adapt_to_key(function, extra_arguments=1)
-        warn_if_on_timer_never_runs(on_timer)
+        on_timer_call = adapt_on_timer(on_timer)
         value = self._types.register_value_functions(function, on_timer)
         # `value` is a special serde if `on_timer` is annotated to return an enum or a UUID. Then state uses it, too.
         state = self._types.state if value is self._types.value else value
         rule = NoneRule(self._app.topology, function, extra_arguments=1)
         node: Node = self._add_node(
             "process",
-            lambda task: Process(task, label, key, state, call, on_timer, rule.bind(task, node)),
+            lambda task: Process(task, label, key, state, call, on_timer_call, rule.bind(task, node)),
             name=label,
             stores=(label,),
             format=StoreFormat(key, value, "states"),

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from redbroker import Connection, RedBroker, tumbling
+from redbroker.engine.interface import require_redis
 from redbroker.operations.dead_letters import duplicates
 from tests.support.command import as_json, command, failure, own_process
 from tests.support.notes import noted
@@ -179,6 +180,28 @@ def test_a_resent_record_counts_once_after_each_reset(storage: Server, timed: bo
         for _ in range(reset_count):
             assert command("streams", "reset", "shop", "--yes").code == 0
         assert sum_orders(storage, timed=timed) == 111
+
+
+def test_an_original_that_is_deleted_after_the_reset_is_logged(
+    storage: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def delete_originals() -> None:
+        async with Connection(storage.unix_url) as connection:
+            engine = require_redis(connection.engine)
+            topic = await engine.topics.ensure("orders")
+            await engine.log.trim([(topic, 0, 3)])
+
+    assert sum_orders(storage, [1, 10, 100], failing={10}, timed=True) == 101
+    assert command("dlq", "resend", "dead", "--all", "--yes").code == 0
+    assert command("streams", "reset", "shop", "--yes").code == 0
+    assert sum_orders(storage, timed=True) == 111
+    assert "deleted after the reset" not in caplog.text
+    assert command("streams", "reset", "shop", "--yes").code == 0
+    asyncio.run(delete_originals())
+    assert sum_orders(storage, timed=True) == 0
+    assert caplog.text.count("deleted after the reset") == 1
+    assert command("streams", "reset", "shop", "--yes").code == 0
+    assert sum_orders(storage, timed=True) == 10
 
 
 def test_a_corrected_record_replaces_its_original(storage: Server, tmp_path: Path) -> None:

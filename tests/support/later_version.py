@@ -35,6 +35,7 @@ MAPS = {
             "redis_elections",
             "revoking",
             "skipped",
+            "originals",
             "starts",
             "tags",
             "target",

@@ -106,6 +106,25 @@ class StreamFailures(Failures):
         record_ids = set(skipped[start:end])
         return [record for record in records if (partition, record.offset, record.timestamp_ms) not in record_ids]
 
+    def report_deleted_originals(self, records: Sequence[ConsumerRecord], expected_offset: int) -> None:
+        """Log the records whose resent copies a reset skips, and that are missing from `expected_offset` on."""
+        topic = records[0].topic
+        originals = self._topology.stored.originals.get(topic)
+        if not originals:
+            return
+        partition = records[0].partition
+        start = bisect_left(originals, (partition, expected_offset))
+        end = bisect_left(originals, (partition, records[-1].offset + 1))
+        deleted_offsets = {offset for _, offset, _ in originals[start:end]}
+        deleted_offsets.difference_update(record.offset for record in records)
+        if deleted_offsets:
+            log.error(
+                "%s was deleted after the reset, and its resent copy is skipped, so neither is processed (such records"
+                " here: %d). Fix: reset the app again. It then reads the copy, which can be late.",
+                format_record_position(topic, partition, min(deleted_offsets)),
+                len(deleted_offsets),
+            )
+
     def find_upstream(self, node: Node) -> dict[Node, Source | None]:
         """Return a node and all nodes that lead to it, also through internal topics.
 

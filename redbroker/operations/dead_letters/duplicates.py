@@ -63,6 +63,7 @@ async def reset_without_duplicates(cluster: OverRedis, name: str, to: Position) 
     application = await load_application(cluster.engine, name)
     outcome = ResetOutcome(await resolve_starts(cluster, application, to))
     originals_by_topic = await _find_originals(cluster, name, outcome)
+    needed_originals: dict[str, list[RecordId]] = {}
     for topic_name, originals in originals_by_topic.items():
         topic = cluster.get_topics()[topic_name]
         copies: list[RecordId | None] = [None] * len(originals)
@@ -71,11 +72,14 @@ async def reset_without_duplicates(cluster: OverRedis, name: str, to: Position) 
             copies = await _find_copies(cluster, topic, originals, outcome)
         skipped = [copy or original.id for original, copy in zip(originals, copies, strict=True)]
         outcome.skipped[topic_name] = sorted(set(skipped))
+        needed_originals[topic_name] = sorted(
+            original.id for original, copy in zip(originals, copies, strict=True) if copy
+        )
         if repeat_count := len(skipped) - len(set(skipped)):
             outcome.warnings.append(
                 f"in {topic_name}, {format_count(repeat_count, 'record')} with several copies will count more than once"
             )
-    outcome.starts = await reset_application(cluster, name, to, skipped=outcome.skipped)
+    outcome.starts = await reset_application(cluster, name, to, skipped=outcome.skipped, originals=needed_originals)
     return outcome
 
 

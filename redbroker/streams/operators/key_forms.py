@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class KeyFormCheck:
-    """Compares the first key of each side of a foreign-key join that a task gets, and warns if their forms differ."""
+    """Compares the first key of each side of a join with `on=` that a task gets, and warns if their forms differ."""
 
     def __init__(self, join: str, key: Serde) -> None:
         self._join = join

@@ -11,6 +11,7 @@ from redbroker.streams.functions import copy_if_mutable, treat_cancel_as_failure
 from redbroker.streams.marks import remove_marks
 from redbroker.streams.operator import Operator
 from redbroker.streams.records import Records
+from redbroker.streams.values.stored_fields import reminders
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
@@ -250,6 +251,11 @@ class Process(Operator):
         if ctx.timer is None:  # the call has neither set nor cancelled it
             return
         [due_ms] = ctx.timer  # None if it was cancelled; putting None deletes a timer
+        if self._on_timer is None and due_ms is not None:
+            reminders.warn(
+                "%s sets a timer, but has no on_timer, so nothing happens when it is due. Fix: process(…, on_timer=…)",
+                self._name,
+            )
         if ctx.is_by_clock:
             self._timers.put(field, None)
             self._clock_timers.put(field, due_ms)

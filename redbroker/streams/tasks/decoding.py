@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.streams.functions import STOP_ITERATION_MESSAGE, call_for_each_row
 from redbroker.streams.records import Headers, Records
 from redbroker.streams.stream_time import remove_internal_headers
-from redbroker.streams.timestamps import convert_to_epoch_ms
+from redbroker.streams.timestamps import convert_to_epoch_ms, warn_of_unlikely_times
 from redbroker.streams.tombstones import NONE_ERRORS
 from redbroker.streams.values.any_value import ANY, decode_untyped_column, decode_value, remove_schema_ids
 from redbroker.streams.values.serdes import SchemaSerde, decode_string
@@ -123,6 +123,7 @@ def _decode_run(source: Source, records: Sequence[ConsumerRecord]) -> tuple[Reco
         for index in untimed_indexes:
             times[index] = 0
         record_times_ms = convert_to_epoch_ms(times)
+        warn_of_unlikely_times(source.topic, times, record_times_ms)
     keys = _decode_column("key", source.key.decode, raw_keys)
     return Records(keys, values, record_times_ms, headers, now_ms=()), untimed_indexes
 

@@ -44,7 +44,7 @@ def _apply_partitioner(name: str, key: bytes, partition_count: int) -> int:
     return PARTITIONERS.get(name, choose_partition)(key, partition_count)
 
 
-def _encode_again(serde: Serde, key: bytes) -> bytes:
+def encode_again(serde: Serde, key: bytes) -> bytes:
     """Return a key as the app encodes it. One that cannot be decoded is returned unchanged: its record fails later."""
     try:
         return serde.encode(serde.decode(key)) or key
@@ -96,7 +96,7 @@ class PartitionerCheck:
                 continue
             own_key = record.key
             if key_serde is not None:
-                own_key = _encode_again(key_serde, record.key)
+                own_key = encode_again(key_serde, record.key)
                 fits = self._compute_partition("murmur2", own_key) == partition
             elif self._name:
                 fits = self._compute_partition(self._name, record.key) == partition

@@ -30,8 +30,10 @@ from redbroker.streams.stream_time import StreamTime
 from redbroker.streams.tasks.clocks import TimestampGuard
 from redbroker.streams.tasks.commits import Commits, Position
 from redbroker.streams.tasks.committer import Committer
+from redbroker.streams.tasks.compacted_rows import load_compaction_checks
 from redbroker.streams.tasks.input_buffer import InputBuffer
 from redbroker.streams.tasks.inputs import LIVE_MS, Input, Inputs, Run
+from redbroker.streams.tasks.key_layouts import KeyLayoutCheck
 from redbroker.streams.tasks.left_out import LeftOut
 from redbroker.streams.tasks.left_rows import LEFT_OUT_STORE, LeftOutRows
 from redbroker.streams.tasks.operator_context import OperatorContext
@@ -175,6 +177,7 @@ class Task:
         read_to      returns the offset after these records, and after the markers of transactions that follow
         read_epoch   returns the leader epoch of that offset
         """
+        compaction_checks = await load_compaction_checks(self._engine, self.subtopology, self.partition)
         fields = await self.commits.take(owner, self._engine.producer_ids.new_transactional())
         context = await self._create_context(fields)
         self.context = context
@@ -191,6 +194,9 @@ class Task:
         partitioner_check = PartitionerCheck(self.subtopology, task_count, self.keys.task, fields.get("partitioner"))
         self._state_parts[b"partitioner"] = partitioner_check
         self._buffer = InputBuffer(context.inputs, leader_epochs, read_to, read_epoch, partitioner_check)
+        self._key_layout_check = KeyLayoutCheck(self.subtopology, task_count)
+        self._compaction_checks = compaction_checks
+        self._next_offsets = {topic: task_input.offset or 0 for topic, task_input in topics.items()}
 
         shares_time = any(count > 1 for count in self._list_partition_counts(pipeline.sink_delays))
         guard = TimestampGuard(self._clock.now_ms, self._failures.after_max_ms, self.counts, is_shared=shares_time)
@@ -286,12 +292,23 @@ class Task:
 
     def add(self, topic: str, records: Sequence[ConsumerRecord]) -> bool:
         """Add records that were read, and wake the task. Return False if it has enough of this topic for now."""
+        self._warn_of_missed_records(self.inputs.by_topic[topic], records)
         records = self._failures.remove_duplicates(records)
         if records:
             self._buffer.add(topic, records)
         self.time.note_arrival(self._clock.now_ms())
         self.wake()
         return self._buffer.has_room(self.inputs.by_topic[topic])
+
+    def _warn_of_missed_records(self, task_input: Input, records: Sequence[ConsumerRecord]) -> None:
+        """Log a warning if the keys or offsets of records that were just read show that results can be missing."""
+        topic = task_input.source.topic
+        expected_offset = self._next_offsets[topic]
+        self._next_offsets[topic] = records[-1].offset + 1
+        self._key_layout_check.check(task_input.source, records)
+        self._failures.report_deleted_originals(records, expected_offset)
+        for compaction_check in self._compaction_checks:
+            compaction_check.check(task_input, records, expected_offset)
 
     def add_broken(self, record: ConsumerRecord, error: Exception) -> bool:
         """Add a batch that cannot be decoded, as one record with its last offset, which fails with this error.

@@ -33,3 +33,49 @@ async def test_a_join_by_foreign_key_is_complete_or_warns_once(
     warnings = [message.partition(". ")[0] for message in caplog.messages if "on=" in message]
     expected = f"on= of billed returns {form}, but a key of the other table is dict(tenant, id)"
     assert warnings == ([expected] if form else [])
+
+
+@pytest.mark.parametrize(
+    ("on", "is_found"),
+    [
+        (lambda order: {"tenant": 7, "id": order}, True),
+        (lambda order: {"id": order, "tenant": 7}, False),
+        (lambda order: order, False),
+    ],
+)
+@pytest.mark.virtual_time
+async def test_a_join_with_a_global_table_is_complete_or_warns_once(
+    on: Callable[[Any], Any], is_found: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = RedBroker(application_id="shop", num_partitions=2)
+    app.stream("orders").join(app.global_table("accounts", key=dict), lambda _, row: row, on=on).to("out")
+    async with app.test() as t:
+        await t.send("accounts", 1, key={"tenant": 7, "id": 1})
+        for number in range(3):
+            await t.send("orders", number, key=str(number))
+        assert len(await t.sent("out")) == (1 if is_found else 0)
+    assert caplog.text.count("on= of") == (0 if is_found else 1)
+
+
+@pytest.mark.parametrize(
+    ("topic", "template", "partitions"),
+    [
+        ("same", '{"a":%d,"b":0}', 2),
+        ("spaces", '{"a": %d, "b": 0}', 2),
+        ("spaces-unpartitioned", '{"a": %d, "b": 0}', 1),
+        ("order", '{"b":0,"a":%d}', 1),
+    ],
+)
+@pytest.mark.virtual_time
+async def test_a_join_of_two_topics_is_complete_or_warns_once(
+    topic: str, template: str, partitions: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = RedBroker(application_id="shop", num_partitions=partitions)
+    app.stream(topic, key=dict).join(app.table("accounts", key=dict), lambda _, row: row).to("out")
+    async with app.test() as t:
+        for number in range(8):
+            await t.send("accounts", 1, key={"a": number, "b": 0})
+            await app.send_bytes(topic, b"1", key=(template % number).encode())
+        await t.settle()
+        is_complete = len(await t.sent("out")) == 8
+    assert caplog.text.count("write their keys differently") == (0 if is_complete else 1)
