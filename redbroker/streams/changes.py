@@ -122,8 +122,8 @@ RULES = (
     Rule(
         "",
         "a new join needs a copy of a table that has rows",
-        "continues with a copy that its task has. Otherwise it continues without one, with a warning, or is refused if"
-        " its two sides are in different tasks",
+        "continues with a copy that its task has. Otherwise it continues in the task of the table, with a warning if"
+        " results can differ. It is refused if its other side is a table with rows in another task",
     ),
     Rule(
         "",
@@ -131,7 +131,7 @@ RULES = (
         "continues with its copy if it is by foreign key, or if the table was removed with it. Otherwise as a new join",
     ),
     Rule("", "a table begins anew while a join by foreign key goes on with its copy", "continues with an empty copy"),
-    Rule("", "topics are joined that had different tasks", REFUSED),
+    Rule("", "topics are joined that had different tasks", "refused, unless an app with copies can copy one side"),
     Rule("", "nothing joins the topics of a task any more", "refused, except in an app that has or had copies"),
     Rule(
         "stream table global_table: topic key value; join: other",

@@ -61,7 +61,7 @@ class _Comparison:
         layout: Layout[Node] = Layout(taken_names=taken_names)
         resumed_parts = set()
         for child in self._topology.nodes:
-            if len(child.parents) < 2:
+            if len(child.parents) < 2 and not child.stores:
                 continue
             old_child = self._find_old_operation(child)
             if old_child is not None:
@@ -96,7 +96,7 @@ class _Comparison:
         return homes
 
     def _find_old_operation(self, node: Node) -> Operation | None:
-        """Return the operation of the previous version that a join or merge continues."""
+        """Return the operation of the previous version that a join, merge or store continues."""
         old = self._continued.get((node.state_name, bool(node.stores)))
         if old is None:
             return None
@@ -108,7 +108,7 @@ class _Comparison:
     def _list_stored_copies(self, parent: Node, child: Node, old_child: Operation | None) -> list[Operation]:
         """Return the stored copies from which `child` could get the records of `parent`, the most likely one first.
 
-        The copy of a table is found with that table. Any other copy is found with the join or merge that reads it.
+        The copy of a table is found with that table. Any other copy is found with the operation that reads it.
         """
         if parent.is_table and child.add_own_copy is None:
             old_names = self._find_old_names(parent)

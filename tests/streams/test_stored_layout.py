@@ -97,6 +97,7 @@ def read_without_join(read: Callable[[str], Any], name: str | None) -> Any:
 
 
 STATEMENTS = {
+    "A": look_up("a"),
     "F": look_up_partner(keep),
     "G": look_up_partner(triple),
     "L": look_up("b"),
@@ -211,11 +212,57 @@ async def test_a_join_whose_copy_would_lack_rows_reads_the_table(
     assert caplog.text.count("In a replay, records of shop-") == 1
 
 
-async def test_a_join_with_a_table_of_another_task_is_refused(valkey: Server) -> None:
+@pytest.mark.parametrize("has_names", [True, False])
+@pytest.mark.parametrize("versions", ["F FA FA", "F FL FL", "F AF F FA", "FA F FA AF"])
+async def test_a_stream_goes_to_a_table_that_its_task_cannot_copy(
+    valkey: Server, versions: str, has_names: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    deployments = Deployments(valkey.url, has_names=has_names)
+    for version in versions.split():
+        caplog.clear()
+        await deployments.deploy(version)
+    assert caplog.text.count("In a replay, records of shop-") == 1
+
+
+@pytest.mark.parametrize("store", ["totals", None])
+async def test_a_store_stays_in_its_task_when_a_join_before_it_does_not(valkey: Server, store: str | None) -> None:
+    rows = {key: index + 1 for index, key in enumerate(KEYS)}
+    totals: Rows = {}
+    for click, has_lookup in enumerate([False, True, True, False, True]):
+        app = RedBroker(valkey.url, application_id="shop")
+        table = app.table("a", partitions=2)
+        joined = table.join(app.table("b", partitions=2), pair, on=refer)
+        results = app.stream("clicks", partitions=2).join(joined, pair)
+        if has_lookup:
+            results = results.join(table, pair)
+        results.group_by_key().reduce(pair, store=store)
+        async with app:
+            if click == 0:
+                for key, row in rows.items():
+                    await app.send("a", row, key=key)
+                    await app.send("b", row, key=key)
+            await until_settled(app)
+            for key, row in rows.items():
+                await app.send("clicks", click, key=key)
+                result = pair(click, pair(row, rows[refer(row)]))
+                if has_lookup:
+                    result = pair(result, row)
+                totals[key] = pair(totals[key], result) if click else result
+            await until_settled(app)
+            assert {key: total async for key, total in app.query(store or "reduce-1").items()} == totals
+
+
+async def test_a_join_of_two_tables_with_rows_in_different_tasks_is_refused(valkey: Server) -> None:
     deployments = Deployments(valkey.url)
     await deployments.deploy("F")
-    with pytest.raises(KafkaError, match=r"a copy of 'b', which would not have the same rows\. Fix: undo this, or"):
-        await deployments.deploy("FL")
+    app = RedBroker(valkey.url, application_id="shop")
+    table = app.table("a")
+    joined = table.join(app.table("b").map(keep), pair, on=refer, name="F", store="F-rows")
+    app.stream("clicks").join(joined, pair, name="FF").to("seen-F")
+    joined.join(table, pair).to("pairs")
+    with pytest.raises(KafkaError, match=r"a copy of 'a', which would not have the same rows\. Fix: undo this, or"):
+        async with app:
+            pass
     await deployments.deploy("F")
 
 

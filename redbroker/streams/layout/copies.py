@@ -42,6 +42,8 @@ def add_copies(topology: Graph, connections: Sequence[tuple[Node, Node]], layout
         assert original.add_copy is not None
         copy = original.add_copy(_choose_name(topology, readers, layout, home))
         copy.original = original
+        if home:  # the copy may be all that a store is connected with
+            layout.homes[_find_source(copy)] = home
         if original.is_table:
             copy.arguments |= {"copy_of": _list_origin_names(original), "join": None}
         copies = {original: copy}
@@ -61,6 +63,10 @@ def _choose_name(topology: Graph, connections: list[tuple[Node, Node]], layout: 
     taken_names = current_names | layout.taken_names
     names = (f"{prefix}-copy" if number == 1 else f"{prefix}-copy-{number}" for number in count(1))
     return next(name for name in names if name not in taken_names)
+
+
+def _find_source(copy: Node) -> Node:
+    return _find_source(copy.parents[0]) if copy.parents else copy
 
 
 def _list_origin_names(table: Node) -> list[str]:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import permutations
 from typing import Generic, Protocol, Self, TypeVar
 
 
@@ -66,7 +67,7 @@ class Groups(Generic[N]):
 class Layout(Generic[N]):
     """What the stored state of an app fixes of its groups and copies. It is empty for a new app.
 
-    homes         the name of the stored group of each source and join that has one
+    homes         the name of the stored group of each source, join and store that has one
     copies        by parent, child and the name of a stored group: the stored copies of the parent in that group
     incomplete    the connections (parent, child) in which a new copy would lack rows
     taken_names   the names that a new copy must not get
@@ -129,6 +130,9 @@ def plan_cuts(
     cuts: list[tuple[N, N]] = []
     for node in nodes:
         cut_parents = _choose_cut_parents(node, groups, layout, is_cyclic=node in cyclic)
+        if (sender := _find_way_home(node, cuts, groups, layout)) is not None:
+            cut_parents = list(node.parents)
+            groups.merge(node, sender)
         groups.merge(node, *(parent for parent in node.parents if parent not in cut_parents))
         for parent in cut_parents:
             cuts.append((parent, node))
@@ -140,13 +144,31 @@ def plan_cuts(
     return cuts_by_group
 
 
+def _find_way_home(node: N, cuts: Sequence[tuple[N, N]], groups: Groups[N], layout: Layout[N]) -> N | None:
+    """Return a node in the stored group of a store, if one of the `cuts` has led the store's records out of that group.
+
+    A store cannot move, so its records must come back through another copy.
+    """
+    if len(node.parents) != 1 or node not in layout.homes:
+        return None
+    [parent] = node.parents
+    parent_group = groups.get(parent)
+    if layout.find_home(parent_group) == layout.homes[node] or (parent, node) in layout.incomplete:
+        return None
+    senders = (sender for sender, reader in cuts if reader in parent_group)
+    return next((sender for sender in senders if layout.find_home(groups.get(sender)) == layout.homes[node]), None)
+
+
 def _choose_cut_parents(node: N, groups: Groups[N], layout: Layout[N], *, is_cyclic: bool) -> list[N]:
     """Return the parents whose records a node gets through a copy. At least one parent remains.
 
-    A stored copy stays. Where a new one would lack rows, the cycle is left as it is. That is impossible between two
-    stored groups: then the copy is planned, and `continuation.py` refuses it.
+    A stored copy stays. Where a new one would lack rows, the cycle is left as it is. Two stored groups cannot merge, so
+    between them the other parent is cut. If its copy would lack rows too, `continuation.py` refuses the start.
     """
     parents = list(dict.fromkeys(node.parents))
+    for parent, other in permutations(parents, 2):
+        if _is_out_of_reach(parent, other, node, groups, layout) and (other, node) not in layout.incomplete:
+            return [other]
     cut_parents: list[N] = []
     for parent in parents:
         others = [other for other in parents if other not in groups.get(parent) and other not in cut_parents]
@@ -163,3 +185,12 @@ def _choose_cut_parents(node: N, groups: Groups[N], layout: Layout[N], *, is_cyc
         if has_stored_copy or was_cut or (wants_copy and not groups.find_downstream(parent).isdisjoint(others)):
             cut_parents.append(parent)
     return cut_parents
+
+
+def _is_out_of_reach(table: N, other: N, join: N, groups: Groups[N], layout: Layout[N]) -> bool:
+    """Return whether the `other` parent of a join is in another stored group, which cannot get all rows of `table`."""
+    home = layout.find_home(groups.get(table))
+    other_home = layout.find_home(groups.get(other))
+    if not home or not other_home or home == other_home:
+        return False
+    return (table, join) in layout.incomplete and (table, join, other_home) not in layout.copies

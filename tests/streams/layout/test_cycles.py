@@ -384,3 +384,33 @@ async def test_the_copy_of_a_windowed_table_does_not_grow(
         assert [row async for _, row in app.query("joined").items()] == [[2, 2]] * 20
     [copy] = valkey.command("KEYS", "*store:attach-copy")
     assert valkey.command("HLEN", copy) == 1
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("topic_with_grace", ["a", "b"])
+async def test_a_copy_keeps_its_windows_until_those_of_both_joined_tables_close(
+    valkey: Server, topic_with_grace: str
+) -> None:
+    def count_windows(stream: Any, topic: str) -> Any:
+        windows = tumbling("10s", grace="50s" if topic == topic_with_grace else "0s")
+        return stream.group_by_key().windowed_by(windows).count(store=f"counts-{topic}")
+
+    app = RedBroker(valkey.url, application_id="shop")
+    first = app.stream("a", partitions=1)
+    nothing = first.repartition().filter(lambda value: False)  # closes the cycle that needs a copy
+    second = app.stream("b", partitions=1).merge(nothing)
+    count_windows(first, "a").join(count_windows(second, "b"), attach, name="attach", store="joined")
+    expected = {}
+    async with app:
+        for start_ms in range(START_MS, START_MS + 1_200_000, 120_000):
+            for time_ms in (start_ms, start_ms + 40_000):
+                await app.send("a", 0, key="k0", timestamp_ms=time_ms)
+                await app.send("b", 0, key="k0", timestamp_ms=time_ms)
+                await until_settled(app)
+                expected[time_ms] = [1, 1]
+            await app.send(topic_with_grace, 0, key="k0", timestamp_ms=start_ms)
+            await until_settled(app)
+            expected[start_ms] = [2, 1] if topic_with_grace == "a" else [1, 2]
+        assert {window.start_ms: row async for window, row in app.query("joined").items()} == expected
+    [copy] = valkey.command("KEYS", "*store:attach-copy")
+    assert valkey.command("HLEN", copy) == 2
