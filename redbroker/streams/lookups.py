@@ -203,10 +203,10 @@ def list_lookup_warnings(topology: Topology) -> list[str]:
     warnings = []
     for lookup in _list_lookups(topology):
         _, table = lookup.parents
-        if any(delays_ms[source.node] for source in _list_sources(topology, table)):
+        if delays_ms[table]:
             warnings.append(
-                f"The table of {lookup.name} is made of results that come after their time. A live record sees those"
-                " that have come, and a replay also later ones. Fix: join the results as a stream, with before=,"
+                f"The table of {lookup.name} is made of results that come after their time. A record sees those"
+                " that have come, and in a replay perhaps later ones. Fix: join the results as a stream, with before=,"
                 " after= and grace="
             )
         if delays_ms[lookup] is not None and _reads_windows(table):

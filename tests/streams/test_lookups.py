@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from redbroker import RedBroker, tumbling
+from redbroker import RedBroker, WindowedKey, hopping, tumbling
 from redbroker.streams.lookups import list_lookup_warnings
 from redbroker.streams.stream import Stream
 from redbroker.streams.table import Table
@@ -254,6 +254,23 @@ async def test_a_table_of_final_results_has_a_warning(app: RedBroker, caplog: py
     app.stream("in").join(counts, describe, name="usual")
     async with app.test():
         assert caplog.text.count("The table of usual is made of results that come after their time") == 1
+
+
+async def test_a_table_of_records_without_a_partner_has_a_warning(
+    app: RedBroker, caplog: pytest.LogCaptureFixture
+) -> None:
+    orders = app.stream("orders")
+    pairs = orders.join(app.stream("payments"), describe, how="left", within="3s")
+    orders.join(pairs.group_by_key().count(), describe, name="seen")
+    async with app.test():
+        assert caplog.text.count("The table of seen is made of results that come after their time") == 1
+
+
+async def test_a_table_of_open_windows_has_no_warning(app: RedBroker, caplog: pytest.LogCaptureFixture) -> None:
+    counts = app.stream("rows").group_by_key().windowed_by(hopping("1m", "10s")).count()
+    app.stream("in", key=WindowedKey).join(counts, describe)
+    async with app.test():
+        assert "come after their time" not in caplog.text
 
 
 @pytest.mark.parametrize("is_backlog", [False, True])
