@@ -327,7 +327,8 @@ class Table(Flow[K, V]):
 
         def make(task: TaskContext) -> TableJoin:
             joiner = join._replace(function=task.left_out.wrap_joiner(node.name, join.function))
-            if _find_upstream(self._node) & _find_upstream(other._node):
+            left, right = node.parents  # not the declared tables: the task can have copies in their place
+            if _find_upstream(left) & _find_upstream(right):
                 return DiamondJoin(task, self.view(task), other.view(task), joiner, self._key)
             return TableJoin(self.view(task), other.view(task), joiner)
 

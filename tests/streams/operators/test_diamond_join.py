@@ -149,6 +149,34 @@ async def test_a_record_gives_one_change_and_no_row_that_never_existed(app: RedB
         assert await t.sent("out") == [b"Ann in Rome", b"Bob in Oslo", None]
 
 
+def pair(left: Any, right: Any) -> list[Any]:
+    return [left, right]
+
+
+JOINS_WITH_OWN_GROUPS: list[Callable[[Any, Any], Any]] = [
+    lambda staff, teams: teams.join(staff, pair).join(staff, pair, store="joined"),
+    lambda staff, teams: staff.join(teams, pair).join(staff, pair, store="joined"),
+    lambda staff, teams: staff.join(teams.join(staff, pair), pair, store="joined"),
+    lambda staff, teams: staff.join(teams, pair, how="left").join(staff.map(len), pair, store="joined"),
+]
+
+
+@pytest.mark.parametrize("join", JOINS_WITH_OWN_GROUPS)
+async def test_a_deletion_that_reaches_both_sides_through_a_copy_deletes_the_row(app: RedBroker, join: Any) -> None:
+    staff = app.table("staff", partitions=1)
+    teams = staff.group_by(lambda person: person["boss"]).count()
+    join(staff, teams).to("out")
+    app.stream("visits", partitions=1).join(staff, pair).to("visited")  # it depends on time, so the cycle is cut
+    async with app.test() as t:
+        assert any(node.original for node in app.topology.nodes)
+        for name in ("ann", "bob"):
+            await t.send("staff", {"boss": "ann"}, key=name)
+        assert await app.query("joined").get("ann") is not None
+        await t.send("staff", None, key="ann")
+        assert await app.query("joined").get("ann") is None
+        assert (await t.sent("out"))[-1] is None
+
+
 @pytest.mark.parametrize("batch_size", [1, 9])
 async def test_a_table_is_not_read_while_it_is_half_changed(app: RedBroker, engine: Engine, batch_size: int) -> None:
     groups = app.stream("a").group_by_key()
