@@ -22,7 +22,7 @@ from tests.streams.results.windows import Windows
 from tests.support.repetitions import in_long, in_real_time
 
 ROOT = Path(__file__).parents[2]
-QUICK_SEEDS = (7, 23, 6, 8, 13, 26, 28, 60, 87, 156, 174, 364, 401)
+QUICK_SEEDS = (7, 23, 6, 8, 13, 26, 28, 35, 60, 87, 90, 95, 156, 174, 364, 401)
 """Together, their programs have all shapes. The first ones also run in the slower modes."""
 PROCESSES_NEED_TIME = "real processes must finish within the referee's patience"
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from random import Random
+from typing import Any
 
 from tests.streams.results.functions import KEY_COUNT
 from tests.streams.results.model import evaluate
@@ -34,6 +36,8 @@ GAPS_MS = (100, 100, 200, 500, 500, 1_000, 1_000, 3_000)
 DISORDER_MS = 2_500
 ROWS_MAX = 300
 ATTEMPTS_MAX = 50
+TABLE_WEIGHTS = {"join_tables": 9, "regroup": 3, "foreign_key": 3, "map_table": 1, "filter_table": 1}
+"""How often a program of tables has each kind of step."""
 
 
 @dataclass(frozen=True)
@@ -67,6 +71,8 @@ def draw_program(seed: int, limits: Limits = Limits()) -> Program:
     )
     if seed % 5 == 4:
         program = favor_one_topic(random, program)
+    if seed % 5 == 0:
+        return draw_table_program(random, program, limits)
     for _ in range(random.randint(min(3, limits.steps), limits.steps)):
         extends_chain = bool(program.steps) and random.random() < 0.8
         for _ in range(ATTEMPTS_MAX):
@@ -127,6 +133,61 @@ def favor_one_topic(random: Random, program: Program) -> Program:
     )
 
 
+def draw_table_program(random: Random, program: Program, limits: Limits) -> Program:
+    """Return a program that joins a few tables with each other again and again, and with their own groups.
+
+    One record then reaches a join on several ways. Mostly a stream looks up the first table, so that the app cuts
+    its cycles with copies. Steps that are drawn from all kinds almost never come together like this.
+    """
+    program = replace(program, records=favor_deletions(random, program.records, limits.without))
+    topics = TABLE_TOPICS[: random.choice([1, 1, 2])]
+    has_history = program.disorder_ms > 0 or random.random() < 0.2  # a lookup in disorder needs it
+    steps: list[Step] = []
+    for topic in topics:
+        steps.append(
+            draw_step(random, f"n{len(steps)}", "table", (), topic=topic, ttl_ms=None, has_history=has_history)
+        )
+    for number in range(limits.steps):
+        names = [step.name for step in steps]
+        for _ in range(ATTEMPTS_MAX):
+            kind = draw_kind(random, TABLE_WEIGHTS if number else {"regroup": 2, "foreign_key": 1})
+            inputs = [random.choice([names[0], names[-1], random.choice(names)]) for _ in RULES[kind].input_types]
+            step = draw_step(random, f"n{len(steps)}", kind, tuple(inputs), key_type="str")
+            if "how" in step.options and random.random() < 0.5:  # only an inner join drops the changes of both sides
+                step = step._replace(options={**step.options, "how": "inner"})
+            with contextlib.suppress(Undefined):
+                steps = list(extend_program(program, [*steps, step], limits.without).steps)
+                break
+    if random.random() < 0.8:
+        stream = draw_step(random, f"n{len(steps)}", "stream", (), topic=STREAM_TOPICS[1])
+        for table in steps:
+            lookup = draw_step(random, f"n{len(steps) + 1}", "lookup", (stream.name, table.name), how="left")
+            with contextlib.suppress(Undefined):
+                steps = list(extend_program(program, [*steps, stream, lookup], limits.without).steps)
+                break
+    return program.replace_steps(steps)
+
+
+def favor_deletions(random: Random, records: Sequence[Record], without: Collection[str]) -> tuple[Record, ...]:
+    """Give the tables most records and few keys, and delete these often. No record of a stream has the time of another.
+
+    A row that wrongly stays is seen only until its key returns, so the last records delete more.
+    """
+    keys = [f"k{number}" for number in range(random.randint(3, KEY_COUNT))]
+    time_counts = Counter(record.ms for record in records)
+    changed_records = []
+    for index, record in enumerate(records):
+        if record.is_late or record.topic == GLOBAL_TOPIC:
+            continue
+        is_for_stream = record.topic == STREAM_TOPICS[1] and time_counts[record.ms] == 1
+        topic = record.topic if is_for_stream or record.topic in TABLE_TOPICS else TABLE_TOPICS[0]
+        deletion_chance = 0.5 if index > len(records) - len(keys) * 2 else 0.2
+        is_deleted = "tombstones" not in without and not is_for_stream and random.random() < deletion_chance
+        value = None if is_deleted else record.value
+        changed_records.append(record._replace(topic=topic, key=random.choice(keys), value=value))
+    return tuple(changed_records)
+
+
 def draw_value(random: Random, features: Collection[str]) -> int | None:
     return None if "tombstones" in features and random.random() < 0.15 else random.randrange(97)
 
@@ -136,12 +197,21 @@ def add_step(random: Random, program: Program, without: Collection[str], *, exte
 
     With `extends_chain`, the step must use the result of the last one.
     """
-    kinds = [kind for kind, rule in RULES.items() if rule.input_types]
-    [kind] = random.choices(kinds, weights=[RULES[kind].weight for kind in kinds])
+    kind = draw_kind(random, {kind: rule.weight for kind, rule in RULES.items() if rule.input_types})
     steps = list(program.steps)
     inputs = tuple(choose_input(random, steps, program, input_type) for input_type in RULES[kind].input_types)
     require(not extends_chain or program.steps[-1].name in inputs)
     steps.append(draw_step(random, f"n{len(steps)}", kind, inputs))
+    return extend_program(program, steps, without)
+
+
+def draw_kind(random: Random, weights: Mapping[str, int]) -> str:
+    [kind] = random.choices(list(weights), weights=list(weights.values()))
+    return kind
+
+
+def extend_program(program: Program, steps: Sequence[Step], without: Collection[str]) -> Program:
+    """Return the program with these steps, and all its records. Raises Undefined if the last step is no use."""
     candidate = program.replace_steps(steps)
     require({record.topic for record in candidate.records} == set(candidate.topics))
     relations = evaluate(candidate)
@@ -168,6 +238,7 @@ def choose_input(random: Random, steps: list[Step], program: Program, input_type
     return source.name
 
 
-def draw_step(random: Random, name: str, kind: str, inputs: tuple[str, ...]) -> Step:
-    options = {option: random.choice(values) for option, values in RULES[kind].choices.items()}
+def draw_step(random: Random, name: str, kind: str, inputs: tuple[str, ...], **fixed: Any) -> Step:
+    """Return a step with random options. Those of its options that are in `fixed` get the values from there."""
+    options = {option: fixed.get(option, random.choice(values)) for option, values in RULES[kind].choices.items()}
     return Step(name, kind, inputs, options, is_shown=bool(inputs) and random.random() < 0.3)
