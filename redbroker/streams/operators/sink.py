@@ -10,6 +10,7 @@ from redbroker.engine.metadata.topic import check_name
 from redbroker.engine.streams.stored_task import StateError
 from redbroker.streams.marks import remove_marks
 from redbroker.streams.operator import Operator
+from redbroker.streams.operators.key_forms import EqualKeysCheck
 from redbroker.streams.stream_time import add_time_headers
 from redbroker.streams.values.any_value import mark_plain_text
 from redbroker.streams.values.serdes import SchemaSerde
@@ -53,6 +54,7 @@ class Sink(Operator):
         self.topic = topic
         self.internal = internal
         self._has_marks = task.has_marks
+        self._key_check = EqualKeysCheck(topic)
         self._unregistered = [serde.schema for serde in (key, value) if isinstance(serde, SchemaSerde)]
 
     async def process(self, records: Records) -> None:
@@ -69,6 +71,7 @@ class Sink(Operator):
         keys = self._key.encode_all(records.keys)
         values = self._value.encode_all(records.values)
         if self.internal:
+            self._key_check.note(records.keys, keys)
             headers = self._build_internal_headers(records)
         else:
             headers = records.headers

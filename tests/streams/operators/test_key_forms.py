@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import Callable
+from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
 from typing import Any
 
 import pytest
@@ -79,3 +82,30 @@ async def test_a_join_of_two_topics_is_complete_or_warns_once(
         await t.settle()
         is_complete = len(await t.sent("out")) == 8
     assert caplog.text.count("write their keys differently") == (0 if is_complete else 1)
+
+
+NOON = datetime(2024, 1, 1, 12, tzinfo=UTC)
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_split"),
+    [
+        ([10, 10.0], True),
+        ([10.0, 10], True),
+        ([Decimal("1.5"), Decimal("1.50")], True),
+        ([NOON, NOON.astimezone(timezone(timedelta(hours=1)))], True),
+        ([10, 10.5, 10], False),
+        ([Decimal("1.50"), Decimal("1.50"), Decimal("1.2")], False),
+    ],
+)
+async def test_equal_keys_that_form_separate_groups_warn(
+    app: RedBroker, keys: list[object], is_split: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    name = f"groups-{uuid.uuid4().hex}"  # a warning for the same topic is not repeated at once
+    groups = app.stream("in", partitions=1).group_by(lambda index: keys[index], name=name)
+    groups.count().to("out")
+    async with app.test() as t:
+        for index in range(len(keys)):
+            await t.send("in", index, key="a")
+        assert (b"2" not in await t.sent("out")) == is_split
+    assert ("encoded differently" in caplog.text) == is_split
