@@ -5,12 +5,15 @@ Each has a row in the table "Warnings at the start" of docs/guides/streams.md.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from redbroker.streams.delays import list_senders
 from redbroker.streams.joined_windows import list_window_join_warnings
 from redbroker.streams.lookups import list_lookup_warnings
+from redbroker.streams.tasks.deadlines import find_deadlines
+from redbroker.streams.timing import Timing
 
 if TYPE_CHECKING:
     from redbroker.streams.nodes import Node
@@ -25,6 +28,7 @@ def list_shape_warnings(topology: Topology, application_id: str) -> list[str]:
     warnings += list_lookup_warnings(topology)
     warnings += list_order_warnings(topology)
     warnings += list_window_join_warnings(topology.nodes)
+    warnings += _list_quiet_expiry_warnings(topology)
     return warnings
 
 
@@ -51,6 +55,42 @@ def _list_own_topic_warnings(topology: Topology) -> list[str]:
         for source in topology.sources.values()
         if source.topic in written_topics and source.depends_on_time and not source.internal
     ]
+
+
+def _list_quiet_expiry_warnings(topology: Topology) -> list[str]:
+    """Return a warning for each grouping of rows with `ttl` that do not expire while their partition is quiet.
+
+    Such a partition does not follow the time of the others: if its producer is only behind, it would lose rows that
+    its next records need. It does follow if the groups have a deadline, or if it waits for tasks upstream.
+    """
+    subtopologies = topology.subtopologies()
+    deadlines = find_deadlines(Timing(subtopologies))
+    partition_counts = {part.name: part.partitions for part in topology.stored.parts}
+    warnings = []
+    for subtopology in subtopologies:
+        if partition_counts.get(subtopology.name) == 1 or any(source.is_awaited for source in subtopology.sources):
+            continue
+        warnings += [
+            f"The groups of {topic} have rows with a ttl, which expire by the time of their own partition. So the rows"
+            " of a quiet partition stay in their groups. Fix: let all partitions share their time, with repartition()"
+            " before the operation that has the ttl, as in app.stream(…).repartition().to_table(ttl=…)"
+            for topic in _list_expiring_group_topics(subtopology.nodes)
+            if deadlines[topic].compute_ms(0) == math.inf
+        ]
+    return warnings
+
+
+def _list_expiring_group_topics(nodes: Iterable[Node]) -> list[str]:
+    """Return the internal topics to which these nodes of one task send the groups of rows that have a `ttl`."""
+    topics = []
+    expiring: set[Node] = set()  # the tables whose rows change when a `ttl` has passed, and their groupings
+    for node in nodes:
+        has_expiring_input = not expiring.isdisjoint(node.parents)
+        if node.arguments.get("ttl") or (has_expiring_input and (node.is_table or node.operation == "group_by")):
+            expiring.add(node)
+        elif has_expiring_input and node.topic is not None and node.parents[0].operation == "group_by":
+            topics.append(node.topic)
+    return topics
 
 
 def list_order_warnings(topology: Topology) -> list[str]:

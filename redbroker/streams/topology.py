@@ -23,6 +23,7 @@ from redbroker.streams.fingerprint import compute_fingerprint
 from redbroker.streams.key_placement import find_met_sources
 from redbroker.streams.layout.copies import add_copies
 from redbroker.streams.layout.cycles import Layout, connect, find_cyclic, plan_cuts
+from redbroker.streams.layout.expiry_order import find_timed_expiries
 from redbroker.streams.nodes import Node, Source, Subtopology, build_topology_error
 from redbroker.streams.timing import Timing
 from redbroker.streams.values.own_types import Types
@@ -218,6 +219,8 @@ class Topology:
             add_copies(self, connections, self._layout, self._layout.find_home(group))
         self._copies = set(self.nodes) - set(declared_nodes)
         self._sort_nodes()
+        for node in find_timed_expiries(self.nodes, self._get_sinks_by_source()):
+            node.is_timed = True
         for plan_operations in self._planners:
             plan_operations(self)
         self._is_laid_out = True

@@ -34,6 +34,7 @@ class Expiring(Operator):
         super().__init__()
         operator.next = self.next
         self._wrapped = operator
+        self._state = task.state
         self._store = task.state.get_store(store)
         self._timers = task.state.get_timers(store)
         self._key = key
@@ -121,4 +122,9 @@ class Expiring(Operator):
             now_ms=times_ms,
             old=old_values,
         )
-        await self.forward(tombstones)
+        was_expiring = self._state.is_expiring
+        self._state.is_expiring = True
+        try:
+            await self.forward(tombstones)
+        finally:
+            self._state.is_expiring = was_expiring

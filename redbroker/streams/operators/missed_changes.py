@@ -103,6 +103,7 @@ class MissedChanges:
 
     def __init__(self, task: TaskContext, name: str, key: Serde, shape: LookupShape) -> None:
         self._counts = task.counts
+        self._state = task.state
         self._name = name
         self._shape = shape
         self.reads_windows = bool(shape.windows)
@@ -145,6 +146,8 @@ class MissedChanges:
         With `is_same_batch`, records that came after the changes are joined, too. They have reached their stream time.
         """
         if self._has_warned or min(changes.times_ms) > self._joined.latest_ms:
+            return
+        if self._state.is_expiring:  # the deletion can come after records, but these have not seen the expired row
             return
         # Records of one topic with the same time count in the order of their offsets.
         tie_ms = 1 if self._shape.shares_source else 0

@@ -51,6 +51,7 @@ class TaskState:
         self.on_roll_back: list[Callable[[], None]] = []
         self.on_accept: list[Callable[[], None]] = []
         self.input_watchers: defaultdict[str, list[Callable[[Records], None]]] = defaultdict(list)
+        self.is_expiring = False  # whether the deletions of a `ttl` are passing through the operators
 
     def get_store(self, name: str) -> Store:
         """Return the key-value store with this name."""

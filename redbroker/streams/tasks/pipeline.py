@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 
 Process = Callable[["Records"], Awaitable[None]]
+EXPIRY_STEPS_MAX = 1_000
+"""Times at which the rows of several stores expire between two commits."""
 
 
 class Pipeline:
@@ -48,7 +50,9 @@ class Pipeline:
         self.held_results = HeldResults(operators, self._delays)
         task.left_out.install_guards(operators)
         self.sources = {source.topic: operators[source.node] for source in subtopology.sources}
-        self.mixed = MixedBatches.create_if_possible(subtopology, operators, task)
+        self._timed_expiries = [operators[node] for node in operators if node.is_timed and node.arguments.get("ttl")]
+        # Within a mixed batch, no row would expire.
+        self.mixed = None if self._timed_expiries else MixedBatches.create_if_possible(subtopology, operators, task)
         self.idle_ms = min((node.idle_ms for node in subtopology.nodes if node.idle_ms is not None), default=math.inf)
 
     def _set_delays(self, operators: Mapping[Node, Operator]) -> None:
@@ -94,6 +98,19 @@ class Pipeline:
 
         With `left_out`, results are passed on one by one, without those that have failed.
         """
+        if len(self._timed_expiries) < 2:
+            return await self._advance_operators(now_ms, left_out)
+        # One store must not delete all its rows before another one deletes rows that expire earlier.
+        for _ in range(EXPIRY_STEPS_MAX):
+            due_ms = min(operator.next_due_ms + self._delays[operator] for operator in self._timed_expiries)
+            step_ms = int(min(now_ms, max(0, due_ms)))
+            has_more = await self._advance_operators(step_ms, left_out)
+            if has_more or step_ms == now_ms:
+                return has_more
+        return True
+
+    async def _advance_operators(self, now_ms: int, left_out: LeftOut | None) -> bool:
+        """Advance one operator after the other. Return True as soon as one may have more to do."""
         for operator, delay in self._delays.items():  # in the order of the topology
             if operator.next_due_ms > now_ms - delay and operator.next_due_clock_ms > self._task.clock_ms:
                 continue
