@@ -159,13 +159,18 @@ def draw_table_program(random: Random, program: Program, limits: Limits) -> Prog
                 steps = list(extend_program(program, [*steps, step], limits.without).steps)
                 break
     if random.random() < 0.8:
-        stream = draw_step(random, f"n{len(steps)}", "stream", (), topic=STREAM_TOPICS[1])
-        for table in steps:
-            lookup = draw_step(random, f"n{len(steps) + 1}", "lookup", (stream.name, table.name), how="left")
-            with contextlib.suppress(Undefined):
-                steps = list(extend_program(program, [*steps, stream, lookup], limits.without).steps)
-                break
+        steps = add_lookup(random, program, steps, limits.without)
     return program.replace_steps(steps)
+
+
+def add_lookup(random: Random, program: Program, tables: list[Step], without: Collection[str]) -> list[Step]:
+    """Return the steps of `tables`, and a stream that looks up the first of them for which the model has a result."""
+    stream = draw_step(random, f"n{len(tables)}", "stream", (), topic=STREAM_TOPICS[1])
+    for table in tables:
+        lookup = draw_step(random, f"n{len(tables) + 1}", "lookup", (stream.name, table.name), how="left")
+        with contextlib.suppress(Undefined):
+            return list(extend_program(program, [*tables, stream, lookup], without).steps)
+    return tables
 
 
 def favor_deletions(random: Random, records: Sequence[Record], without: Collection[str]) -> tuple[Record, ...]:
