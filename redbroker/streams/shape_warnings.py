@@ -121,10 +121,20 @@ def _find_unordered_state(nodes: Iterable[Node], sinks: Mapping[Node, Node]) -> 
         is_input_mixed = not mixed.isdisjoint(senders)
         if is_input_delayed or (node.delay is not None and node not in sinks):
             delayed.add(node)
-        if is_input_mixed and (node.operation in ("process", "table") or node.arguments.get("ttl")):
+        if is_input_mixed and _depends_on_order(node):
             affected.append(node)
         elif node.arguments.get("final"):  # windows close in the order of time, whatever that of their records is
             continue
         elif is_input_mixed or (is_stream_join and node in delayed) or (node.operation == "merge" and is_input_delayed):
             mixed.add(node)
     return affected
+
+
+def _depends_on_order(node: Node) -> bool:
+    """Return whether the results of an operation are wrong if its records are not in the order of time."""
+    if node.operation == "process" or node.arguments.get("ttl"):
+        return True
+    if node.operation != "table":
+        return False
+    # A copy of a table, or the store of a join, repeats the changes of each row in their order, whatever their times.
+    return node.original is None and not node.parents[0].is_table

@@ -249,6 +249,18 @@ def test_state_that_gets_records_out_of_order_has_a_warning(
     assert [warning.split()[0] for warning in list_order_warnings(app.topology)] == (["state"] if is_warned else [])
 
 
+def test_a_copy_or_store_of_a_table_has_no_warning_about_order() -> None:
+    """The copy of a table, and the store of a join, get the changes of each key in the order of that table."""
+    app = RedBroker(application_id="app")
+    one, other = (app.stream(topic) for topic in "ab")
+    counts = one.join(other, combine, within="1s", how="left").group_by_key().count()
+    joined = counts.join(app.table("c"), combine, on=str, store="joined")
+    joined.to_stream().to_table(store="state")
+    app.topology.subtopologies()
+    assert any(node.original for node in app.topology.nodes)
+    assert [warning.split()[0] for warning in list_order_warnings(app.topology)] == ["state"]
+
+
 async def test_a_reduce_keeps_the_later_value_where_a_table_keeps_the_last_one(
     app: RedBroker, caplog: pytest.LogCaptureFixture
 ) -> None:
