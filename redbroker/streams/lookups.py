@@ -44,7 +44,7 @@ class LookupShape:
     """What a lookup must know of its topology to warn of changes that its records have missed.
 
     shares_source    its records and the changes of its table can come from the same topic
-    stores           those of the task whose input changes the row of the same key
+    stores           those of the task whose input changes the row of the same key, and its joins by foreign key
     windows          the grace and the retention, in ms, of each store of windows that it reads
     fix              what to do if changes come after their records
     """
@@ -76,6 +76,11 @@ def describe_lookup(topology: Topology, lookup: Node) -> LookupShape:
     )
 
 
+def is_looked_up(topology: Topology, join: str) -> bool:
+    """Return whether a lookup reads the results of the join by foreign key that has this name."""
+    return any(join in _list_same_key_stores(lookup.parents[1]) for lookup in _list_lookups(topology))
+
+
 def _find_origins(topology: Topology, node: Node) -> set[Node]:
     """Return the sources of the application's topics whose records cause the results of a node, through all tasks."""
     origins = set()
@@ -91,6 +96,8 @@ def _find_origins(topology: Topology, node: Node) -> set[Node]:
 def _list_same_key_stores(table: Node) -> list[str]:
     """Return the stores of a table, and those of the tables of its task that it is made of, which have its keys."""
     stores = list(table.stores[:1])
+    if table.add_own_copy is not None:  # a join by foreign key, which reports its input like a store
+        stores.append(table.name)
     for parent in table.parents:
         if parent.is_table or parent.operation == "table":  # the latter: the copy of a join by foreign key
             stores += _list_same_key_stores(parent)
@@ -220,7 +227,24 @@ def list_lookup_warnings(topology: Topology) -> list[str]:
                 " operations are declared first. Fix: to see the change, declare the table first. For the previous"
                 " value, use process()"
             )
+        if delays_ms[lookup] is None and delays_ms[table] is None and _arrives_twice(topology, lookup):
+            warnings.append(
+                f"The records of {lookup.name} also change its table, but through another internal topic. If records"
+                " of a key have the same time, one can see the changes of later ones. Fix: call repartition() once,"
+                " after the key is set, and use that stream for both the table and the join"
+            )
     return warnings
+
+
+def _arrives_twice(topology: Topology, lookup: Node) -> bool:
+    """Return whether a record can reach a lookup through one topic of its task, and its table through another."""
+    stream, table = lookup.parents
+    for stream_source, table_source in product(_list_sources(topology, stream), _list_sources(topology, table)):
+        stream_origins = _find_origins(topology, stream_source.node)
+        table_origins = _find_origins(topology, table_source.node)
+        if stream_source is not table_source and not stream_origins.isdisjoint(table_origins):
+            return True
+    return False
 
 
 def _reads_windows(table: Node) -> bool:

@@ -14,7 +14,7 @@ from redbroker.streams.copied_rows import ReferringRows, make_copy_operator
 from redbroker.streams.flow import App, Flow, K, MakeOperator, New, Result, V, add_source
 from redbroker.streams.functions import adapt_to_key, call_for_each_row, check_initial, warn_if_return_missing
 from redbroker.streams.joins import How, check_join_arguments
-from redbroker.streams.lookups import TableStore
+from redbroker.streams.lookups import TableStore, is_looked_up
 from redbroker.streams.nodes import Delay, Node, StoreFormat, build_topology_error
 from redbroker.streams.operator import Operator, Transform
 from redbroker.streams.operators.diamond_join import DiamondJoin
@@ -376,7 +376,9 @@ class Table(Flow[K, V]):
         )
         responding = Flow(app, subscriptions)._add_node(
             "answer",
-            lambda task: Referenced(task, label, other.view(task), other_key, other_value),
+            lambda task: Referenced(
+                task, label, other.view(task), other_key, other_value, is_looked_up=is_looked_up(app.topology, label)
+            ),
             other_parents=(other._node,),
             ports=("subscribe", "change"),
             stores=(label, f"{label}-waiting"),
@@ -393,7 +395,9 @@ class Table(Flow[K, V]):
         joining: Node = Flow(app, responses)._add_node(
             "join",
             lambda task: rows.make_operator(
-                task, joining.parents[1], lambda view: Responses(view, key, value, join, foreign_key)
+                task,
+                joining.parents[1],
+                lambda view: Responses(view, key, value, join, foreign_key, task.state.input_watchers[label]),
             ),
             name=label,
             other_parents=(self._node,),

@@ -308,6 +308,21 @@ async def test_a_record_sees_its_own_change_if_the_table_is_declared_first(
     assert len(list_lookup_warnings(app.topology)) == (0 if is_table_first else 1)
 
 
+@pytest.mark.parametrize("is_backlog", [False, True])
+@pytest.mark.parametrize("shares_topic", [False, True])
+async def test_records_with_one_time_see_their_own_change_or_the_start_warns(
+    app: RedBroker, shares_topic: bool, is_backlog: bool
+) -> None:
+    stream = read_input(app).select_key(lambda value: "all")
+    if shares_topic:
+        stream = stream.repartition()
+    stream.join(stream.group_by_key().count(), lambda value, count: [count]).to("out")
+    events: list[Event] = [("in", "a", 1, START_MS)] * 3
+    results = await run(app, events, is_backlog=is_backlog)
+    assert results == ([[3], [3], [3]] if is_backlog and not shares_topic else [[1], [2], [3]])
+    assert len(list_lookup_warnings(app.topology)) == (0 if shares_topic else 1)
+
+
 @pytest.mark.virtual_time
 async def test_a_table_that_is_loaded_before_old_records_closes_no_window(app: RedBroker) -> None:
     counts = build_final_counts(app, app.stream("clicks", partitions=2))

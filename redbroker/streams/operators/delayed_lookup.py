@@ -53,9 +53,9 @@ class DelayedLookup(TableLookup):
             is_left_join=is_left_join,
             needs_key=not is_left_join,
             stores=stores,
+            grace_ms=grace_ms,
             missed=missed,
         )
-        self._late_after_ms = grace_ms
         self._time = task.time
         self._store = task.state.get_store(name)
         self._timers = task.state.get_timers(name)

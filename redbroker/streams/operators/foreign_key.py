@@ -57,6 +57,8 @@ FOREIGN_KEY_HEADER = "rb-foreign-key"
 """The header in which an empty response has its encoded foreign key. RedBroker 0.8 neither sends nor reads it."""
 CHANGE_NUMBER_HEADER = "rb-change"
 """The header with the number of a change, if the join reads a copy of the table: see `early_responses.py`."""
+SUBSCRIBED_HEADER = "rb-subscribed"
+"""The header with the time of a subscription, if its response has the later time of the row. Only lookups need it."""
 BEFORE_FIRST_REFERENCE: Reference = (-1, b"")
 UNSENT_FIELD = b"rest"
 PAGE = 1_000
@@ -231,11 +233,14 @@ class Referenced(Operator):
 
     It responds to subscriptions with the current row, and sends each change of a row to its subscribers. If a change
     has very many subscribers, it is sent in chunks, with commits between them. The store `<name>-waiting` has the
-    changes that are not completely sent yet.
+    changes that are not completely sent yet. `is_looked_up` says that a stream joins the result.
     """
 
-    def __init__(self, task: TaskContext, store: str, view: View, key: Serde, value: Serde) -> None:
+    def __init__(
+        self, task: TaskContext, store: str, view: View, key: Serde, value: Serde, *, is_looked_up: bool
+    ) -> None:
         super().__init__()
+        self._is_looked_up = is_looked_up
         self._references = task.state.get_references(store)
         self._waiting = task.state.get_store(f"{store}-waiting")
         self._key_check = KeyFormCheck(store, key)
@@ -276,7 +281,11 @@ class Referenced(Operator):
             keys.append(subscriber_key)
             responses.append(Response(partition, digest, value))
             times_ms.append(time_ms if row is None else max(time_ms, row.time_ms))
-            header_column.append(_add_foreign_key(headers, field) if value is None else headers)
+            if value is None:
+                headers = _add_foreign_key(headers, field)
+            if self._is_looked_up and times_ms[-1] > time_ms:
+                headers = (*headers, (SUBSCRIBED_HEADER, b"%d" % time_ms))
+            header_column.append(headers)
             indexes.append(index)
         answered = records.select_at(indexes)
         await self.forward(answered._replace(keys=keys, values=responses, times_ms=times_ms, headers=header_column))
@@ -361,11 +370,21 @@ class ResponseSink(Sink):
 class Responses(Operator):
     """Joins the responses with the rows that they were made for, if these have not changed since.
 
-    It also gets the changes of these rows, which only an inner join needs.
+    It also gets the changes of these rows, which only an inner join needs. `watchers` are called with the responses
+    that have a later time than their subscription, at the time of that.
     """
 
-    def __init__(self, view: View, key: Serde, value: Serde, joiner: RowJoiner, foreign_key: ForeignKey) -> None:
+    def __init__(
+        self,
+        view: View,
+        key: Serde,
+        value: Serde,
+        joiner: RowJoiner,
+        foreign_key: ForeignKey,
+        watchers: Sequence[Callable[[Records], None]],
+    ) -> None:
         super().__init__()
+        self._watchers = watchers
         self._view = view
         self._key = key
         self._value = value
@@ -390,6 +409,8 @@ class Responses(Operator):
 
     async def process(self, records: Records) -> None:
         """Join each response with its row, and forward the results. Drop the responses that are outdated."""
+        if any(records.headers):
+            records = self._report_subscription_times(records)
         await self._view.load(records.keys)
         results: list[Any] = []
         header_column: list[Headers] = []
@@ -407,6 +428,20 @@ class Responses(Operator):
             header_column.append(headers)
             results.append(self._joiner.join(key, row, response.value) if is_valid else None)
         await self.forward(records.with_values(results)._replace(headers=header_column).select_where(are_valid))
+
+    def _report_subscription_times(self, records: Records) -> Records:
+        """Report responses with a `SUBSCRIBED_HEADER` to the watchers, and return all responses without it."""
+        header_values = [dict(headers).get(SUBSCRIBED_HEADER) for headers in records.headers]
+        if not any(header_values):
+            return records
+        times_ms = [int(header_value or 0) for header_value in header_values]
+        subscribed = records._replace(times_ms=times_ms).select_where(list(map(bool, header_values)))
+        for watch in self._watchers:
+            watch(subscribed)
+        header_column = [
+            tuple(header for header in headers if header[0] != SUBSCRIBED_HEADER) for headers in records.headers
+        ]
+        return records._replace(headers=header_column)
 
     def _has_digest(self, key: Any, row: Any, digest: int) -> bool:
         """Return whether the current row of a loaded key is the one that has subscribed with this hash."""

@@ -52,6 +52,11 @@ class RecentKeys:
         self._forgotten_ms = -1
         self.latest_ms = -1
 
+    def forget_until(self, time_ms: int) -> None:
+        """Assume that any key has come at any time up to `time_ms`."""
+        self._forgotten_ms = max(self._forgotten_ms, time_ms)
+        self.latest_ms = max(self.latest_ms, time_ms)
+
     def add(self, records: Records) -> None:
         """Remember a batch."""
         if not records.keys:
@@ -118,6 +123,11 @@ class MissedChanges:
         for store in shape.stores:
             task.state.input_watchers[store].append(self._note_input)
 
+    def note_start(self, *, joined_ms: int, deleted_ms: int) -> None:
+        """Note up to which times earlier owners of the task can have joined records, and deleted rows."""
+        self._joined.forget_until(joined_ms)
+        self._deleted.forget_until(deleted_ms)
+
     def _note_input(self, changes: Records) -> None:
         if changes.keys and changes.times_ms != changes.now_ms:
             self._unordered.append(changes)
@@ -158,7 +168,7 @@ class MissedChanges:
         missed = self._joined.find([time_range for time_range in ranges if time_range.first_ms <= time_range.last_ms])
         if missed is not None:
             self._warn(
-                "A change with the time %s reached %s after records with the same or a later time, which can have"
+                "A change with the time %s reached %s out of order. Records with the same or a later time can have"
                 " missed it. Fix: %s.",
                 missed.first_ms - tie_ms,
                 self._shape.fix,

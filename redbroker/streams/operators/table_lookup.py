@@ -27,6 +27,7 @@ class TableLookup(Operator):
     is_left_join   records without a row are in the result, too
     needs_key      records without a key are skipped
     stores         those from which the rows are read or computed. A global table has none here
+    grace_ms       how long records wait before they get here
     missed         warns of changes that records have missed. None for a global table
     """
 
@@ -40,6 +41,7 @@ class TableLookup(Operator):
         is_left_join: bool,
         needs_key: bool,
         stores: Sequence[TableStore] = (),
+        grace_ms: int | None = None,
         missed: MissedChanges | None = None,
     ) -> None:
         super().__init__()
@@ -53,12 +55,17 @@ class TableLookup(Operator):
         self.store_views = [store.view(task) for store in stores]
         self._horizons = [view.horizon for view in self.store_views if view.horizon and view.horizon.follows(name)]
         self._has_warned = False
-        self._joined_ms = -1  # the time of the latest record that was joined, if the table has versions
-        self._late_after_ms = 1  # a change that is so far behind the stream time can be late
+        # A change that is so far behind the stream time can be late.
+        self._late_after_ms = 1 if grace_ms is None else grace_ms
+        # The time of the latest record that was joined, if the table has versions. That is not stored, so records can
+        # have been joined up to the stream time at the start.
+        self._joined_ms = max(-1, task.time.now_ms - self._late_after_ms)
         are_versioned = [view.watch_versions(name, self._count_late_changes) for view in self.store_views]
         self._has_versions = any(are_versioned)
         self._knows_deleted_rows = all(are_versioned)
         self.missed = missed
+        if missed is not None:
+            missed.note_start(joined_ms=self._joined_ms, deleted_ms=task.time.now_ms)
 
     @property
     def is_delayed(self) -> bool:

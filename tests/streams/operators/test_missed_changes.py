@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+import uuid
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from typing import Any
 
@@ -13,6 +14,8 @@ from redbroker import RedBroker, tumbling
 from redbroker.streams.operators import missed_changes
 from redbroker.streams.stream import Stream
 from redbroker.streams.table import Table
+from tests.support.servers import Server
+from tests.support.streams import until_settled
 
 START_MS = 1_700_000_000_000
 Step = tuple[str, str, Any, int]
@@ -153,3 +156,54 @@ async def test_a_missed_change_of_a_referenced_row_warns(
     steps += [("other", "b", 1, 20), ("other", "b", 2, 5)]
     assert await join(app, app.stream("in", partitions=1), table, steps, is_backlog=is_backlog) == [1]
     assert "can have missed it" in caplog.text
+
+
+async def run_with_restarts(url: str, declare: Callable[[RedBroker, str], Table], *backlogs: Sequence[Step]) -> None:
+    """Start an app once for each backlog, until it has processed it. `declare` gets the prefix of the topics."""
+    prefix = uuid.uuid4().hex
+    app = RedBroker(url, application_id=prefix)
+    app.stream(f"{prefix}in", partitions=1).join(declare(app, prefix), lambda value, row: row, how="left")
+    async with app:
+        pass
+    for steps in backlogs:
+        async with RedBroker(url) as sender:
+            for topic, key, value, time_ms in steps:
+                await sender.send(prefix + topic, value, key=key, timestamp_ms=START_MS + time_ms)
+        async with app:
+            await until_settled(app)
+
+
+@pytest.mark.parametrize(
+    ("history", "step", "warning"),
+    [
+        (None, ("rows", "a", 2, 5), "can have missed it"),
+        (None, ("in", "b", 1, 5), "can have been deleted"),
+        ("1h", ("rows", "c", 2, 5), "table change came too late"),
+        (None, ("rows", "a", 2, 20), None),
+        ("1h", ("rows", "a", 2, 20), None),
+        (None, ("in", "b", 1, 20), None),
+    ],
+)
+async def test_a_restart_loses_no_warning_and_adds_none_to_records_in_order(
+    valkey: Server, history: str | None, step: Step, warning: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    def declare(app: RedBroker, prefix: str) -> Table:
+        return app.table(f"{prefix}rows", partitions=1, history=history)
+
+    before = [("rows", "b", 1, 0), ("rows", "c", 1, 7), ("rows", "b", None, 8), ("in", "a", 1, 10), ("in", "c", 1, 10)]
+    await run_with_restarts(valkey.url, declare, [*before, ("in", "z", 1, 20)], [step, ("in", "z", 1, 30)])
+    assert (warning in caplog.text) if warning else ("table_lookup" not in caplog.text)
+
+
+@pytest.mark.parametrize(("record_ms", "is_missed"), [(3_000, True), (500, False), (6_000, False)])
+async def test_a_row_that_gets_a_later_version_of_its_referenced_row_warns(
+    valkey: Server, record_ms: int, is_missed: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    def declare(app: RedBroker, prefix: str) -> Table:
+        other = app.table(f"{prefix}other", partitions=1)
+        return app.table(f"{prefix}rows", partitions=1).join(other, lambda row, other: other, on=lambda row: row)
+
+    loaded = [("other", "c", 1, 0), ("other", "c", 2, 5_000)]
+    steps = [("rows", "a", "c", 1_000), ("in", "a", 1, record_ms), ("in", "z", 1, 9_000)]
+    await run_with_restarts(valkey.url, declare, loaded, steps)
+    assert ("can have missed it" in caplog.text) == is_missed
