@@ -449,6 +449,10 @@ class TaskKeys(_StoreNames):
         """Return the key of the hash with the entries of one window of a store."""
         return self.stem + f"store:{self._stored_name_of(name, name)}:{start_ms}".encode()
 
+    def emptied(self, name: str) -> bytes:
+        """Return the key of the hash with the sliding windows of a store whose aggregate has become None."""
+        return self.store(name) + b":emptied"
+
     def replaced(self, name: str) -> bytes:
         """Return the key of the hash with the rows that a table has replaced lately."""
         return self.store(name) + b":replaced"

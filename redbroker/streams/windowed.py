@@ -112,6 +112,8 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         one. `store` names the state, for `app.query`. Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if that name is
         taken.
 
+        A session whose aggregate becomes None is deleted with its start and end, so later records do not join it.
+
         prices.group_by_key().windowed_by(tumbling("1h")).reduce(max)
         """
         self._types.register_value_functions(function)
@@ -178,6 +180,8 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         merge     only for sessions: `merge(one, other)` or `merge(key, one, other)` returns the aggregate of two that
                   become one
         store     the name of the state, for `app.query`
+
+        A session whose aggregate becomes None is deleted with its start and end, so later records do not join it.
 
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if a function has other parameters, if sessions lack `merge`,
         or if the name is taken.

@@ -237,6 +237,9 @@ def tumbling(size: Period | Span, *, grace: Span = NO_GRACE, tz: str | None = No
     grace   how long after its end a window still accepts records, in stream time
     tz      the time zone of the calendar. If its clock changes, a day has 23 or 25 hours
 
+    A window is one interval of time, so where a clock goes back across midnight, the repeated minutes are not grouped
+    by their local date.
+
     Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if a duration is wrong, or if only one of a period and `tz` is
     given.
 

@@ -46,18 +46,19 @@ async def measure_store(storage: Storage, keys: TaskKeys, store: str, stores: Co
     `stores` has the names of all stores of the task. They show whether this one belongs to such a join.
     """
     timers_key = keys.timers(store)
-    values, timers, clock_timers, replaced, replaced_timers = await asyncio.gather(
+    values, timers, clock_timers, replaced, replaced_timers, emptied = await asyncio.gather(
         measure(storage, "HLEN", [keys.store(store)]),
         measure(storage, "ZCARD", [timers_key]),
         measure(storage, "ZCARD", [keys.clock_timers(store)]),
         measure(storage, "HLEN", [keys.replaced(store)]),
         measure(storage, "ZCARD", [keys.replaced_timers(store)]),
+        measure(storage, "HLEN", [keys.emptied(store)]),
     )
     window_keys = await _sample_window_keys(storage, keys, store, timer_count=timers.entries)
     windows = await measure(storage, "HLEN", window_keys, among=timers.entries)
     sizes = [values, windows]
     # These need memory, but are no entries of the store.
-    sizes += [size._replace(entries=0) for size in (timers, clock_timers, replaced, replaced_timers)]
+    sizes += [size._replace(entries=0) for size in (timers, clock_timers, replaced, replaced_timers, emptied)]
     if f"{store}-waiting" in stores:  # the store belongs to a foreign-key join
         sizes.append(await _measure_references(storage, keys, store, stores))
     return sum_sizes(sizes)

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
     from redbroker.streams.operators.aggregation import Aggregation
     from redbroker.streams.records import Row
+    from redbroker.streams.stores.emptied_windows import EmptiedWindows
     from redbroker.streams.values.serdes import Serde
 
 
@@ -56,6 +57,7 @@ class KeyWindows(Operator):
     def __init__(self, task: TaskContext, aggregation: Aggregation, *, close_ms: int, keep_ms: int) -> None:
         super().__init__()
         self._store = task.state.get_store(aggregation.store)
+        self._emptied: EmptiedWindows | None = None  # only if windows whose aggregate is None are kept
         self._timers = task.state.get_timers(aggregation.store)
         self._late = LateRecords(task, aggregation)
         self._counts = task.counts
@@ -94,7 +96,7 @@ class KeyWindows(Operator):
         if not records.keys:
             return
         fields: list[Any] = list(map(self._key.encode, records.keys))
-        await self._store.load(fields)
+        await self._load(fields)
         windows_by_field = {field: self._get_windows(field) for field in dict.fromkeys(fields)}
         results: list[Row] = []
         are_late = []
@@ -119,6 +121,12 @@ class KeyWindows(Operator):
             await self._late.report(records, are_late)
         await self.forward(Records.from_rows(results))
 
+    async def _load(self, fields: list[bytes]) -> None:
+        """Read the windows of these keys from Redis."""
+        await self._store.load(fields)
+        if self._emptied is not None:
+            await self._emptied.load(fields)
+
     def _get_windows(self, field: bytes) -> list[KeyWindow]:
         """Return the windows of a key that is loaded from Redis, in the order of their end.
 
@@ -134,6 +142,8 @@ class KeyWindows(Operator):
             if cached_bytes is stored:
                 return cached_windows
         windows = decode_windows(stored)
+        if self._emptied is not None:
+            self._emptied.restore(field, windows)
         if len(windows) > 1:
             windows.sort(key=get_end_ms)
         return windows
@@ -146,6 +156,7 @@ class KeyWindows(Operator):
         that has many are also cached, so that the next batch need not decode them.
         """
         stored = self._store.get(field)
+        filled_windows = windows if self._emptied is None else self._emptied.set_aside(field, windows)
         if not windows:
             if stored is not None:
                 self._store.put(field, None)
@@ -160,7 +171,7 @@ class KeyWindows(Operator):
             self._timers.put(field, next_due_ms)
         else:
             next_due_ms = NEXT_DUE.unpack_from(stored)[0]
-        stored = encode_windows(next_due_ms, windows)
+        stored = encode_windows(next_due_ms, filled_windows)
         self._store.put(field, stored)
         if len(windows) > MANY_WINDOWS:
             if len(self._decoded) == DECODED_KEYS_MAX:
@@ -183,7 +194,7 @@ class KeyWindows(Operator):
         # If more timers are due, results that are due after the last popped timer wait for the next call. Otherwise
         # they could come before earlier results of other keys.
         last_timer = due_timers[-1] if has_more else (math.inf, b"")
-        await self._store.load([field for _, field in due_timers])
+        await self._load([field for _, field in due_timers])
         closed: list[tuple[bytes, KeyWindow]] = []
         for _, field in due_timers:
             closed += self._close_windows(field, now_ms, last_timer)
@@ -214,7 +225,8 @@ class KeyWindows(Operator):
                 if due_ms > now_ms or (due_ms, field) > last_timer:
                     kept.append(window)
                     continue
-                closed.append((field, window))
+                if window.data is not None:
+                    closed.append((field, window))
                 due_ms = window.end_ms + 1 + self._keep_ms  # from now on, it only waits for its deletion
             if due_ms > now_ms:
                 kept_window = KeyWindow(

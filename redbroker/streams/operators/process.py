@@ -25,6 +25,9 @@ __all__ = ["KeyContext", "Process"]
 DUE_MAX = 1_000
 LATEST_MS = 1 << 52
 """The latest time: Redis stores those of timers as floating-point numbers."""
+DURATION_MAX_MS = 366 * 86_400_000
+REAL_TIME_MIN_MS = 1_000_000_000_000
+"""A timer in 1970 is taken for a duration if it is set after this time, in 2001. Tests often have smaller times."""
 
 
 class KeyContext:
@@ -75,7 +78,8 @@ class KeyContext:
     def set_timer(self, due_ms: int, *, clock: bool = False) -> None:
         """Have `on_timer` called for this key when the stream time reaches `due_ms`.
 
-        It replaces the key's earlier timer.
+        It replaces the key's earlier timer. `due_ms` is a time in ms since 1970; what looks like a duration gets a
+        warning.
 
         With `clock=True`, the time of the clock counts instead, also if no records arrive. `on_timer` can set the next
         timer. That must be later: otherwise the call fails with ValueError.
@@ -124,6 +128,7 @@ class Process(Operator):
         self._function = function
         self._on_timer = on_timer
         self._report_failed_timer = task.report_failed_timer
+        self._has_warned_of_duration = False
 
     async def process(self, records: Records) -> None:
         """Call the function for each record with its key's state, and `on_timer` for timers that are due between.
@@ -256,6 +261,8 @@ class Process(Operator):
                 "%s sets a timer, but has no on_timer, so nothing happens when it is due. Fix: process(…, on_timer=…)",
                 self._name,
             )
+        if due_ms is not None and due_ms <= DURATION_MAX_MS:
+            self._warn_if_duration(ctx, due_ms)
         if ctx.is_by_clock:
             self._timers.put(field, None)
             self._clock_timers.put(field, due_ms)
@@ -264,3 +271,16 @@ class Process(Operator):
             has_clock_timers = self._clock_timers.next_due_ms < math.inf
             if has_clock_timers:
                 self._clock_timers.put(field, None)
+
+    def _warn_if_duration(self, ctx: KeyContext, due_ms: int) -> None:
+        """Warn once about a timer in 1970, unless the time that it is compared with is small, too."""
+        current_ms = ctx.clock_ms if ctx.is_by_clock else ctx.timestamp_ms
+        if current_ms >= REAL_TIME_MIN_MS and not self._has_warned_of_duration:
+            self._has_warned_of_duration = True
+            reminders.warn(
+                "%s sets a timer to %d, a time in 1970, so it is due at once. Fix: for a duration, pass ctx.%s + %d",
+                self._name,
+                due_ms,
+                "clock_ms" if ctx.is_by_clock else "timestamp_ms",
+                due_ms,
+            )

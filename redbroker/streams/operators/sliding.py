@@ -6,6 +6,8 @@ Each record has a window that ends at it, and one that begins 1 ms after it if t
     difference = 5   ├──a─┤        [a-5, a]
                         ├──ab┤     [b-5, b]
                       ├──b─┤       [a+1, a+6]
+
+A new window takes its earlier records from a neighbour. So a window whose aggregate is None stays, without `data`.
 """
 
 from __future__ import annotations
@@ -35,6 +37,8 @@ class Sliding(KeyWindows):
         super().__init__(task, aggregation, close_ms=close_ms, keep_ms=close_ms + 2 * size_ms)
         self._size_ms = size_ms
         self._uses_value = aggregation.uses_value
+        if aggregation.uses_value:  # a count is never None
+            self._emptied = task.state.get_emptied_windows(aggregation.store)
 
     def add(
         self, windows: list[KeyWindow], key: Any, value: Any, time_ms: int, now_ms: int
@@ -64,7 +68,7 @@ class Sliding(KeyWindows):
 
         None stands for an empty window.
         """
-        aggregate = self._initial() if window is None else self._value.decode(window.data)
+        aggregate = self._initial() if window is None or window.data is None else self._value.decode(window.data)
         if self._uses_value:  # the function may change the value, which the record's other windows need, too
             value = copy_if_mutable(value)
         aggregate = self._update(key, value, aggregate)
@@ -174,8 +178,7 @@ class Addition:
         old_window = self._windows.pop(start_ms, None)
         aggregate, data = self._operator.combine(self._key, self._value, base)
         window = KeyWindow(start_ms, end_ms, max(self._time_ms, old_window.time_ms if old_window else 0), data)
-        if data is not None:
-            self._windows[start_ms] = window
+        self._windows[start_ms] = window
         self.changes.append((window, aggregate, self._operator.decode_aggregate(old_window)))
 
     def _create_window_after(self, window_with_later: KeyWindow | None) -> None:
@@ -192,4 +195,5 @@ class Addition:
         ):
             window = KeyWindow(start_ms, start_ms + self._size_ms, window_with_later.time_ms, window_with_later.data)
             self._windows[start_ms] = window
-            self.changes.append((window, self._operator.decode_aggregate(window), None))
+            if window.data is not None:
+                self.changes.append((window, self._operator.decode_aggregate(window), None))

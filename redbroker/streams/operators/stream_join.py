@@ -437,7 +437,12 @@ class StreamJoin(Operator):
     @property
     def next_due_ms(self) -> float:
         """The stream time at which the next result without a partner is due, or a stored window can be deleted."""
-        return min(self._unmatched_timers.next_due_ms, self._left.windows.next_due_ms, self._right.windows.next_due_ms)
+        due_ms = self._unmatched_timers.next_due_ms
+        for side in self._left, self._right:
+            # Only a record of its own side lets a window expire, so waiting for it would wake an idle task in vain.
+            if side.windows.next_due_ms <= side.latest_ms:
+                due_ms = min(due_ms, side.windows.next_due_ms)
+        return due_ms
 
     @property
     def next_result_ms(self) -> float:
@@ -458,17 +463,17 @@ class StreamJoin(Operator):
             return True
         await self._load_latest()
         for side in self._left, self._right:
-            behind_ms = now_ms - side.latest_ms
-            while (start := await side.windows.pop_due_start(now_ms)) is not None:
+            # While a side is behind, late records of the other can still meet its windows.
+            reached_ms = min(now_ms, side.latest_ms)
+            while (start := await side.windows.pop_due_start(reached_ms)) is not None:
                 expiry_ms = start + self._size_ms + self._needed_ms
-                # The window is deleted only when the time of its own side has reached the expiry, too.
-                if expiry_ms + behind_ms <= now_ms:
+                if expiry_ms <= reached_ms:
                     side.windows.drop(start)
                     if start in side.split_starts:
                         side.split_starts.remove(start)
                         self._store_latest(side)
-                else:  # its own side is behind, and late records of the other can still meet it
-                    side.windows.set_due_time(start, now_ms + self._needed_ms)
+                else:  # the window was due earlier when it was stored
+                    side.windows.set_due_time(start, expiry_ms)
         return False
 
     async def _emit_unmatched(self, now_ms: int, results: list[Row]) -> bool:

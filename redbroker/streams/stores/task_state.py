@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
+from redbroker.streams.stores.emptied_windows import EmptiedWindows
 from redbroker.streams.stores.history import History
 from redbroker.streams.stores.horizon import Horizon
 from redbroker.streams.stores.references import References
@@ -74,6 +75,11 @@ class TaskState:
         timers = self.get_timers(name)
         create = partial(WindowStore, self._reads, get_redis_key, timers, self._time.seen_ms)
         return self._get_or_create(WindowStore, self._keys.store(name), create)
+
+    def get_emptied_windows(self, name: str) -> EmptiedWindows:
+        """Return the sliding windows of a store whose aggregate has become None."""
+        key = self._keys.emptied(name)
+        return EmptiedWindows(self._get_or_create(Store, key, lambda: Store(self._reads, key, is_new=self._is_new)))
 
     def get_references(self, name: str) -> References:
         """Return the store of a foreign-key join that knows which rows refer to each foreign key."""

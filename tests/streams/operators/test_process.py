@@ -172,3 +172,13 @@ async def test_many_records_with_one_timer_each_are_one_batch(app: RedBroker) ->
         await send_together(t, "in", [("a", 1, 20 * place) for place in range(1, 201)])
         assert running.commits.number - before < 10
         assert len(await t.sent("out")) == 200
+
+
+@pytest.mark.parametrize(("time_ms", "warning_count"), [(1_700_000_000_000, 1), (1_000, 0), (60_000, 0)])
+async def test_a_duration_as_timer_gets_one_warning(
+    app: RedBroker, caplog: pytest.LogCaptureFixture, time_ms: int, warning_count: int
+) -> None:
+    app.stream("in", partitions=1).process(lambda value, ctx: ctx.set_timer(5_000), on_timer=end).to("out")
+    async with app.test() as t:
+        await send_together(t, "in", [("a", 1, time_ms), ("b", 1, time_ms)])
+    assert caplog.text.count("ctx.timestamp_ms + 5000") == warning_count
