@@ -91,7 +91,7 @@ simulate: .venv/.test ## test with faults on virtual time; SEED=7 RUNS=1: repeat
 	@PYTHONHASHSEED=0 $(PY) -m tests.simulation $(if $(SEED),--seed $(SEED)) $(if $(RUNS),--runs $(RUNS)) $(if $(MINUTES),--minutes $(MINUTES)) $(ARGS)
 
 streams: .venv/.test ## compare drawn stream applications with their queries; SEED=2000-2999: other seeds
-	@$(PY) -m tests.streams.results --shrink --seeds $(or $(SEED),1000-1299) --modes single,backlog,live,faults $(ARGS)
+	@$(PY) -m tests.streams.results --shrink --seeds $(or $(SEED),1000-1374) --modes single,backlog,live,faults $(ARGS)
 
 containers: .venv/.test ## test the image and the compose file in a separate Docker Engine; needs root on Debian
 	@$(PY) -m tests.system.containers
