@@ -50,7 +50,7 @@ async def test_a_result_that_has_not_run_gets_one_warning(
 
 async def test_a_timer_without_on_timer_gets_one_warning(caplog: pytest.LogCaptureFixture) -> None:
     app = RedBroker(application_id="shop", num_partitions=1)
-    app.stream("orders").process(lambda value, ctx: ctx.set_timer(0), store="forgotten")
+    app.stream("orders").process(lambda value, ctx: ctx.set_timer(ctx.timestamp_ms), store="forgotten")
     await send_three(app, "orders")
     assert caplog.text.count("forgotten sets a timer") == 1
 
