@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import io
 import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, ClassVar
 
+from redbroker.base.text_files import to_utf8
 from redbroker.schemas.registry import WriterSchema, import_client_library
 
 Reader = Callable[[bytes], Any]
@@ -88,9 +90,10 @@ def load_json_text(schema: object, class_name: str) -> str | None:
         return None
     try:
         if isinstance(schema, Path):
-            text = schema.read_text("utf-8")
+            content = to_utf8(schema.read_bytes())
+            text = io.TextIOWrapper(io.BytesIO(content), "utf-8").read()  # line ends become those of Unix
         elif isinstance(schema, str):
-            text = schema
+            text = schema.removeprefix("\ufeff")  # `read_text` keeps the byte order mark
         else:
             text = json.dumps(schema)
         json.loads(text)  # only to check it
