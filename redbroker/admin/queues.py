@@ -59,9 +59,12 @@ async def build_not_found_error(cluster: Cluster, queue: str) -> KafkaError:
     return KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"there is no queue {quote_name(queue)}{suggestion}")
 
 
-async def queue_snapshot(cluster: Cluster, queue: str) -> QueueSnapshot:
-    """Load the current state of a queue. Raises GROUP_ID_NOT_FOUND."""
-    snapshot = await cluster.load_report(catalog.QUEUE_SNAPSHOT, queue)
+async def queue_snapshot(cluster: Cluster, queue: str, *, next_delayed: str = "none") -> QueueSnapshot:
+    """Load the current state of a queue. Raises GROUP_ID_NOT_FOUND.
+
+    `next_delayed` says how much of the next delayed jobs is loaded: "none", "short" or "whole".
+    """
+    snapshot = await cluster.load_report(catalog.QUEUE_SNAPSHOT, queue, next_delayed=next_delayed)
     if snapshot is None:
         raise await build_not_found_error(cluster, queue)
     return snapshot

@@ -95,7 +95,8 @@ def describe(
     from redbroker.admin.queues import queue_snapshot
 
     async def print_queue(cluster: Cluster) -> None:
-        load_snapshot = partial(queue_snapshot, cluster, name)
+        extent = "whole" if output is Format.JSON else "short"
+        load_snapshot = partial(queue_snapshot, cluster, name, next_delayed=extent)
         if watching:
             await watch(load_snapshot, render_queue, every_s, output)
         else:

@@ -15,11 +15,13 @@ T = TypeVar("T")
 class Loads:
     """Counts the bytes that a task has loaded from Redis, including the loads of the tasks that it has started.
 
-    `check` raises KafkaError if the request must not load more. It is None if there is no limit.
+    `check` raises KafkaError if the request must not load more. It is None if there is no limit. A list that can
+    be continued ends after `page_bytes`, if that is set.
     """
 
     check: Callable[[], None] | None
     nbytes: int = 0
+    page_bytes: int | None = None
 
 
 LOADS: ContextVar[Loads | None] = ContextVar("redbroker_loads", default=None)
@@ -46,6 +48,14 @@ def check_loads() -> None:
     loads = LOADS.get()
     if loads and loads.check:
         loads.check()
+
+
+def limit_page_bytes(nbytes: int) -> int:
+    """Return how many bytes one page of a list may load: `nbytes`, or less if the quota of the request demands it."""
+    loads = LOADS.get()
+    if loads is None or loads.page_bytes is None:
+        return nbytes
+    return min(nbytes, loads.page_bytes)
 
 
 def count_load(nbytes: int) -> None:

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import ConsumerRecord
 from redbroker.engine.loads import count_load
-from redbroker.wire.record_set import count_headers, decode_records
-from redbroker.wire.records import ITEM_BYTES, read_header, read_payload
+from redbroker.wire.record_set import count_headers, decode_records, read_varint
+from redbroker.wire.records import HEADER_BYTES, ITEM_BYTES, read_header, read_payload
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -21,6 +21,29 @@ ITEMS_MAX = 250_000
 """The most records and headers, together, of a batch that a worker decodes."""
 BYTES_MAX = 2 << 20
 """Twice as much as the largest batch of Kafka's clients, with their defaults."""
+
+
+def parse_job_start(start: bytes, value_bytes: int) -> tuple[bytes | None, bytes | None] | None:
+    """Return the key and the first `value_bytes` of the value of a job, from the first bytes of its batch.
+
+    Return None if these bytes do not have them, or if the batch is compressed.
+    """
+    try:
+        if read_header(start).codec:
+            return None
+        _, position = read_varint(start, HEADER_BYTES)  # the length of the record
+        _, position = read_varint(start, position + 1)  # its timestamp, after one byte of attributes
+        _, position = read_varint(start, position)  # its offset
+        key_length, key_at = read_varint(start, position)
+        value_length, value_at = read_varint(start, key_at + max(0, key_length))
+    except (IndexError, KafkaError):
+        return None
+    value_end = value_at + min(value_length, value_bytes)
+    if value_end > len(start):
+        return None
+    key = None if key_length < 0 else start[key_at : key_at + key_length]
+    value = None if value_length < 0 else start[value_at:value_end]
+    return key, value
 
 
 def decode_job_batches(

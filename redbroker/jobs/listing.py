@@ -25,7 +25,7 @@ from pydantic_core import from_json, to_json
 
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, value_or_raise
 from redbroker.base.types import ConsumerRecord, format_record_position, split_into_chunks
-from redbroker.engine.loads import counting_loads
+from redbroker.engine.loads import counting_loads, limit_page_bytes
 from redbroker.engine.log.log import Read
 from redbroker.engine.shares.delayed import APPENDED, RecordLocation
 from redbroker.engine.shares.shares import HeldRange
@@ -98,11 +98,13 @@ class DelayedJob(NamedTuple):
     partition_index: int  # in the partitions of all priorities
 
 
-async def list_jobs(engine: Engine, queue: str, state: str, *, after: str = "", limit: int = 50) -> dict[str, Any]:
+async def list_jobs(
+    engine: Engine, queue: str, state: str, *, after: str = "", limit: int = 50, bytes_max: int | None = None
+) -> dict[str, Any]:
     """Return one page of the jobs in a state, as `{"jobs": rows, "next": cursor}`. Raises KafkaError and UsageError.
 
     Pass the cursor as `after` for the next page. It is None on the last one. If jobs are large, or very many in another
-    state come first, a page can be short or empty, and still have a next one.
+    state come first, a page can be short or empty, and still have a next one. `bytes_max` replaces `PAGE_BYTES`.
     """
     if state not in STATES:
         raise UsageError(f"there is no state {state}; a job is {', '.join(STATES[:-1])} or {STATES[-1]}")
@@ -112,10 +114,11 @@ async def list_jobs(engine: Engine, queue: str, state: str, *, after: str = "", 
     jobs = list[Entry]()
     empty_searches = 0
     cursor: str | None = after
+    page_bytes = limit_page_bytes(bytes_max or PAGE_BYTES)
     with counting_loads() as loads:
         async with contextlib.aclosing(listing.iter_after(after)) as entries:
             async for entry in entries:
-                has_read_enough = cursor != after and loads.nbytes > PAGE_BYTES  # each page must advance the cursor
+                has_read_enough = cursor != after and loads.nbytes > page_bytes  # each page must advance the cursor
                 if len(jobs) == limit or empty_searches == SEARCHES_MAX or has_read_enough:
                     break
                 cursor = entry.cursor

@@ -7,6 +7,7 @@ The modules of jobs are imported only when a report needs them. Otherwise, each 
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import time
 from collections.abc import Collection
@@ -20,6 +21,7 @@ from redbroker.base.logs import to_string_or_base64
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.log.log import gather_results
 from redbroker.engine.log.offset_ranges import load_resent
+from redbroker.engine.shares.delayed import RecordLocation
 from redbroker.security.permissions import Permission
 from redbroker.wire.records import iter_records
 
@@ -32,6 +34,12 @@ DELAYED_JOBS_MAX = 10
 """A snapshot has so many of the next delayed jobs."""
 DELAYED_JOB_BYTES_MAX = 65_536
 """A worker sends so many bytes of the key, and of the value, of a delayed job."""
+SHORT_JOB_BYTES = 1_000
+"""Enough of a key or value for a row of a table."""
+WHOLE_JOB_BYTES = 1 << 30
+"""More than any job has."""
+BEFORE_VALUE_BYTES = 2_000
+"""Enough for what usually comes before the value in the batch of a job: the header of the batch, and the key."""
 NUMBER_KEYS: Final = ("waiting", "running", "retrying", "delayed", "dead_letters", "workers", "oldest_s")
 """The keys of a `QueueRow` that have numbers."""
 
@@ -85,7 +93,7 @@ class DelayedJobRow(TypedDict):
     key: str | dict[str, str] | None
     value: str | dict[str, str] | None
     is_cut: NotRequired[bool]
-    """True if a worker has sent only the beginning of a large key or value."""
+    """True if the row has only the beginning of a large key or value."""
 
 
 class QueueSnapshot(GroupSnapshot, QueueRow):
@@ -238,7 +246,11 @@ async def _count_dead_letters(engine: Engine, topic_name: str) -> int:
 
 
 async def load_snapshot(engine: Engine, request: ReportRequest) -> QueueSnapshot | None:
-    """Return the current state of the requested queue, or None if it does not exist."""
+    """Return the current state of the requested queue, or None if it does not exist.
+
+    Options leave out what the caller does not show. With `schedules="none"` or `next_delayed="none"`, that list is
+    empty. With `next_delayed="short"`, it has only the beginning of each job. Older workers ignore them.
+    """
     from redbroker.jobs.activity import load_function_stats
     from redbroker.jobs.changes import QueueChanges
 
@@ -249,13 +261,13 @@ async def load_snapshot(engine: Engine, request: ReportRequest) -> QueueSnapshot
     if group_snapshot is None:
         return None
     topics = QueueChanges(engine, name).topics
-    schedules = await _load_schedules(engine, topics)
+    schedules = [] if request.options.get("schedules") == "none" else await _load_schedules(engine, topics)
     may_read_jobs = all(request.allows(Permission.READ_TOPIC, topic.name) for topic in topics)
     configs = dict(sorted(engine.topics.configs.get_group_configs(name).items()))
     row = await _summarize_group(engine, group_snapshot, request)
     functions = cast("list[FunctionRow]", await load_function_stats(engine, name))
     may_see_configs = request.allows(Permission.DESCRIBE_CONFIGS_GROUP, name)
-    next_delayed = await _load_next_delayed(engine, topics) if may_read_jobs else None
+    next_delayed = await _load_next_delayed(engine, topics, request) if may_read_jobs else None
     held_by = None
     with contextlib.suppress(KafkaError):  # the master of any group can be unreachable
         holding_groups = await _find_holding_groups(engine, name, topics)
@@ -304,11 +316,21 @@ async def _load_schedules(engine: Engine, topics: Collection[Topic]) -> list[Sch
     return rows
 
 
-async def _load_next_delayed(engine: Engine, topics: Collection[Topic]) -> list[DelayedJobRow]:
+async def _load_next_delayed(engine: Engine, topics: Collection[Topic], request: ReportRequest) -> list[DelayedJobRow]:
     """Return the `DELAYED_JOBS_MAX` delayed jobs of these topics that are due first. Unreadable ones are left out.
 
     Jobs can be large. So this first lists only the times and ids in each partition, and then loads the earliest jobs.
     """
+    extent = request.options.get("next_delayed")
+    if extent == "none":
+        return []
+    is_worker = engine.workers.node_id >= 0  # commands and apps have no node id
+    if extent == "short":
+        bytes_max = SHORT_JOB_BYTES
+    elif is_worker:
+        bytes_max = DELAYED_JOB_BYTES_MAX
+    else:
+        bytes_max = WHOLE_JOB_BYTES
     partitions = [(topic, partition) for topic in topics for partition in range(topic.partitions)]
     # The time 0 and the empty id sort before those of all jobs, so each listing starts at the earliest job.
     listings = await gather_results(
@@ -325,37 +347,52 @@ async def _load_next_delayed(engine: Engine, topics: Collection[Topic]) -> list[
     for _, job_id, partition_index, rank in sorted(candidates)[:DELAYED_JOBS_MAX]:
         topic, partition = partitions[partition_index]
         with contextlib.suppress(KafkaError):
-            rows += await _load_delayed_job(engine, topic, partition, rank, job_id)
+            if row := await _load_delayed_job(engine, topic, partition, rank, job_id, bytes_max=bytes_max):
+                rows.append(row)
     return rows
 
 
 async def _load_delayed_job(
-    engine: Engine, topic: Topic, partition: int, rank: int, job_id: str
-) -> list[DelayedJobRow]:
-    """Load the delayed job `job_id`, and return its row in a list. `rank` is its index in the order of due times.
+    engine: Engine, topic: Topic, partition: int, rank: int, job_id: str, *, bytes_max: int
+) -> DelayedJobRow | None:
+    """Load the delayed job `job_id`, and return its row. `rank` is its index in the order of due times.
 
-    The list is empty if another job has this rank now, because the queue has just changed. In a worker, which must send
-    the row to a client, a large key or value is cut off.
+    The key and the value are cut off after `bytes_max`. The result is None if another job has this rank now, because
+    the queue has just changed.
     """
-    is_worker = engine.workers.node_id >= 0  # commands and apps have no node id
-    bytes_max = DELAYED_JOB_BYTES_MAX if is_worker else None
-    rows = []
-    job_count = 1
-    for job in await engine.delayed.list_waiting(topic, partition, job_count, rank):
-        if job.id != job_id:
-            continue
-        for _, _, key, value, _ in iter_records(job.batch):
-            row: DelayedJobRow = {
-                "due_ms": job.due_ms,
-                "id": job.id,
-                "unique": job.unique or None,
-                "key": None if key is None else to_string_or_base64(key[:bytes_max]),
-                "value": None if value is None else to_string_or_base64(value[:bytes_max]),
-            }
-            if bytes_max and max(len(key or b""), len(value or b"")) > bytes_max:
-                row["is_cut"] = True
-            rows.append(row)
-    return rows
+    from redbroker.jobs.batches import parse_job_start
+
+    job = await engine.delayed.load_start(topic, partition, rank, start_bytes=bytes_max + BEFORE_VALUE_BYTES)
+    if job is None or job.id != job_id:
+        return None
+    key_and_value = parse_job_start(job.batch, value_bytes=bytes_max + 1)  # one more shows that it is cut
+    if key_and_value is None:
+        batch = await engine.delayed.load_waiting_batch(RecordLocation(topic, partition, job_id))
+        record = next(iter_records(batch), None) if batch else None
+        if record is None:
+            return None
+        key_and_value = (record.key, record.value)
+    key, value = key_and_value
+    row: DelayedJobRow = {
+        "due_ms": job.due_ms,
+        "id": job.id,
+        "unique": job.unique or None,
+        "key": _format_start(key, bytes_max),
+        "value": _format_start(value, bytes_max),
+    }
+    if max(len(key or b""), len(value or b"")) > bytes_max:
+        row["is_cut"] = True
+    return row
+
+
+def _format_start(data: bytes | None, bytes_max: int) -> str | dict[str, str] | None:
+    """Return up to `bytes_max` of a key or value for JSON. UTF-8 is cut between characters, so it stays a string."""
+    if data is None:
+        return None
+    if len(data) > bytes_max:
+        with contextlib.suppress(UnicodeDecodeError):
+            return codecs.getincrementaldecoder("utf-8")().decode(data[:bytes_max])
+    return to_string_or_base64(data[:bytes_max])
 
 
 async def load_jobs(engine: Engine, request: ReportRequest) -> JobPage | None:

@@ -30,6 +30,8 @@ QUEUES_MAX = 50
 JOBS_MAX = 50
 ROWS_MAX = 100
 """On a page: queues, jobs, and functions, schedules or processes."""
+JOB_PAGE_BYTES = 4 << 20
+"""A page of jobs ends early after so many bytes, because it shows only the beginning of each."""
 RESULT_MESSAGES = {
     "cancel": "It is cancelled. A function that runs in a thread goes on until it asks, or its process stops.",
     "run": "The job starts as soon as a process has room for it, unless the queue is paused.",
@@ -60,7 +62,8 @@ async def show_queues(request: Request) -> Response:
 async def show_queue(request: Request, refused: str = "") -> Response:
     """Show a queue: `/queues/{queue}`. With `?state=waiting&after=…`, show its jobs in this state.
 
-    `refused` is the reason why the last change was rejected.
+    `refused` is the reason why the last change was rejected. An open page renews its numbers with `?live=1`, which
+    leaves out the jobs and the schedules.
     """
     console = get_console(request)
     user = get_user(request)
@@ -68,12 +71,17 @@ async def show_queue(request: Request, refused: str = "") -> Response:
     engine = console.engine
     state = request.query_params.get("state", "")
     after = request.query_params.get("after", "")
+    is_live = request.query_params.get("live") == "1"
     user.require(Permission.DESCRIBE_GROUP, name)
     await engine.topics.reload()
     topics = list_queue_topics(engine.topics.all(), name)
     for topic in topics:
         user.require(Permission.READ_TOPIC if state else Permission.DESCRIBE_TOPIC, topic)
-    snapshot = await load_snapshot(engine, _build_report_request(request, name))
+    options = {"next_delayed": "none"}
+    if state or is_live:
+        options["schedules"] = "none"
+    report_request = _build_report_request(request, name)._replace(options=options)
+    snapshot = await load_snapshot(engine, report_request)
     if snapshot is None:
         raise await admin.build_not_found_error(get_cluster(request), name)
     # For each kind of change (cancel, run, pause, resume), whether the page offers its button to this user.
@@ -94,7 +102,9 @@ async def show_queue(request: Request, refused: str = "") -> Response:
         "may": is_allowed,
     }
     if state:
-        job_page = await list_jobs(engine, name, state, after=after, limit=JOBS_MAX)
+        job_page: dict[str, Any] = {"jobs": [], "next": None}
+        if not is_live:
+            job_page = await list_jobs(engine, name, state, after=after, limit=JOBS_MAX, bytes_max=JOB_PAGE_BYTES)
         return render_page(request, "queues/jobs.html", 409 if refused else 200, after=after, **job_page, **page_values)
     members = snapshot["members"][:ROWS_MAX]
     busy_member_ids = [member["member"] for member in members if member["running"]]

@@ -91,6 +91,19 @@ async def read_fields(
     return count_reply(values)
 
 
+async def read_field_starts(
+    storage: Storage, key: bytes, names: Sequence[str | bytes], start_bytes: int
+) -> list[bytes]:
+    """Read the first `start_bytes` of fields of a hash, in order. A missing field is empty.
+
+    The list ends early when the whole values have `NEXT_BYTES`.
+    """
+    if not names:
+        return []
+    starts: list[bytes] = await storage.run(script("read_field_starts"), (key,), (start_bytes, NEXT_BYTES, *names))
+    return count_reply(starts)
+
+
 def check_writable(pressure: Pressure, topic: Topic, keys: PartitionKeys) -> None:
     """Raise KAFKA_STORAGE_ERROR if the topic is a mirror, or if Redis is too full for new records."""
     if topic.mirror_source:
@@ -237,6 +250,21 @@ class Delayed:
             for due_ms, id, unique, batch in zip(due_times, ids, unique_keys, batches, strict=False)
             if batch  # a record without a batch has been appended to the log already
         ]
+
+    async def load_start(self, topic: Topic, partition: int, rank: int, start_bytes: int) -> DelayedRecord | None:
+        """Return the waiting record with this index in the order of due times, or None if there is none.
+
+        Its `batch` is cut off after `start_bytes`.
+        """
+        keys = self._partition_keys(topic, partition)
+        reply = await self._storage.call(keys.delayed, "ZRANGE", keys.delayed, rank, rank, "WITHSCORES")
+        if not reply:
+            return None
+        member, due_ms = reply
+        id = member[:ID_CHARACTERS].decode()
+        unique_key = member[ID_CHARACTERS:].decode()
+        [start] = await read_field_starts(self._storage, keys.delayed_batches, [id], start_bytes)
+        return DelayedRecord(int(float(due_ms)), id, unique_key, start) if start else None
 
     async def list_waiting_after(
         self, topic: Topic, partition: int, due_ms: int, id: str, count: int

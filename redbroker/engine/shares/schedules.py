@@ -13,7 +13,7 @@ from redbroker.base.types import TopicPartition
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.loads import check_loads, count_reply
 from redbroker.engine.scripts import script
-from redbroker.engine.shares.delayed import check_writable, new_id, read_fields
+from redbroker.engine.shares.delayed import check_writable, new_id, read_field_starts, read_fields
 
 if TYPE_CHECKING:
     from redbroker.engine.health.pressure import Pressure
@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 SCHEDULES_PARTITION = 0
 NEXT_MAX = 1_000
 """The most schedules that one call reads."""
+LINE_BYTES = 256
+"""Enough for the first line of a usual schedule."""
 ANY = b"any"
 """For set_schedule.lua: replace the schedule, whatever is stored."""
 
@@ -71,16 +73,18 @@ class Schedules:
         self._notifications = shares.notifications
 
     async def load_all(self, topic: Topic) -> dict[str, Schedule]:
-        """Return all schedules of a topic by name, without their batches."""
+        """Return all schedules of a topic by name. Their batches are not loaded, and are empty."""
         key = self._partition_keys(topic).schedules
         schedules: dict[str, Schedule] = {}
         unread_names = count_reply(await self._storage.call(key, "HKEYS", key))
         # A read can return fewer values than names, because its size is limited.
-        while values := await read_fields(self._storage, key, unread_names[:NEXT_MAX]):
-            for name, value in zip(unread_names, values, strict=False):
-                if value:
-                    schedules[name.decode()] = Schedule.unpack(value)._replace(batch=b"")
-            del unread_names[: len(values)]
+        while starts := await read_field_starts(self._storage, key, unread_names[:NEXT_MAX], LINE_BYTES):
+            for name, start in zip(unread_names, starts, strict=False):
+                has_whole_line = b"\n" in start
+                schedule = Schedule.unpack(start) if has_whole_line else await self.find(topic, name.decode())
+                if schedule is not None:
+                    schedules[name.decode()] = schedule._replace(batch=b"")
+            del unread_names[: len(starts)]
             if unread_names:
                 check_loads()  # raises if this request has loaded too much
         return schedules

@@ -296,15 +296,17 @@ async def test_a_report_loads_only_the_jobs_that_it_shows_and_counts_them_for_th
 ) -> None:
     team = Team(shop.worker, "shop", await shop.worker.topic("shop.wide", partitions=3))
     ids = [f"{number:016}" for number in range(30)]
-    load = team.engine.delayed.list_waiting
-    counts = []
+    load = team.engine.delayed.load_start
+    ranks = []
     await team.call("create")
     for at, id in enumerate(ids):
         await team.call("add", id=id, number=at % 3, delay_ms=60_000 * (at + 1), data=a_batch(b"x" * 10_000))
-    monkeypatch.setattr(team.engine.delayed, "list_waiting", lambda *args: counts.append(args[2]) or load(*args))
+    monkeypatch.setattr(
+        team.engine.delayed, "load_start", lambda *args, **named: ranks.append(args[2]) or load(*args, **named)
+    )
     await team.limit("consumer_byte_rate", 1_000)
     first, second = [await team.worker.send(report.API, 0, report="queue", name="shop.wide") for _ in "12"]
-    assert ([each["id"] for each in orjson.loads(first.json)["next_delayed"]], sum(counts)) == (ids[:10], 10)
+    assert ([each["id"] for each in orjson.loads(first.json)["next_delayed"]], len(ranks)) == (ids[:10], 10)
     assert first.throttle_time_ms and "consumer_byte_rate" in second.error_message
 
 
@@ -325,6 +327,8 @@ async def test_a_request_with_a_small_response_pays_for_what_it_loads(shop: Team
         await shop.call(call, data=a_batch(bytes(500_000)))
     await shop.call("add", data=a_batch(bytes(500_000)), unique="x", delay_ms=60_000)
     await shop.limit("producer_byte_rate" if asked == "begin" else "consumer_byte_rate", 20_000)
+    if asked == "queue":  # it loads only the beginning of the delayed job
+        await shop.limit("consumer_byte_rate", 3_000)
     if asked in CALLS:
         await shop.call(
             asked, **{"find": {"unique": "x", "is_known": False}, "cancel_unique": {"unique": "x"}}.get(asked, {})
@@ -341,7 +345,7 @@ async def test_a_request_with_a_small_response_pays_for_what_it_loads(shop: Team
 
 
 async def test_many_reports_at_once_do_not_evade_the_quota(shop: Team) -> None:
-    await shop.call("schedule", data=a_batch(bytes(500_000)))
+    await shop.call("add", data=a_batch(bytes(500_000)), delay_ms=60_000)
     await shop.limit("consumer_byte_rate", 1_000)
     sent = [shop.worker.send(report.API, 0, report="queue", name="shop.jobs") for _ in range(10)]
     assert 1 <= [each.error_code for each in await asyncio.gather(*sent)].count(0) <= 2
@@ -442,7 +446,7 @@ async def test_no_team_pays_for_the_state_of_another_one(worker: DirectWorker, s
 
 
 async def test_reports_and_cancels_leave_the_quota_for_jobs(shop: Team) -> None:
-    await shop.call("schedule", data=a_batch(bytes(20_000)))
+    await shop.call("add", data=a_batch(bytes(20_000)), delay_ms=60_000)
     await shop.limit("consumer_byte_rate", 1_000)
     first, second = [await shop.worker.send(report.API, 0, report="queue", name="shop.jobs") for _ in "12"]
     assert not first.error_code and 15_000 < second.throttle_time_ms <= first.throttle_time_ms < 30_000
