@@ -16,6 +16,7 @@ from redbroker.broker.http.unknown import is_browser
 from redbroker.console.entrance import Entrance
 from redbroker.console.faults import format_error, get_http_status
 from redbroker.console.files import Files
+from redbroker.console.loads import CountedLoads
 from redbroker.console.pages import (
     acls,
     audit,
@@ -93,9 +94,9 @@ def build_application(console: Console) -> ASGIApp:
         middleware=[Middleware(Entrance, access=console.access)],
     )
     app.state.console = console
-    # These two wrap the whole application. As Starlette middleware, they would miss the page for an unexpected error,
+    # These wrap the whole application. As Starlette middleware, they would miss the page for an unexpected error,
     # which Starlette sends from outside all its middleware.
-    return SafeHeaders(PrefixMiddleware(app))
+    return CountedLoads(SafeHeaders(PrefixMiddleware(app)))
 
 
 class SafeHeaders:

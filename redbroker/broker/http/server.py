@@ -36,6 +36,7 @@ from redbroker.base.ports import listen_on_host
 from redbroker.broker.connections.handshakes import Handshakes
 from redbroker.broker.connections.tls_transport import CHUNK_BYTES, TlsTransport
 from redbroker.broker.http.console_login import ConsoleLogin
+from redbroker.broker.http.console_quota import ConsoleQuota
 from redbroker.broker.http.login import HttpLogin
 from redbroker.broker.http.unknown import respond_not_found
 from redbroker.security.addresses import identify_machine
@@ -193,7 +194,8 @@ class HttpServer(Uvicorn):
         self.servers = []
         self.login = HttpLogin(create_application(health, metrics_text), settings, broker.audit)
         if console is not None:
-            self.login.console = ConsoleLogin(console, self.login, settings, broker.engine.security)
+            limited_console = ConsoleQuota(console, broker.quotas)
+            self.login.console = ConsoleLogin(limited_console, self.login, settings, broker.engine.security)
         self._get_tls_context = tls
         self._handshakes = Handshakes(broker.metrics, broker.audit, make_room=lambda host: CONNECTIONS_MAX)
         self._socket = listen_on_host(settings.http_host, settings.http_port or 0)

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.consumer.aborted import hide_aborted
+from redbroker.engine.loads import limit_page_bytes
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.operations.records.payload import Payload
 from redbroker.wire.records import HEADER_BYTES, read_header
@@ -169,7 +170,8 @@ class Scan:
         """
         deadline_s = self._now() + seconds
         unread_before = sum(cursor.unread_count for cursor in self._cursors)
-        while self.nbytes < PAGE_BYTES and self._held_bytes <= HELD_BYTES_MAX:
+        page_bytes = limit_page_bytes(PAGE_BYTES)
+        while self.nbytes < page_bytes and self._held_bytes <= HELD_BYTES_MAX:
             unfinished = [cursor for cursor in self._cursors if cursor.unread_count and not cursor.failed]
             unfinished.sort(key=lambda cursor: cursor.edge_ms)
             if not unfinished or self._count_settled_matches(unfinished[0].edge_ms) >= count:
