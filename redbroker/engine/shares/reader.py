@@ -37,6 +37,7 @@ from redbroker.engine.shares.spans import (
     plan_reads,
     select_batches,
     split_ranges,
+    take_fitting,
 )
 from redbroker.settings.kafka_configs.share_groups import parse_by_duration_ms
 from redbroker.wire.records import read_header
@@ -117,6 +118,7 @@ class Source:
         "append_retry_s",
         "due_s",
         "end",
+        "has_overflow",
         "last_read",
         "misses",
         "new_span",
@@ -140,6 +142,7 @@ class Source:
         self.end = 0  # where the records end that members can read
         self.requested_count = 0  # how many records the running calls of `acquire` ask for
         self.acquire_ended = asyncio.Event()  # wakes its waiters when one of these calls ends
+        self.has_overflow = False  # locked records were returned, because they did not fit into the last delivery
         self.misses = 0  # how often other processes were faster, since this one has acquired records
 
     @property
@@ -214,8 +217,8 @@ class ShareReader:
     ) -> list[Delivery | KafkaError]:
         """Lock up to `max_records` records, and return a `Delivery` or an error for each partition.
 
-        `max_bytes` limits the new records, and separately those that are delivered again, but one larger batch is
-        always allowed. The partitions are tried in order until some have records, so the first ones have an advantage.
+        `max_bytes` limits the batches of all partitions together, but one larger batch is always allowed. The
+        partitions are tried in order until some have records, so the first ones have an advantage.
         With `whole`, a batch is not divided, even if that exceeds `max_records`.
         """
         if self._shares.is_paused(self._group):
@@ -525,6 +528,10 @@ class ShareReader:
                 end = span.find_end_by_count(max_records) if whole else span.end
                 if max_records * source.share.partition.batch_bytes_max > max_bytes:
                     end = min(end, span.find_end_by_size(max_bytes))
+                # Take the returned records first. Otherwise, each delivery would lock new ones that it must return.
+                if source.has_overflow and not self.new_first:
+                    end = 0
+                source.has_overflow = False
                 acquired = await acquire(end=end)
         finally:
             source.requested_count -= max_records
@@ -609,6 +616,11 @@ class ShareReader:
         # A locked offset without a visible batch is a gap if a read has covered it: for example a marker, or an aborted
         # record. Otherwise it was not read.
         gaps, unread_ranges = split_ranges(other_ranges, merge_spans(spans))
+        if older_spans:  # new records alone always fit
+            fitting = self._select_fitting(select_batches(visible_ranges, batches), max_bytes)
+            visible_ranges, overflow = split_ranges(visible_ranges, fitting)
+            unread_ranges += overflow
+            source.has_overflow = bool(overflow)
         acknowledgements = [Acknowledgement("accept", gap.first_offset, gap.last_offset) for gap in gaps]
         # If nothing could be read, retry later, so that a failing read is not repeated in a tight loop.
         delay_ms = 0 if visible_ranges else UNREAD_RETRY_MS
@@ -621,6 +633,15 @@ class ShareReader:
         if not visible_ranges:
             return None
         return Delivery(select_batches(visible_ranges, batches), merge_ranges(visible_ranges))
+
+    def _select_fitting(self, batches: Sequence[StoredBatch], max_bytes: int) -> list[tuple[int, int]]:
+        """Return the first and the next offset of each batch that fits into one delivery, in order.
+
+        The oldest batches are preferred, or with `new_first` the newest.
+        """
+        preferred_first = reversed(batches) if self.new_first else batches
+        fitting = take_fitting(preferred_first, max_bytes)
+        return sorted((batch.base_offset, batch.next_offset) for batch in fitting)
 
     async def _read_older(
         self, source: Source, ranges: Sequence[AcquiredRange], max_bytes: int, committed: bool

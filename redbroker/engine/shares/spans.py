@@ -135,6 +135,17 @@ def select_batches(ranges: Sequence[AcquiredRange], batches: Iterable[StoredBatc
     return selected
 
 
+def take_fitting(batches: Iterable[StoredBatch], max_bytes: int) -> list[StoredBatch]:
+    """Return the first batches that fit into `max_bytes`. The first batch always fits."""
+    fitting: list[StoredBatch] = []
+    for stored in batches:
+        max_bytes -= len(stored.batch)
+        if fitting and max_bytes < 0:
+            break
+        fitting.append(stored)
+    return fitting
+
+
 def merge_ranges(ranges: Iterable[AcquiredRange]) -> list[AcquiredRange]:
     """Merge adjacent ranges that differ only in their offsets."""
     merged: list[AcquiredRange] = []

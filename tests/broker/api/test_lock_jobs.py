@@ -104,6 +104,26 @@ async def test_all_partitions_share_the_bytes_of_a_request(shop: Team, max_bytes
     assert (sum(sizes), max(sizes)) == (19 * len(batch), max(1, max_bytes // len(batch)) * len(batch))
 
 
+@pytest.mark.parametrize("max_bytes", [1, 25_000])
+async def test_new_jobs_and_those_that_are_due_again_share_the_bytes_of_a_request(shop: Team, max_bytes: int) -> None:
+    team = Team(shop.worker, "shop", await shop.worker.topic("shop.large"))
+    batch = a_batch(bytes(10_000))
+    await team.call("create")
+    for _ in range(12):
+        await team.engine.log.append([Append.of(team.topic, 0, batch)], acks=1, timeout_ms=1_000)
+    await team.lock(max_records=6)
+    assert await team.call("acknowledge", endings=[["return", 0, 5, 0]]) == []
+    sizes = []
+    attempts = []
+    for _ in range(24):
+        result = only(await team.lock(max_records=100, max_bytes=max_bytes), "partitions")
+        sizes.append(len(result.records))
+        for locked in result.ranges:
+            attempts += [(offset, locked.attempts) for offset in range(locked.first_offset, locked.last_offset + 1)]
+    assert max(sizes) == max(1, max_bytes // len(batch)) * len(batch)
+    assert sorted(attempts) == [(offset, 1) for offset in range(12)], "a job that has not fitted uses no attempt"
+
+
 async def test_after_a_pause_for_the_quota_the_sdk_asks_for_jobs_at_once(shop: Team) -> None:
     asked = []
     partitions = [(shop.topic, 0)]
