@@ -33,6 +33,7 @@ SHOWN_BY_COMMAND = {
     "group describe idle": 0,
     "topic describe idle": 0,
     "lag": 0,
+    "dlq list done.dlq -n 2": 2,
 }
 SHOWN_BY_PAGE = {
     "/queues": 0,
@@ -42,6 +43,8 @@ SHOWN_BY_PAGE = {
     "/queues/idle?state=waiting&live=1": 0,
     "/queues/idle?state=waiting": 10,
     "/queues/idle?state=delayed": 10,
+    "/dead-letters": 5,  # the newest record of a topic shows whether it has dead letters
+    "/dead-letters/done.dlq": JOBS + 4,
     "/group?name=idle": 0,
     "/topics": 0,
     "/": 0,

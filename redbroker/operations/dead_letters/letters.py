@@ -15,6 +15,7 @@ from redbroker.app.retries import HEADER_PREFIX, History, parse_history
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.client.types import ConsumerRecord
+from redbroker.engine.loads import limit_page_bytes
 from redbroker.engine.log.offset_ranges import OffsetRanges
 from redbroker.engine.shares.dead_letters import PREFIX as KAFKA_PREFIX
 from redbroker.operations.records.nearest import read_nearest_record
@@ -230,7 +231,9 @@ async def read_recent(
     unread_ends = {partition: max(end, log_starts[partition]) for partition, end in ends.items()}
     buffers: dict[int, list[DeadLetter]] = {partition: [] for partition in ends}  # read, not merged; the oldest first
     merged: list[DeadLetter] = []
-    chunk_size = FIRST_CHUNK_SIZE
+    chunk_size = min(count, FIRST_CHUNK_SIZE)
+    page_bytes = limit_page_bytes(RECENT_BYTES)
+    record_bytes = await _estimate_record_bytes(cluster, topic)
     bytes_read = 0
     has_read_chunk = False
     while len(merged) < count:
@@ -244,8 +247,10 @@ async def read_recent(
                 break
             merged.append(newest)
             continue
-        if has_read_chunk and (now_s() > deadline_s or bytes_read > RECENT_BYTES):
+        if has_read_chunk and (now_s() > deadline_s or bytes_read > page_bytes):
             break
+        fitting_count = (page_bytes - bytes_read) // (record_bytes * len(to_refill))
+        chunk_size = max(1, min(chunk_size, fitting_count))
         chunk_ends = {partition: unread_ends[partition] for partition in to_refill}
         chunk_starts = {
             partition: max(log_starts[partition], end - chunk_size) for partition, end in chunk_ends.items()
@@ -265,6 +270,15 @@ async def read_recent(
     # Dead letters that were read, but not returned, must be read again for the next page.
     buffered_ends = {partition: buffer[-1].record.offset + 1 for partition, buffer in buffers.items() if buffer}
     return RecentDeadLetters(merged, ends=unread_ends | buffered_ends, starts=log_starts)
+
+
+async def _estimate_record_bytes(cluster: Cluster, topic: Topic) -> int:
+    """Return the average size of the records of a topic, and at least 1."""
+    results = await cluster.load_bounds(topic, range(topic.partitions), fail_fast=True)
+    logs = [result for result in results if not isinstance(result, KafkaError)]
+    nbytes = sum(log.nbytes for log in logs)
+    record_count = sum(log.log_end_offset - log.log_start_offset for log in logs)
+    return max(1, nbytes // max(1, record_count))
 
 
 def _pop_newest(buffers: Mapping[int, list[DeadLetter]]) -> DeadLetter | None:
