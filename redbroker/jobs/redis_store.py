@@ -23,7 +23,7 @@ from redbroker.jobs.origin import Origin, encode_no_result
 from redbroker.jobs.records import NO_OFFSET, list_priority_topics, parse_function_name, wants_result
 from redbroker.jobs.repeated import call_with_retries
 from redbroker.jobs.store import KEEP_LOCK
-from redbroker.jobs.timetable import find_next_time_ms, split_timetable
+from redbroker.jobs.timetable import clean_timetable, find_next_time_ms, split_timetable
 from redbroker.wire.record_set import count_headers
 from redbroker.wire.records import HEADER_BYTES, iter_records, read_header
 
@@ -216,7 +216,9 @@ class RedisStore:
             earlier = await self._schedules.find(other, name)
             earlier_schedules.append(earlier)
         kept_times_ms = [
-            earlier.next_ms for earlier in earlier_schedules if earlier is not None and earlier.text == text
+            earlier.next_ms
+            for earlier in earlier_schedules
+            if earlier is not None and clean_timetable(earlier.text) == text
         ]
         if kept_times_ms:
             second_due_ms = find_next_time_ms(every, tz, due_ms)
@@ -260,8 +262,15 @@ class RedisStore:
     async def _send_scheduled_job(self, topic: Topic, name: str, schedule: Schedule, now_ms: int) -> None:
         """Send the job of a due schedule, and set its next time, unless another process has just done that.
 
-        A schedule whose times this version cannot read is logged, and postponed by `UNUSABLE_RETRY_MS`.
+        A schedule whose times this version cannot read is logged, and postponed by `UNUSABLE_RETRY_MS`. One with a
+        line end in its times is first stored without it, so that processes of 0.8.0 can run it, too.
         """
+        if "\n" in schedule.text:
+            repaired = schedule._replace(text=clean_timetable(schedule.text))
+            if not await self._schedules.store(topic, name, repaired, schedule):
+                return
+            log.info("%s: the times of the schedule %r had a line end, which is now removed.", topic.name, name)
+            schedule = repaired
         try:
             due_ms = find_next_time_ms(*split_timetable(schedule.text), now_ms)
         except ValueError as error:  # stored by another version

@@ -6,11 +6,14 @@ find_next_time_ms("15m", "UTC", now_ms)                       0:00, 0:15, 0:30, 
 
 from __future__ import annotations
 
+import re
+
 from redbroker.base.arguments import load_time_zone
 from redbroker.base.durations import Duration, to_ms
 from redbroker.base.units import parse_time_ms
 
 INTERVAL_MS_MIN = 1_000
+ZONE_NAME = re.compile(r"[!-~]{0,100}")
 
 
 def encode_timetable(every: Duration, tz: str) -> str:
@@ -18,16 +21,34 @@ def encode_timetable(every: Duration, tz: str) -> str:
 
     Raises ValueError if `every` or `tz` is wrong.
     """
+    if isinstance(every, str):
+        every = _join_lines(every)
     is_cron = isinstance(every, str) and " " in every.strip() and parse_time_ms(every) is None
     times = str(every) if is_cron else f"{to_ms('every', every)}ms"
     find_next_time_ms(times, tz, after_ms=0)  # raises if there is no such time
+    if not is_cron and not ZONE_NAME.fullmatch(str(tz)):
+        tz = "UTC"  # an interval ignores `tz`, so that can be anything
     return f"{tz} {times}"
 
 
 def split_timetable(timetable: str) -> tuple[str, str]:
-    """Split the stored times of a schedule into `every` and `tz`."""
+    """Split the stored times of a schedule into `every` and `tz`, without line ends."""
     tz, _, every = timetable.partition(" ")
-    return every, tz
+    return _join_lines(every), _join_lines(tz)
+
+
+def clean_timetable(timetable: str) -> str:
+    """Return stored times without line ends. Version 0.8.0 stores them, but cannot read them."""
+    every, tz = split_timetable(timetable)
+    return f"{tz} {every}"
+
+
+def _join_lines(text: str) -> str:
+    """Replace line ends and other unprintable white space with one space between the words.
+
+    A printable string stays as it is: earlier versions would take another spelling for other times.
+    """
+    return text if text.expandtabs().isprintable() else " ".join(text.split())
 
 
 def find_next_time_ms(every: str, tz: str, after_ms: int) -> int:

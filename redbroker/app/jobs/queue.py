@@ -18,16 +18,16 @@ import functools
 import logging
 import random
 import shlex
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, cast
+from typing import TYPE_CHECKING, Any, Generic, Protocol, cast
 
 from typing_extensions import TypeVar
 
 from redbroker.app.jobs.awaited_job import AwaitedJob
 from redbroker.app.jobs.blocking_queue import BlockingQueue
+from redbroker.app.jobs.checked_options import CheckedOptions, check_job_options, check_waiting_job, join_headers
 from redbroker.app.jobs.declaration import FunctionDeclaration
-from redbroker.app.jobs.job import parse_result_keep_ms
 from redbroker.app.jobs.job_results import find_result_type
 from redbroker.app.jobs.plain import build_unsupported_error, prepare_kafka_group
 from redbroker.app.jobs.sent_job import SentJob
@@ -35,20 +35,18 @@ from redbroker.app.jobs.waiting_jobs import WaitingJobs
 from redbroker.app.jobs.worker import CONCURRENCY, DRAIN_S, ONLY, Target, Worker
 from redbroker.app.sending.handler_call import runs_in_app_loop
 from redbroker.app.sending.result_buffer import DelayedJob
-from redbroker.base.durations import Duration, parse_time_limit_s, to_ms, to_seconds
+from redbroker.base.durations import Duration, parse_time_limit_s, to_seconds
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import format_record_position
-from redbroker.client.config import warn_once
 from redbroker.engine.metadata.configs import KEEP
 from redbroker.engine.shares.delayed import RecordLocation, new_id
 from redbroker.engine.shares.results import TTL_MS
 from redbroker.jobs.changes import STORE_TIMEOUT_S
+from redbroker.jobs.option_rules import check_schedule_name
 from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import (
-    GENERATED_ID,
     ID_HEADER,
-    RESERVED_HEADERS,
     RESULT_HEADER,
     UNIQUE_HEADER,
     list_priority_topics,
@@ -75,24 +73,6 @@ H = TypeVar("H", bound=Callable[..., Any])
 
 SCHEDULE_RETRY_S = 1.0
 """The delay before schedules are stored again after an error."""
-
-
-class StartTime(NamedTuple):
-    """When a job can start: at the time `due_ms`, or `delay_ms` from now. Redis compares both with its own clock.
-
-    At most one of them is set. The other one is 0.
-    """
-
-    due_ms: int = 0
-    delay_ms: int = 0
-
-    @property
-    def is_later(self) -> bool:
-        """Whether the job has a time or a delay."""
-        return self.due_ms > 0 or self.delay_ms > 0
-
-
-IMMEDIATELY = StartTime()
 
 
 class WorkerMethod(Protocol):
@@ -292,11 +272,9 @@ class Queue(Generic[V]):
         raise `TryAgain`. If one job with a `unique` key has `result=`, give it to all with that key. The headers
         `job-id`, `job-result` and `job-unique` are reserved: with one of them, a warning is logged.
         """
-        topic = self.options.get_priority_topic(priority)
-        if unique is not None:
-            check_unique(unique)
-        headers = check_user_headers(headers) if headers else ()
-        key = key.encode() if isinstance(key, str) else key
+        options = check_job_options(
+            self.options, key=key, headers=headers, delay=delay, at=at, unique=unique, priority=priority, result=result
+        )
         needs_redbroker = delay is not None or at or unique or result
         if needs_redbroker and self._waiting_jobs.store.has_only_kafka_apis:
             raise build_unsupported_error(self.name, "delay=, at=, every=, unique= or result=")
@@ -307,8 +285,8 @@ class Queue(Generic[V]):
             job: SentJob = await outbox_sends.add_job(
                 self,
                 value,
-                key=key,
-                headers=headers,
+                key=options.key,
+                headers=options.headers,
                 delay=delay,
                 at=at,
                 unique=unique,
@@ -319,55 +297,45 @@ class Queue(Generic[V]):
         if every is not None:
             if unique is None or delay is not None or at is not None or result:
                 raise ValueError("every= needs unique=, the name of the schedule, and no delay, at or result.")
-            record = await self.sender.encode(topic, value, key=key, headers=headers)
+            check_schedule_name(unique)
+            record = await self.sender.encode(options.topic, value, key=options.key, headers=options.headers)
             await self._waiting_jobs.schedule(record, every, tz, unique)
             return SentJob(unique)
-        start = self._parse_start_time(delay, at)
-        if start.is_later or unique or result or self.sender.results:
-            return await self._send_with_id(
-                topic, value, key=key, headers=headers, start=start, unique=unique, result=result
-            )
-        sent = await self._append_job(topic, value, key, headers)
+        if options.start.is_later or unique or result or self.sender.results:
+            return await self._send_with_id(value, options)
+        sent = await self._append_job(options.topic, value, options.key, options.headers)
         return SentJob(format_record_position(sent.topic, sent.partition, sent.offset))
 
-    async def _send_with_id(
-        self,
-        topic: str,
-        value: V,
-        *,
-        key: bytes | None,
-        headers: Any,
-        start: StartTime,
-        unique: str | None,
-        result: bool | Duration,
-    ) -> SentJob:
+    async def _send_with_id(self, value: V, options: CheckedOptions) -> SentJob:
         """Send a job with a generated id in its headers, because its offset cannot serve as the id.
 
         That applies to a job that is delayed, is unique, has `result=`, or is sent by a handler with `exactly_once`.
         Such a handler collects all that it sends in a buffer, which is stored when the handler has returned.
         """
+        topic, key, user_headers, start, unique, keep_ms = options
         buffer = self.sender.results
         job_id = new_id() if buffer is None else buffer.new_job_id()
         job_headers = [(ID_HEADER, job_id)]
         origin = None
-        if result:
-            origin = self._build_origin(value, start, result)
+        if keep_ms:
+            origin = self._build_origin(value, options)
             keep_header = "" if origin.keep_ms == TTL_MS else str(origin.keep_ms)  # empty stands for the default
             job_headers.append((RESULT_HEADER, keep_header))
         if unique:
             job_headers.append((UNIQUE_HEADER, unique))
-        headers = join_headers(headers, job_headers)
+        headers = join_headers(user_headers, job_headers)
 
         location = None  # it stays unknown if the job is buffered, and with acks=0
         if start.is_later or unique:  # the job first waits in Redis, outside of the topic
             record = await self.sender.encode(topic, value, key=key, headers=headers)
+            check_waiting_job(record, unique)
             store_job = functools.partial(
                 self._waiting_jobs.add,
                 record,
                 due_ms=start.due_ms,
                 delay_ms=start.delay_ms,
                 id=job_id,
-                unique=unique or "",
+                unique=unique,
                 origin=origin,
             )
             if buffer is None:
@@ -392,17 +360,11 @@ class Queue(Generic[V]):
         awaited = None if location is None else AwaitedJob(self.sender, self.name, location, is_new=is_new)
         return SentJob(stored_id, self.sender, self.name, origin.function, is_new=is_new, awaited=awaited)
 
-    def _build_origin(self, value: V, start: StartTime, result: bool | Duration) -> Origin:
-        """Return the data that is stored with the state of a job with `result=`, such as its function and due time.
-
-        Raises ValueError if `result` is a wrong duration.
-        """
-        keep_ms = parse_result_keep_ms(result)
-        due_ms = start.due_ms
-        if start.delay_ms:
-            due_ms = self.sender.clock.now_ms() + start.delay_ms
+    def _build_origin(self, value: V, options: CheckedOptions) -> Origin:
+        """Return the data that is stored with the state of a job with `result=`, such as its function and due time."""
+        due_ms = options.start.compute_due_ms(self.sender.clock.now_ms())
         call = cast("bytes", value).decode() if self._stores_calls else ""
-        return Origin(self._find_function_name(value), keep_ms, due_ms, call=call)
+        return Origin(self._find_function_name(value), options.keep_ms, due_ms, call=call)
 
     def every(
         self,
@@ -435,16 +397,16 @@ class Queue(Generic[V]):
         if self.sender.is_running:
             raise RuntimeError('The app is running. Fix: `await queue.send(…, every="…", unique="…")`.')
         encode_timetable(every, tz)  # raises if one of them is wrong
-        check_unique(unique)
-        headers = check_user_headers(headers or ())
+        check_schedule_name(unique)
+        options = check_job_options(self.options, key=key, headers=headers, priority=priority)
         if any(schedule["unique"] == unique and schedule["priority"] != priority for schedule in self.schedules):
             raise ValueError(f"Queue {self.name!r} has a schedule {unique!r} already. Fix: give one another name.")
-        self.sender.to_bytes(self.options.get_priority_topic(priority), None, value)  # raises if it has another type
+        self.sender.to_bytes(options.topic, None, value)  # raises if it has another type
         self.schedules.append(
             {
                 "value": value,
                 "key": key,
-                "headers": headers,
+                "headers": options.headers,
                 "priority": priority,
                 "every": every,
                 "tz": tz,
@@ -620,66 +582,7 @@ class Queue(Generic[V]):
         self._keyless_count += 1
         return self._keyless_count % topic.partitions
 
-    def _parse_start_time(self, delay: Duration | None, at: datetime | None) -> StartTime:
-        """Return when a job can start, by the arguments of `send`. Raises ValueError if they are wrong."""
-        if at is None:
-            return IMMEDIATELY if delay is None else StartTime(delay_ms=to_ms("delay", delay))
-        if delay is not None:
-            raise ValueError("delay and at cannot be combined. Fix: remove one of them.")
-        if at.tzinfo is None:
-            raise ValueError(f"at = {at!r} has no time zone. Fix: at=datetime(…, tzinfo=ZoneInfo('Europe/Berlin')).")
-        return StartTime(due_ms=max(1, round(at.timestamp() * 1000)))  # 0 would mean that it has no time
-
     def _find_function_name(self, value: Any) -> str:
         """Return the name of the function that a job with this value calls; empty if the queue has one worker."""
         value_names_function = self._functions_worker.targets or self._stores_calls
         return parse_function_name(value) if value_names_function else ONLY
-
-
-def check_unique(unique: object) -> None:
-    """Raise ValueError unless `unique` is a string that is not empty."""
-    if not (isinstance(unique, str) and unique):
-        raise ValueError(f"unique = {unique!r} is wrong: it is a string, as in unique='invoice-42'.")
-
-
-def check_user_headers(headers: Any) -> Any:
-    """Return the user's headers of a job as pairs. Log a warning for each name that RedBroker uses for the job itself.
-
-    Raises ValueError for the headers of another job with `result=`, because this job would replace its result.
-    """
-    if isinstance(headers, str | bytes) or not isinstance(headers, Iterable):
-        return headers  # the type is wrong, for which the producer raises a clear error later
-    pairs = tuple(headers.items() if isinstance(headers, Mapping) else headers)
-    reserved_pairs = [pair for pair in pairs if _is_reserved(pair)]
-    names = [name for name, _ in reserved_pairs]
-    has_job_id = any(name == ID_HEADER and _is_generated_id(value) for name, value in reserved_pairs)
-    if has_job_id and RESULT_HEADER in names:
-        raise ValueError(
-            f"The headers {ID_HEADER} and {RESULT_HEADER} are those of another job, whose result would be replaced."
-            " Fix: pass on job.headers, not job.record.headers."
-        )
-    for name in names:
-        warn_once(
-            f"The header {name} is reserved for the job itself, so job.headers does not have it. Fix: give yours"
-            " another name."
-        )
-    return pairs
-
-
-def join_headers(user_headers: Any, job_headers: Iterable[tuple[str, str]]) -> list[Any]:
-    """Return all headers of a job. The user's with a reserved name come last, because the first of a name counts."""
-    ordinary_headers = [pair for pair in user_headers if not _is_reserved(pair)]
-    reserved_headers = [pair for pair in user_headers if _is_reserved(pair)]
-    return [*ordinary_headers, *job_headers, *reserved_headers]
-
-
-def _is_reserved(header: object) -> bool:
-    """Return whether this is a pair of a reserved name and a value."""
-    return isinstance(header, tuple | list) and len(header) == 2 and header[0] in RESERVED_HEADERS
-
-
-def _is_generated_id(value: object) -> bool:
-    """Return whether the value of a header has the form of the ids that the SDK generates."""
-    if isinstance(value, bytes | bytearray | memoryview):
-        value = bytes(value).decode(errors="replace")
-    return isinstance(value, str) and GENERATED_ID.fullmatch(value) is not None

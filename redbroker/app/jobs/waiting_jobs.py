@@ -12,6 +12,7 @@ import random
 from functools import partial
 from typing import TYPE_CHECKING
 
+from redbroker.app.jobs.checked_options import warn_of_worker_limits
 from redbroker.app.jobs.stores import get_queue_store, get_store_timeout_s
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
@@ -121,6 +122,7 @@ class WaitingJobs:
     async def schedule(self, record: EncodedRecord, every: Duration, tz: str, unique: str) -> None:
         """Store a schedule with the name `unique`. It replaces one with the same name, of any priority."""
         timetable = encode_timetable(every, tz)
+        warn_of_worker_limits(record, unique, timetable)
         batch = build_job_batch(record, timestamp_ms=0)  # each job gets its time when it is sent
 
         async def store_schedule() -> bool:

@@ -8,9 +8,9 @@ import secrets
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.app.jobs.job import parse_result_keep_ms
+from redbroker.app.jobs.checked_options import check_job_options, join_headers
 from redbroker.app.jobs.plain import build_unsupported_error
-from redbroker.app.jobs.queue import Queue, check_unique, check_user_headers, join_headers
+from redbroker.app.jobs.queue import Queue
 from redbroker.app.outbox.job_rows import build_origin, load_job_state, needs_sending, store_duplicate
 from redbroker.app.sending.forwarded_ids import HEADER
 from redbroker.app.values.encoding import encode_parts
@@ -87,30 +87,26 @@ def make_job_event(
     if unsupported:
         raise TypeError(f"A job in the outbox cannot have {min(unsupported)}=. Fix: remove it.")
     job_id = new_id()
-    topic = queue.options.get_priority_topic(priority)
-    due_ms, delay_ms = queue._parse_start_time(delay, at)
-    user_headers = check_user_headers(headers or ())
+    options = check_job_options(
+        queue.options, key=key, headers=headers, delay=delay, at=at, unique=unique, priority=priority, result=result
+    )
     job_headers = [(ID_HEADER, job_id)]
-    keep_ms = parse_result_keep_ms(result) if result else 0
-    if result:
-        job_headers.append((RESULT_HEADER, str(keep_ms)))
-    if unique is not None:
-        check_unique(unique)
-        job_headers.append((UNIQUE_HEADER, unique))
-    headers = join_headers(user_headers, job_headers)
-    if delay_ms and not due_ms:
-        due_ms = queue.sender.clock.now_ms() + delay_ms
+    if options.keep_ms:
+        job_headers.append((RESULT_HEADER, str(options.keep_ms)))
+    if options.unique:
+        job_headers.append((UNIQUE_HEADER, options.unique))
     job = {
         "queue": queue.name,
         "function": queue._find_function_name(value),
-        "unique": unique or "",
-        "keep_ms": keep_ms,
-        "due_ms": due_ms,  # 0: it has no delay
+        "unique": options.unique,
+        "keep_ms": options.keep_ms,
+        "due_ms": options.start.compute_due_ms(queue.sender.clock.now_ms()),
     }
     if queue._stores_calls:
         job["stores_call"] = True
-    _, value_bytes = queue.sender.to_bytes(topic, None, value)
-    return _make_event(job_id, topic, key, value_bytes, headers, job=job)
+    _, value_bytes = queue.sender.to_bytes(options.topic, None, value)
+    all_headers = join_headers(options.headers, job_headers)
+    return _make_event(job_id, options.topic, options.key, value_bytes, all_headers, job=job)
 
 
 def _make_event(event_id: str, topic: str, key: Any, value: bytes | None, headers: Any, **details: Any) -> Event:

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
+from redbroker.app.jobs.checked_options import check_waiting_job
 from redbroker.app.jobs.sent_job import SentJob
 from redbroker.app.outbox.events import Event, _make_event, make_job_event
 from redbroker.client.types import Sent
@@ -75,7 +76,9 @@ class TransactionSends:
     async def add_job(self, queue: Queue[Any], value: Any, **options: Any) -> SentJob:
         """Add a job. `options` are those of `Queue.send`. Raises `DeliveryError` if its topic would reject it."""
         event = make_job_event(queue, value, **options)
-        await self.sender.encode_bytes(event.topic, event.value, event.key, options["headers"])
+        record = await self.sender.encode_bytes(event.topic, event.value, event.key, options["headers"])
+        if options["unique"] or options["delay"] or options["at"]:
+            check_waiting_job(record, options["unique"] or "")
         await self._add(event)
         self.job_ids.add(event.event_id)
         if not options["result"]:

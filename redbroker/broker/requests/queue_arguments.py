@@ -9,7 +9,7 @@ from pydantic import Field, TypeAdapter
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import Topic
-from redbroker.jobs.batches import HEADERS_MAX
+from redbroker.jobs.option_rules import find_worker_error
 from redbroker.jobs.store import BoundedString, Ms
 from redbroker.wire.record_set import count_headers
 from redbroker.wire.records import HEADER_BYTES, build_batch, iter_records
@@ -75,8 +75,9 @@ def rebuild_job_batch(topic: Topic, batch: bytes, due_ms: int) -> bytes:
     header = check_produced(batch, topic.max_message_bytes, topic.name)
     if header.count != 1 or header.attributes or header.producer_id >= 0:
         raise KafkaError(ErrorCode.INVALID_RECORD, "A job is one record, without compression and producer id.")
-    if count_headers(batch[HEADER_BYTES:]) > HEADERS_MAX:  # counted first, because decoding many is slow
-        raise KafkaError(ErrorCode.INVALID_RECORD, f"A job has at most {HEADERS_MAX:,} headers.")
+    header_count = count_headers(batch[HEADER_BYTES:])  # counted first, because decoding many is slow
+    if error := find_worker_error(header_count):
+        raise error
     [record] = iter_records(batch)
     if topic.compacted and record.key is None:
         raise KafkaError(ErrorCode.INVALID_RECORD, "In a compacted topic, a job must have a key.")

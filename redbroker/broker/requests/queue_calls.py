@@ -186,7 +186,7 @@ def check_data(call_name: str, data: bytes) -> None:
 
     The data of `register` must be JSON. Raise ValueError if it contains so many binary bytes that it cannot be.
     """
-    bytes_max = RESULT_BYTES_MAX if call_name == "end" else PROGRESS_BYTES_MAX
+    bytes_max = RESULT_BYTES_MAX if call_name in ("end", "register") else PROGRESS_BYTES_MAX
     if len(data) > bytes_max:
         raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, f"The data of {call_name} can have at most {bytes_max:,} bytes.")
     if call_name == "register":

@@ -1,0 +1,162 @@
+"""Checks the options of one job. `Queue.send`, `Queue.every` and the outbox all do it here."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from redbroker.app.jobs.job import parse_result_keep_ms
+from redbroker.base.durations import Duration, to_ms
+from redbroker.client.config import warn_once
+from redbroker.client.errors import DeliveryError, ProducerRecord
+from redbroker.jobs.option_rules import check_unique, find_unique_key_error, find_worker_error
+from redbroker.jobs.records import GENERATED_ID, ID_HEADER, RESERVED_HEADERS, RESULT_HEADER
+
+if TYPE_CHECKING:
+    from redbroker.app.jobs.options import QueueOptions
+    from redbroker.client.producer.transactions import EncodedRecord
+    from redbroker.jobs.records import Priority
+
+
+class StartTime(NamedTuple):
+    """When a job can start: at the time `due_ms`, or `delay_ms` from now. Redis compares both with its own clock.
+
+    At most one of them is set. The other one is 0.
+    """
+
+    due_ms: int = 0
+    delay_ms: int = 0
+
+    @property
+    def is_later(self) -> bool:
+        """Whether the job has a time or a delay."""
+        return self.due_ms > 0 or self.delay_ms > 0
+
+    def compute_due_ms(self, now_ms: int) -> int:
+        """Return the time at which the job can start if its delay begins at `now_ms`, or 0 if it can start at once."""
+        return now_ms + self.delay_ms if self.delay_ms else self.due_ms
+
+
+IMMEDIATELY = StartTime()
+
+
+class CheckedOptions(NamedTuple):
+    """The options of a job in the form in which they are stored.
+
+    headers   those of the user, as pairs
+    unique    empty if the job has no unique key
+    keep_ms   for how long its result is kept; 0 without `result=`
+    """
+
+    topic: str
+    key: Any
+    headers: Any
+    start: StartTime
+    unique: str
+    keep_ms: int
+
+
+def check_job_options(
+    queue: QueueOptions,
+    *,
+    key: str | bytes | None = None,
+    headers: Any = (),
+    delay: Duration | None = None,
+    at: datetime | None = None,
+    unique: str | None = None,
+    priority: Priority = "normal",
+    result: bool | Duration = False,
+) -> CheckedOptions:
+    """Check and convert the options of `Queue.send`. Raises ValueError if one is wrong.
+
+    The types of key and headers are checked later, when the record is encoded.
+    """
+    topic = queue.get_priority_topic(priority)
+    if unique is not None:
+        check_unique(unique)
+    user_headers = check_user_headers(headers) if headers else ()
+    start = _parse_start_time(delay, at)
+    keep_ms = parse_result_keep_ms(result) if result else 0
+    return CheckedOptions(topic, _encode_key(key), user_headers, start, unique or "", keep_ms)
+
+
+def check_waiting_job(record: EncodedRecord | ProducerRecord, unique: str) -> None:
+    """Raise DeliveryError if Redis would reject a delayed or unique job. Log a warning if only a worker would.
+
+    The job may be stored much later, by a transaction or the outbox. Then its sender would not learn of the error.
+    """
+    if error := find_unique_key_error(unique):
+        rejected_record = ProducerRecord(record.topic, record.value, record.key, record.headers)
+        raise DeliveryError(error.code, error.message, rejected_record)
+    warn_of_worker_limits(record)
+
+
+def warn_of_worker_limits(record: EncodedRecord | ProducerRecord, schedule_name: str = "", timetable: str = "") -> None:
+    """Log a warning once if a worker would reject a waiting job or a schedule, which Redis itself accepts."""
+    if error := find_worker_error(len(record.headers), schedule_name, timetable):
+        warn_once(f"Topic {record.topic}: a job or schedule cannot be stored with a kafka:// URL: {error.message}")
+
+
+def _encode_key(key: Any) -> Any:
+    """Return a string as UTF-8. Return any other key unchanged, also a string that the record's encoder must reject."""
+    try:
+        return key.encode() if isinstance(key, str) else key
+    except UnicodeError:
+        return key
+
+
+def _parse_start_time(delay: Duration | None, at: datetime | None) -> StartTime:
+    """Return when a job can start, by the arguments of `send`. Raises ValueError if they are wrong."""
+    if at is None:
+        return IMMEDIATELY if delay is None else StartTime(delay_ms=to_ms("delay", delay))
+    if delay is not None:
+        raise ValueError("delay and at cannot be combined. Fix: remove one of them.")
+    if getattr(at, "tzinfo", None) is None:
+        raise ValueError(f"at = {at!r} has no time zone. Fix: at=datetime(…, tzinfo=ZoneInfo('Europe/Berlin')).")
+    return StartTime(due_ms=max(1, round(at.timestamp() * 1000)))  # 0 would mean that it has no time
+
+
+def check_user_headers(headers: Any) -> Any:
+    """Return the user's headers of a job as pairs. Log a warning for each name that RedBroker uses for the job itself.
+
+    Raises ValueError for the headers of another job with `result=`, because this job would replace its result.
+    """
+    if isinstance(headers, str | bytes) or not isinstance(headers, Iterable):
+        return headers  # the type is wrong, for which the producer raises a clear error later
+    pairs = tuple(headers.items() if isinstance(headers, Mapping) else headers)
+    reserved_pairs = [pair for pair in pairs if _is_reserved(pair)]
+    names = [name for name, _ in reserved_pairs]
+    has_job_id = any(name == ID_HEADER and _is_generated_id(value) for name, value in reserved_pairs)
+    if has_job_id and RESULT_HEADER in names:
+        raise ValueError(
+            f"The headers {ID_HEADER} and {RESULT_HEADER} are those of another job, whose result would be replaced."
+            " Fix: pass on job.headers, not job.record.headers."
+        )
+    for name in names:
+        warn_once(
+            f"The header {name} is reserved for the job itself, so job.headers does not have it. Fix: give yours"
+            " another name."
+        )
+    return pairs
+
+
+def join_headers(user_headers: Any, job_headers: Iterable[tuple[str, str]]) -> Any:
+    """Return all headers of a job. The user's with a reserved name come last, because the first of a name counts."""
+    if not isinstance(user_headers, tuple):
+        return user_headers  # `check_user_headers` has passed on a wrong type, which the encoder rejects
+    ordinary_headers = [pair for pair in user_headers if not _is_reserved(pair)]
+    reserved_headers = [pair for pair in user_headers if _is_reserved(pair)]
+    return [*ordinary_headers, *job_headers, *reserved_headers]
+
+
+def _is_reserved(header: object) -> bool:
+    """Return whether this is a pair of a reserved name and a value."""
+    return isinstance(header, tuple | list) and len(header) == 2 and header[0] in RESERVED_HEADERS
+
+
+def _is_generated_id(value: object) -> bool:
+    """Return whether the value of a header has the form of the ids that the SDK generates."""
+    if isinstance(value, bytes | bytearray | memoryview):
+        value = bytes(value).decode(errors="replace")
+    return isinstance(value, str) and GENERATED_ID.fullmatch(value) is not None
