@@ -53,7 +53,7 @@ CLIENT_LINES_MAX = 100
 EPOCH = datetime(1970, 1, 1)
 TIME_DIGITS = 13
 """The length of a Unix time in ms, until the year 2286."""
-VALUE_FIELDS = {"offsets", "before", "set", "unset", "partitions", "error"}
+VALUE_FIELDS = {"offsets", "before", "set", "unset", "partitions", "job", "error"}
 """The fields of changes that name no resource."""
 WORKER_FIELDS = {"timestamp", "logger", "event", "principal", "host", "listener", "count"}
 """The fields that a worker knows itself."""

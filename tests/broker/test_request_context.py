@@ -10,8 +10,10 @@ import pytest
 from redbroker.broker.api import APIS
 from redbroker.broker.authorizer import Operation
 from redbroker.broker.session import Session
+from redbroker.engine.shares.delayed import new_id
 from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.wire.primitives import NULL_UUID
+from redbroker.wire.records import Record, build_batch
 from redbroker.wire.schema import Struct
 from tests.support.requests import error_codes
 from tests.support.streams_groups import Changelog, Subtopology, joining
@@ -151,6 +153,18 @@ async def test_every_change_has_a_line(alice: Alice) -> None:
     calls = [{"call": "create", "queue": "orders", "arguments": b'{"priorities": false}'}]
     assert await alice("CallQueues", calls=calls) == "create queue orders"
     await engine.groups.share_heartbeat("orders", ShareHeartbeat("m", 0, topics=("orders",)))
+    topic = engine.topics.all()["orders"]
+    job_id = new_id()
+    await engine.delayed.add(
+        topic, 0, "orders", build_batch([Record(0, 1, None, b"job", [])]), due_ms=1 << 42, id=new_id(), unique="u"
+    )
+    calls = [{"call": "cancel_unique", "queue": "orders", "topic_id": topic.id, "arguments": b'{"unique": "u"}'}]
+    assert await alice("CallQueues", calls=calls) == "cancel job orders u"
+    assert not await alice("CallQueues", calls=calls), "it is cancelled already"
+    await engine.results.note(job_id, queue="orders")
+    arguments = {"number": 0, "id": job_id, "offset": -1, "unique": "", "keep_ms": 1_000}
+    calls = [{"call": "cancel", "queue": "orders", "arguments": orjson.dumps(arguments)}]
+    assert await alice("CallQueues", calls=calls) == f"cancel job orders {job_id}"
     assert await alice("ChangeQueue", queue="orders", change="pause", job="") == "pause queue orders"
     assert not await alice("ChangeQueue", queue="orders", change="pause", job=""), "it is paused already"
     assert not await alice("ChangeQueue", queue="orders", change="shuffle", job="", fails=True)

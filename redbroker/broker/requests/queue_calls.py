@@ -39,6 +39,8 @@ LOADING_CALLS = ("schedule", "scheduled", "send_due", "find", "cancel", "cancel_
 LOADING_AT_ONCE = 8
 FREE_CALLS = frozenset({"create", "acknowledge", "copied"})
 """The calls that count for no quota of bytes."""
+CANCELLED_JOB_ARGUMENTS = {"cancel": "id", "cancel_unique": "unique"}
+"""The calls that cancel a job, each with the argument that names the job in the audit log."""
 PROGRESS_BYTES_MAX = 65_536
 RESULT_BYTES_MAX = (1 << 20) + 1
 
@@ -100,7 +102,14 @@ async def execute_call(call: Any, topics: Sequence[Topic], ctx: RequestContext) 
             async with ctx.audit_block("create queue", queue=queue):
                 await store.create(**arguments)
         method = getattr(store, call_name)
-        result = await method(**arguments)
+        if call_name in CANCELLED_JOB_ARGUMENTS:
+            job = arguments[CANCELLED_JOB_ARGUMENTS[call_name]]
+            async with ctx.audit_block("cancel job", queue=queue, job=job) as audit_fields:
+                result = await method(**arguments)
+                if not result:
+                    audit_fields.clear()  # nothing has changed, so write no audit line
+        else:
+            result = await method(**arguments)
         if call_name == "end" and results.skip_reason is not None:
             raise ResultDroppedError(results.skip_reason)
         return get_call_format(call_name).result.dump_json(result)
