@@ -25,6 +25,8 @@ NEXT_MAX = 1_000
 """The most schedules that one call reads."""
 LINE_BYTES = 256
 """Enough for the first line of a usual schedule."""
+LINE_END = b"\n\0"
+"""The end of a schedule's line, and the first byte of its batch. Version 0.8.0 can store other line ends in `text`."""
 ANY = b"any"
 """For set_schedule.lua: replace the schedule, whatever is stored."""
 
@@ -43,7 +45,9 @@ class Schedule(NamedTuple):
     @classmethod
     def unpack(cls, value: bytes) -> Schedule:
         """Decode a schedule that `pack` has encoded."""
-        line, _, batch = value.partition(b"\n")
+        end = value.find(LINE_END) if LINE_END in value else value.index(b"\n")
+        line = value[:end]
+        batch = value[end + 1 :]
         next_ms, _, text = line.partition(b" ")
         return cls(text.decode(), int(next_ms), batch)
 
@@ -80,7 +84,7 @@ class Schedules:
         # A read can return fewer values than names, because its size is limited.
         while starts := await read_field_starts(self._storage, key, unread_names[:NEXT_MAX], LINE_BYTES):
             for name, start in zip(unread_names, starts, strict=False):
-                has_whole_line = b"\n" in start
+                has_whole_line = LINE_END in start
                 schedule = Schedule.unpack(start) if has_whole_line else await self.find(topic, name.decode())
                 if schedule is not None:
                     schedules[name.decode()] = schedule._replace(batch=b"")

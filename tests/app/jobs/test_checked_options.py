@@ -16,6 +16,8 @@ import sqlalchemy as sa
 from redbroker import DeliveryError, RedBroker, SerializationError
 from redbroker.app.jobs.stores import get_queue_store
 from redbroker.client.config import warn_once
+from redbroker.engine.shares.schedules import Schedule
+from redbroker.wire.records import Record, build_batch
 from tests.support.outbox_service import METADATA
 from tests.support.remote_engines import redirect
 from tests.support.repetitions import seeds
@@ -189,6 +191,19 @@ async def test_a_schedule_runs_or_is_refused_as_promised(url: str, seed: int) ->
 
 
 @pytest.mark.virtual_time
+@pytest.mark.parametrize("text", [f"UTC {EVERY_SECOND}\n", f"UTC \n{EVERY_SECOND}\r\n\n", "UTC\n 1000ms"])
+async def test_a_stored_schedule_with_a_line_end_runs_and_is_repaired(valkey: Server, text: str) -> None:
+    async with running(valkey.url) as service:
+        engine = service.app.connection.engine
+        topic = engine.topics.all()["numbers"]
+        batch = build_batch([Record(0, 0, None, b"7", ())])
+        assert await engine.schedules.store(topic, "old", Schedule(text, 1, batch))
+        await until(lambda: service.ran == {7})
+        repaired = await engine.schedules.find(topic, "old")
+        assert repaired and repaired.pack().partition(b"\n")[2] == batch, "as 0.8.0 reads it"
+
+
+@pytest.mark.virtual_time
 @pytest.mark.parametrize(
     "options",
     [
@@ -218,3 +233,28 @@ async def test_the_state_of_a_job_can_have_a_large_call(url: str) -> None:
         )
         state = await store.read(job_id)
         assert state and state.sent and call in state.sent
+
+
+@pytest.mark.parametrize("mode", ["inbox", "exactly_once"])
+async def test_a_handler_that_stores_its_jobs_later_learns_of_a_long_key_at_once(tmp_path: Path, mode: str) -> None:
+    database = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
+    METADATA.create_all(database)
+    app = RedBroker()
+    app.outbox(database)
+    mails = app.queue("mails")
+    options: dict[str, Any] = {"inbox": app.inbox(database)} if mode == "inbox" else {"exactly_once": True}
+    errors = []
+
+    @app.topic("orders").subscribe(group="billing", **options)
+    def bill(order: bytes) -> None:
+        try:
+            mails.blocking.send(order, unique="x" * 1_001)
+        except DeliveryError as error:
+            errors.append(error)
+
+    try:
+        async with app.test() as t:
+            await t.send("orders", b"")
+    finally:
+        database.dispose()
+    assert len(errors) == 1
