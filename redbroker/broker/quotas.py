@@ -64,6 +64,8 @@ SHORTER_PAUSE_S_MAX = {REQUEST_TIME: 1.0}
 """The longest pause for request time is Kafka's, so that groups keep their members."""
 PAUSE_S_MIN = 0.05
 """Clients need not pause for less, because some log each pause. What they have used more is part of the next pause."""
+PAGE_S = 4.0
+"""One page of a list may load the quota of this time, so that the user's consumers need not pause long."""
 BALANCES_MAX = 10_000
 """Users and client ids with their own balance. Any others share one, so that new client ids cannot evade a quota."""
 REPORTED_DEMANDS_MAX = 1_000
@@ -181,6 +183,13 @@ class Quotas:
         # `part` is the rate that this worker may use, and a client can save up that rate for `burst_s` seconds.
         burst_bytes = int(balance.part * balance.burst_s)
         return min(requested_bytes, burst_bytes + 1)
+
+    def find_page_bytes(self, ctx: Client) -> int | None:
+        """Return after how many loaded bytes a page of a list must end, or None without a quota to consume."""
+        balance = self._find_client_balance(CONSUMER_BYTES, ctx)
+        if balance is None:
+            return None
+        return int(balance.even_part * PAGE_S) + 1
 
     def count_partition_changes(self, count: int, ctx: Client, *, rejects: bool) -> None:
         """Count partitions against the client's quota, before they are created or deleted.

@@ -33,6 +33,9 @@ SHOWN_BY_COMMAND = {
     "group describe idle": 0,
     "topic describe idle": 0,
     "lag": 0,
+    "topic list": 0,
+    "group list": 0,
+    "memory": 0,
     "dlq list done.dlq -n 2": 2,
 }
 SHOWN_BY_PAGE = {
@@ -47,6 +50,11 @@ SHOWN_BY_PAGE = {
     "/dead-letters/done.dlq": JOBS + 4,
     "/group?name=idle": 0,
     "/topics": 0,
+    "/topics/idle/partitions": 0,
+    "/topics/idle/groups": 0,
+    "/groups": 0,
+    "/memory": 0,
+    "/find?name=idl": 0,
     "/": 0,
 }
 

@@ -29,9 +29,6 @@ if TYPE_CHECKING:
 
 PAGE_BYTES_HEADER = b"x-redbroker-page-bytes"
 LOADED_BYTES_HEADER = b"x-redbroker-loaded-bytes"
-UNLIMITED_BYTES = 1 << 40
-FETCHES_PER_PAGE = 4
-"""A page may load as much as this many Fetch responses, each of which has about one second of the quota."""
 WAIT_S_MAX = 10.0
 """The longest that a page waits for the quota. The HTTP port closes a connection after 30 s."""
 RECORD_PAGES = re.compile(r"/dead-letters|/queues/.|/topics/[^/]++(?!/(partitions|groups|configs|change|delete))")
@@ -63,8 +60,8 @@ class ConsoleQuota:
         """Handle one request. Above the quota, a page with records waits, or else gets the status 429."""
         client = PageClient(Session(get_client_host(scope), scope["state"]["principal"], "http"))
         headers = [(name, value) for name, value in scope["headers"] if name != PAGE_BYTES_HEADER]
-        fetch_bytes = self._quotas.limit_fetch_bytes(UNLIMITED_BYTES, client)
-        if fetch_bytes == UNLIMITED_BYTES:  # the user has no quota
+        page_bytes = self._quotas.find_page_bytes(client)
+        if page_bytes is None:  # the user has no quota
             await self._console({**scope, "headers": headers}, receive, send)
             return
         shows_records = scope["method"] in ("GET", "HEAD") and RECORD_PAGES.match(strip_prefix_from_path(scope))
@@ -76,7 +73,7 @@ class ConsoleQuota:
                 await response(scope, receive, send)
                 return
             await asyncio.sleep(throttle_s)
-        headers.append((PAGE_BYTES_HEADER, b"%d" % (FETCHES_PER_PAGE * fetch_bytes)))
+        headers.append((PAGE_BYTES_HEADER, b"%d" % page_bytes))
         await self._pass_on_and_charge({**scope, "headers": headers}, receive, send, client)
 
     async def _pass_on_and_charge(self, scope: Scope, receive: Receive, send: Send, client: PageClient) -> None:

@@ -47,6 +47,7 @@ def _charge_loads(quota: str, ctx: RequestContext, deadline_s: float) -> Iterato
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, message)
 
     with counting_loads(charge_and_check) as loads:
+        loads.page_bytes = quotas.find_page_bytes(ctx)
         charge_and_check()
         try:
             yield

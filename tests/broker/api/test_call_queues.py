@@ -451,3 +451,13 @@ async def test_reports_and_cancels_leave_the_quota_for_jobs(shop: Team) -> None:
     first, second = [await shop.worker.send(report.API, 0, report="queue", name="shop.jobs") for _ in "12"]
     assert not first.error_code and 15_000 < second.throttle_time_ms <= first.throttle_time_ms < 30_000
     assert second.error_code == await shop.call("cancel") == ErrorCode.THROTTLING_QUOTA_EXCEEDED
+
+
+async def test_a_quota_makes_a_page_of_large_jobs_short(shop: Team) -> None:
+    for number in range(5):
+        await shop.call("add", id=f"{number:016}", delay_ms=60_000, data=a_batch(bytes(100_000)))
+    await shop.limit("consumer_byte_rate", 60_000)
+    options = [report.API.request.struct("options")(*option) for option in (("state", "delayed"), ("limit", "5"))]
+    response = await shop.worker.send(report.API, 0, report="queue.jobs", name="shop.jobs", options=options)
+    page = orjson.loads(response.json)
+    assert (len(page["jobs"]), bool(page["next"])) == (2, True)
