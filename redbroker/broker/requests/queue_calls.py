@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, cast
 import orjson
 from pydantic import ValidationError
 
+from redbroker.base.durations import JOB_WAIT_MS_MAX
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.broker.requests.queue_arguments import check_report, check_schedule, check_value_count, rebuild_job_batch
 from redbroker.broker.requests.queue_permissions import (
@@ -141,6 +142,9 @@ async def parse_arguments(call: Any, topics: Sequence[Topic], ctx: RequestContex
     arguments = vars(arguments_model.model_validate_json(arguments_json))
     if "id" in arguments:
         arguments["id"] = to_state_id(arguments["id"])
+    if "keep_ms" in arguments:
+        # This is the limit of `result=`. More is no error, because the outbox adds the delay of a job to it.
+        arguments["keep_ms"] = min(arguments["keep_ms"], JOB_WAIT_MS_MAX)
     if "topic" in parameter_types:
         arguments["topic"] = None
         has_topic_id = call.topic_id.int != 0  # the null UUID means that the call names no topic
