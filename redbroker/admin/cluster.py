@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from redbroker.engine.log.log import Bounds, Read, ReadResult
     from redbroker.engine.metadata.topic import Topic
     from redbroker.security.acls import AclBinding
+    from redbroker.security.permissions import Permission
     from redbroker.security.quotas import QuotaEntity, Quotas
     from redbroker.security.scram import Mechanism
     from redbroker.settings.config import Settings
@@ -60,6 +61,15 @@ class Cluster(Protocol):
         self, report: Report[Result], name: str = "", ranges: Sequence[PartitionRange] = (), **options: str
     ) -> Result:
         """Return a report of `reports/catalog.py` about the topic, group, queue or transactional id `name`."""
+
+    async def require_permission(
+        self, permission: Permission, name: str, *, or_on_cluster: Permission | None = None
+    ) -> None:
+        """Raise unless the caller has a permission on the resource `name`. This changes nothing.
+
+        A function that makes several changes calls this for each of them before the first one, so that it is not
+        refused halfway. `or_on_cluster` is a permission on the cluster that the Kafka port accepts instead.
+        """
 
     # --- topics ---------------------------------------------------------------------------------------------------
 

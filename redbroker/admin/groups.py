@@ -249,7 +249,7 @@ async def _require_movable(
 
 async def require_deletable(cluster: Cluster, name: str, *, force: bool = False) -> None:
     """Raise if the caller may not delete a group, or it has members. Without `force`, refuse a stream application."""
-    cluster.caller.require_change(Permission.DELETE_GROUP, name)
+    await cluster.require_permission(Permission.DELETE_GROUP, name)
     if not force:
         await require_no_streams(cluster, name, f"streams delete {name}")
     await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)

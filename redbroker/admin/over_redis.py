@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.group_list import ListedGroup
     from redbroker.engine.log.log import Bounds, Read, ReadResult
     from redbroker.engine.metadata.topic import Topic
+    from redbroker.security.permissions import Permission
     from redbroker.settings.kafka_configs.values import ConfigValue
 
 log = logging.getLogger(__name__)
@@ -57,6 +58,11 @@ class OverRedis(Cluster):
     @property
     def security(self) -> StoredSecurity:
         return StoredSecurity(self.engine.security, self.caller)
+
+    async def require_permission(
+        self, permission: Permission, name: str, *, or_on_cluster: Permission | None = None
+    ) -> None:
+        self.caller.require_change(permission, name)
 
     async def load_report(
         self, report: Report[Result], name: str = "", ranges: Sequence[PartitionRange] = (), **options: str

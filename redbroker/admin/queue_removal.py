@@ -11,7 +11,6 @@ from redbroker.admin.reports import catalog
 from redbroker.admin.reports.queues import list_queue_topics
 from redbroker.base.units import format_count
 from redbroker.engine.metadata.configs import default_dlq_name
-from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -44,8 +43,7 @@ async def plan_deletion(cluster: Cluster, queue: str) -> Deletion:
     if not (names or has_group):
         raise await build_not_found_error(cluster, queue)
     await groups.require_deletable(cluster, queue)
-    for name in names:
-        cluster.caller.require_change(Permission.DELETE_TOPIC, name)
+    await topics.require_deletable(cluster, names)
     sentences = []
     for name in names:
         sentences += await describe_effects(cluster, "delete topic", name)

@@ -130,6 +130,18 @@ async def _load_readers(cluster: Cluster, name: str) -> list[TopicReader]:
 # --- changes ------------------------------------------------------------------------------------------------------
 
 
+async def require_creatable(cluster: Cluster, names: Iterable[str]) -> None:
+    """Raise unless the caller may create all of these topics."""
+    for name in names:
+        await cluster.require_permission(Permission.CREATE_TOPIC, name, or_on_cluster=Permission.CREATE_CLUSTER)
+
+
+async def require_deletable(cluster: Cluster, names: Iterable[str]) -> None:
+    """Raise unless the caller may delete all of these topics."""
+    for name in names:
+        await cluster.require_permission(Permission.DELETE_TOPIC, name, or_on_cluster=Permission.DELETE_CLUSTER)
+
+
 async def create_topic(
     cluster: Cluster,
     name: str,
@@ -249,7 +261,7 @@ async def trim(
     for (name, partition), offset in before.items():
         offsets_by_topic[name][partition] = offset
     for name in offsets_by_topic:
-        cluster.caller.require_change(Permission.DELETE_TOPIC, name)
+        await cluster.require_permission(Permission.DELETE_TOPIC, name)
         topic = await find_topic(cluster, name)
         if not force:
             require_deletable_records(topic)

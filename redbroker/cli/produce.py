@@ -28,6 +28,7 @@ from redbroker.cli.output import Progress, print_json, show_progress
 from redbroker.cli.running import build_connection, load_cluster_settings, open_kafka_port, run
 from redbroker.cli.shared import Format, FormatOption, StorageOption, parse_pairs
 from redbroker.operations.wording import format_duration
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -168,6 +169,7 @@ async def send_input(
             records = list(parser.parse(lines))
             deliveries = []
             if topic is None:  # created only after lines were parsed, so that a wrong file leaves no topic behind
+                await cluster.require_permission(Permission.WRITE_TOPIC, topic_name)
                 topic = await create_topic(topic_name, cluster)
             if not expiry_warning:
                 expiry_warning = describe_expiry(topic, records)

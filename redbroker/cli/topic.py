@@ -66,10 +66,12 @@ def create(
         check_name(name)
 
     async def create_topics(cluster: Cluster) -> None:
-        for name in topics:
+        new_names = topics
+        if if_not_exists:
             # Skip an existing topic without a request, for which the user would need the permission to create it.
-            if if_not_exists and name in cluster.get_topics():
-                continue
+            new_names = [name for name in topics if name not in cluster.get_topics()]
+        await admin.require_creatable(cluster, new_names)
+        for name in new_names:
             topic = await admin.create_topic(
                 cluster, name, partitions, configs, if_not_exists=if_not_exists, dry_run=dry_run
             )
@@ -227,11 +229,12 @@ def delete(
     """Delete topics with all their records."""
 
     async def check_topics(cluster: Cluster) -> int:
-        """Raise if a topic does not exist, and warn of the effects. Return the number of records."""
+        """Raise if a topic does not exist or may not be deleted, and warn of the effects. Count the records."""
         existing_topics = []
         for name in topics:
             topic = await find_topic(cluster, name)
             existing_topics.append(topic)
+        await admin.require_deletable(cluster, topics)
         for name in topics:
             await warn_of_effects(cluster, "delete topic", name)
         record_count = 0

@@ -12,6 +12,7 @@ from redbroker.admin.remote.connection import PortConnection
 from redbroker.admin.remote.log import RecordRequests
 from redbroker.admin.remote.security import PortSecurity
 from redbroker.admin.remote.topics import TopicRequests
+from redbroker.admin.reports import catalog
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.groups.group_list import ListedGroup
 from redbroker.remote.brokers import Brokers, raise_if_error
@@ -55,6 +56,25 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
         self, report: Report[Result], name: str = "", ranges: Sequence[PartitionRange] = (), **options: str
     ) -> Result:
         return await self.connection.load_report(report, name, ranges, **options)
+
+    async def require_permission(
+        self, permission: Permission, name: str, *, or_on_cluster: Permission | None = None
+    ) -> None:
+        """Ask the worker whether the user has a permission, and raise its error if not.
+
+        Apache Kafka and workers up to 0.8 cannot be asked, so they only refuse the change itself. Kafka's "authorized
+        operations" are no substitute: they lack Delete on the cluster, and a denial would not be in the audit log.
+        """
+        if not self.connection.brokers.are_workers:
+            return
+        options = {"permission": permission.name}
+        if or_on_cluster is not None:
+            options["or_on_cluster"] = or_on_cluster.name
+        try:
+            await self.connection.load_report(catalog.PERMISSION, name, **options)
+        except KafkaError as error:
+            if error.code is not ErrorCode.UNSUPPORTED_VERSION:
+                raise
 
     async def list_applications(self) -> Collection[str]:
         """Return no ids: only Redis lists stream applications."""

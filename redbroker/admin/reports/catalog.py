@@ -58,6 +58,8 @@ QUEUE_JOBS: Report[JobPage | None] = Report("queue.jobs")
 ALL_QUEUES: Report[list[QueueRow]] = Report("queues")
 
 MEMORY: Report[MemoryReport] = Report("memory")
+PERMISSION: Report[None] = Report("permission")
+"""Only a check, and only of workers. It takes the options `permission` and `or_on_cluster`: names of a `Permission`."""
 
 TRANSACTION_ABORTABLE: Report[AbortableTransaction] = Report("transaction.abortable")
 TRANSACTION_SNAPSHOT: Report[TransactionSnapshot] = Report("transaction.snapshot")

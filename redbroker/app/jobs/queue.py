@@ -37,7 +37,7 @@ from redbroker.app.sending.handler_call import runs_in_app_loop
 from redbroker.app.sending.result_buffer import DelayedJob
 from redbroker.base.durations import Duration, parse_time_limit_s, to_seconds
 from redbroker.base.earlier_names import get_earlier_logger_name
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import format_record_position
 from redbroker.engine.metadata.configs import KEEP
 from redbroker.engine.shares.delayed import RecordLocation, new_id
@@ -450,9 +450,20 @@ class Queue(Generic[V]):
             return
         await store.create(priorities=len(self.options.levels) > 1)
         if stored_keep is None or (self.workers and stored_keep != keep):
-            await store.set_configs({KEEP: keep})
-            if stored_keep is not None:
-                log.warning("Queue %s: %s was %s, and is now %s, as keep= says.", self.name, KEEP, stored_keep, keep)
+            await self._store_keep(keep, stored_keep)
+
+    async def _store_keep(self, keep: str, stored_keep: str | None) -> None:
+        """Store for how many ms finished jobs are kept. Without the permission on the topics, only log a warning."""
+        try:
+            await self._waiting_jobs.store.set_configs({KEEP: keep})
+        except KafkaError as error:
+            if error.code is not ErrorCode.TOPIC_AUTHORIZATION_FAILED:
+                raise
+            effect = "finished jobs are not deleted" if stored_keep is None else f"{KEEP} stays {stored_keep}"
+            log.warning("Queue %s: keep= has no effect, and %s. %s", self.name, effect, error.message)
+            return
+        if stored_keep is not None:
+            log.warning("Queue %s: %s was %s, and is now %s, as keep= says.", self.name, KEEP, stored_keep, keep)
 
     async def begin(self) -> None:
         """Check the topics, store the declared schedules, and set those configs of the share group that are not set.

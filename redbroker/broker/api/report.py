@@ -7,6 +7,7 @@
 * Where an open transaction begins, and which dead letters were resent, needs Read on the topic.
 * `group.hidden_retries` has names and counts of the retry topics of a group, with Read on their source.
 * The report `principal` is the name of the client itself, and needs no permission.
+* The report `permission` fails if the client lacks the permission that it names. Commands ask before their changes.
 """
 
 from __future__ import annotations
@@ -85,13 +86,31 @@ async def report(request: Any, ctx: RequestContext) -> Any:
     """
     if request.report == "principal":
         return API.Response(json=orjson.dumps(ctx.session.principal))
+    if request.report == "permission":
+        require_named_permission(request, ctx)
+        return API.Response(json=b"null")
     if request.report not in REPORTS:
-        raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the command. fix: update it")
+        raise build_older_worker_error()
     loads_jobs = request.report in JOB_REPORTS
     limits = limit_and_charge(category="report", quota=CONSUMER_BYTES, ctx=ctx) if loads_jobs else nullcontext()
     async with limits:
         json = await build_report_json(request, ctx)
         return API.Response(json=json)
+
+
+def build_older_worker_error() -> KafkaError:
+    return KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This worker is older than the command. fix: update it")
+
+
+def require_named_permission(request: Any, ctx: RequestContext) -> None:
+    """Raise KafkaError unless the client has the option `permission` on `name`, or else the option `or_on_cluster`."""
+    options = {option.name: option.value for option in request.options}
+    permission = Permission.__members__.get(options.get("permission", ""))
+    if permission is None:
+        raise build_older_worker_error()
+    cluster_permission = Permission.__members__.get(options.get("or_on_cluster", ""))
+    if cluster_permission is None or not ctx.allows(cluster_permission, quiet=True):
+        ctx.require(permission, request.name)
 
 
 async def build_report_json(request: Any, ctx: RequestContext) -> bytes:

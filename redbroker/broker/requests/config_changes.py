@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from redbroker.admin.reports.queues import list_queue_topics
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.admin import find_duplicates, format_error_message, get_existing_topic, refresh_topics
@@ -22,6 +23,8 @@ from redbroker.broker.requests.config_resources import (
     require_config_permission,
 )
 from redbroker.broker.requests.pacing import iterate_in_turns
+from redbroker.engine.metadata.configs import KEEP
+from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, TOPIC_CONFIGS
 from redbroker.settings.kafka_configs.types import Config
 from redbroker.settings.kafka_configs.values import (
@@ -73,6 +76,8 @@ async def alter_resources(request: Any, response_struct: Struct, plan_changes: P
                 raise build_request_error("Error due to duplicate config keys")
             current, store_changes = prepare_resource(resource.resource_type, resource.resource_name, ctx)
             changes = plan_changes(resource, current)
+            if resource.resource_type == ConfigResourceType.GROUP:
+                require_keep_permission(resource.resource_name, changes, current, ctx)
             if request.validate_only:
                 await store_changes(changes.set, changes.unset, validate_only=True)
             else:
@@ -82,6 +87,21 @@ async def alter_resources(request: Any, response_struct: Struct, plan_changes: P
         except KafkaError as error:
             errors.append(error)
     return build_alter_response(request, response_struct, errors)
+
+
+def require_keep_permission(queue: str, changes: ConfigChanges, current: CurrentConfigs, ctx: RequestContext) -> None:
+    """Raise TOPIC_AUTHORIZATION_FAILED if the client changes a queue's `keep`, but may not configure its topics.
+
+    It is stored with the group, where all versions look for it. But it deletes records of the topics, so it needs the
+    same permission as their `retention.ms`.
+    """
+    stored_keep = current.overrides.get(KEEP)
+    remaining_keep = None if KEEP in changes.unset else stored_keep
+    new_keep = changes.set.get(KEEP, remaining_keep)
+    if new_keep == stored_keep:
+        return
+    for topic_name in list_queue_topics(ctx.engine.topics.all(), queue):
+        ctx.require(Permission.ALTER_CONFIGS_TOPIC, topic_name)
 
 
 def build_audit_fields(resource: Any, changes: ConfigChanges, current: CurrentConfigs) -> dict[str, str]:

@@ -1096,7 +1096,7 @@ GROUP_CONFIGS: Mapping[str, Config] = {
             default=-1,
             check=make_integer_check(LONG, minimum=-1),
             documentation="Only in RedBroker: how long the job queue with this name keeps finished jobs. Its app sets"
-            " this.",
+            " this. A change also needs AlterConfigs on the topics of the queue.",
         ),
         _define_group_config(
             "queue.paused",

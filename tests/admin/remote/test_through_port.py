@@ -184,7 +184,7 @@ REFUSED = {
     "lag b.billing": "Describe Group",
     "group describe b.billing": "Describe Group",
     "group seek b.billing --to end -y": "Describe Group",
-    "group delete b.billing -y": "Describe Group",
+    "group delete b.billing -y": "Delete Group",
     "transaction describe b.open": "Describe TransactionalId",
     "transaction abort b.open -y": "Describe TransactionalId",
     "user list": "Describe Cluster",
