@@ -1,4 +1,4 @@
-"""Tells the worker how much each page has loaded, for the quota of its user: redbroker/broker/http/console_quota.py."""
+"""Reports how much each page has loaded, for the quota of its user. See redbroker/broker/http/console_quota.py."""
 
 from __future__ import annotations
 

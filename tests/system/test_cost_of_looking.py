@@ -6,6 +6,7 @@ import base64
 import os
 from collections.abc import Callable
 
+import pytest
 import redis
 
 from redbroker import Connection, RedBroker, Retry
@@ -91,18 +92,20 @@ def count_sent_jobs(server: Server, look: Callable[[str], object], what: str) ->
         return (client.info("stats")["total_net_output_bytes"] - before) // JOB_BYTES
 
 
-def test_commands_and_pages_load_only_the_jobs_that_they_show(storage: Server) -> None:
+def test_commands_and_pages_load_only_the_jobs_that_they_show(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
+
     def run(line: str) -> None:
         result = command(*line.split())
         assert result.code == 0, result.err
 
-    with running_console(storage.url) as site:
+    with running_console(valkey.url) as site:
         site.run(fill)
         excess = {}
         for look, shown_counts in ((run, SHOWN_BY_COMMAND), (site.text, SHOWN_BY_PAGE)):
             for what, shown_count in shown_counts.items():
                 allowed_count = shown_count + 2 if shown_count else 0  # a list looks ahead for its next page
-                sent_count = count_sent_jobs(storage, look, what)
+                sent_count = count_sent_jobs(valkey, look, what)
                 if sent_count > allowed_count:
                     excess[what] = sent_count
         assert excess == {}
