@@ -43,8 +43,10 @@ from redbroker.engine.redis.notifications import RedisNotifications
 from redbroker.engine.redis.permissions import check_permissions
 from redbroker.engine.redis.replica_counts import ReplicaCounts
 from redbroker.engine.shares.activity import Activity
+from redbroker.engine.shares.cancelled_jobs import CancelledJobs
 from redbroker.engine.shares.dead_letters import DeadLetters
 from redbroker.engine.shares.delayed import Delayed
+from redbroker.engine.shares.deliveries import Deliveries
 from redbroker.engine.shares.results import Results
 from redbroker.engine.shares.schedules import Schedules
 from redbroker.engine.shares.shares import Shares
@@ -286,7 +288,17 @@ async def assemble(
     relayed_tier = RelayedTier(storage, settings, workers, notifications)
     log.partitions.tier = relayed_tier
     lifetime.at_end(relayed_tier.close)
-    dead_letters = DeadLetters(log, topics)
+    delayed = Delayed(shares, pressure)
+    results = Results(
+        storage=storage,
+        notifications=notifications,
+        settings=settings,
+        durability=durability,
+        find_topic=topics.get,
+        expiry=expiry,
+        deliveries=Deliveries(shares, delayed, topics.find),
+    )
+    dead_letters = DeadLetters(log, topics, CancelledJobs(results, delayed))
     shares.on_dead = dead_letters.copy
     lifetime.at_end(dead_letters.close)
 
@@ -357,16 +369,9 @@ async def assemble(
         shares=shares,
         share_offsets=ShareOffsets(groups, shares, topics),
         activity=Activity(storage, pressure, settings.key_prefix),
-        delayed=Delayed(shares, pressure),
+        delayed=delayed,
         schedules=Schedules(shares, pressure),
-        results=Results(
-            storage=storage,
-            notifications=notifications,
-            settings=settings,
-            durability=durability,
-            find_topic=topics.get,
-            expiry=expiry,
-        ),
+        results=results,
         lags=Lags(groups=groups, offsets=offsets, shares=shares, topics=topics, logs=log, status=status),
         dead_letters=dead_letters,
         status=status,

@@ -155,6 +155,11 @@ State and result of a job with `result=`: rb:{r:ID}:result
                             progress  JSON that this attempt has reported
                             error     why the last attempt has failed
                             cancel    1 if it should not run, or not continue
+                            retry     when its next attempt is due, in ms since 1970
+                            record    the name of its record, from its first attempt on
+                            digest    of the value of that record
+                            holder    "<attempt> <member>" of the delivery that has begun last
+                            failing   1 if its dead letter is being stored, so that it cannot be cancelled
                             It expires. `result` is also the channel that publishes `value` and `cancel`
 
 

@@ -131,7 +131,10 @@ class QueueChanges:
         record = job.record
         job_id = read_job_id(record)
         can_have_state = wants_result(record) and GENERATED_ID.fullmatch(job_id)
-        if can_have_state and self.belongs_to_queue(await self._load_state(job_id)):
+        state = await self._load_state(job_id) if can_have_state else None
+        if state is not None and await self._is_copy(job, state):
+            return await self._change_record("cancel", job)
+        if can_have_state and self.belongs_to_queue(state):
             # Create the state if the sender has not stored it yet. Without one, the job could not be cancelled by id.
             await self._results.note(job_id, queue=self._queue)
             location = RecordLocation(job.topic, record.partition, job_id, record.offset, read_unique_key(record))
@@ -144,6 +147,18 @@ class QueueChanges:
         if not is_in_log:
             return "finished"
         return await self._change_record("cancel", job)
+
+    async def _is_copy(self, job: FoundJob, state: StoredJob) -> bool:
+        """Return whether a record in the log only has the id of the job with this state, which is elsewhere."""
+        record = job.record
+        origin = Origin.from_state(state)
+        topic = self._engine.topics.get(origin.topic)
+        if record.offset < 0 or topic is None or str(topic.id) != origin.topic_id:
+            return False
+        location = RecordLocation(topic, origin.partition, read_job_id(record), origin.offset, origin.unique)
+        status, offset = await self._engine.delayed.find(location, self._queue)
+        is_elsewhere = (topic.name, origin.partition, offset) != (record.topic, record.partition, record.offset)
+        return is_elsewhere and status in ("waiting", "unfinished")
 
     async def _load_state(self, job_id: str) -> StoredJob | None:
         """Load the state of a job without its result and progress. Return None if nothing is stored."""

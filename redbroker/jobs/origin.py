@@ -43,6 +43,7 @@ class Origin:
     offset: int = -1
     unique: str = ""
     call: str = ""  # the value of the job, for the results of Django's tasks
+    digest: str = ""  # of the value of a job that waits beside the log, and so has no offset that identifies it
 
     def with_location(self, location: RecordLocation) -> Origin:
         """Return a copy with the topic, partition, offset and unique key of `location`."""
@@ -52,10 +53,12 @@ class Origin:
         )
 
     def pack(self) -> bytes:
-        """Return the JSON that is stored. It has `call` only if there is one."""
+        """Return the JSON that is stored. It has `call` and `digest` only if they are not empty."""
         fields = asdict(self)
         if not self.call:
             del fields["call"]
+        if not self.digest:
+            del fields["digest"]
         return orjson.dumps(fields)
 
     @classmethod

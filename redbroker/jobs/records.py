@@ -10,15 +10,13 @@ from pydantic_core import from_json
 from redbroker.base.durations import JOB_WAIT_MS_MAX
 from redbroker.base.types import ConsumerRecord, format_record_position
 from redbroker.engine.shares.delayed import ID_CHARACTERS
+from redbroker.engine.shares.deliveries import ID_HEADER as ID_HEADER
+from redbroker.engine.shares.deliveries import RESULT_HEADER as RESULT_HEADER
+from redbroker.engine.shares.deliveries import UNIQUE_HEADER as UNIQUE_HEADER
+from redbroker.engine.shares.deliveries import JobDelivery, digest_value
 from redbroker.engine.shares.results import TTL_MS, digest
 from redbroker.wire.records import Record
 
-ID_HEADER = "job-id"
-"""The header with the id of a job that got one before it was in the log."""
-RESULT_HEADER = "job-result"
-"""The header of a job with `result=`. It says for how many ms the result is stored, and is empty for the default."""
-UNIQUE_HEADER = "job-unique"
-"""The header with the argument `unique=`."""
 RESERVED_HEADERS = (ID_HEADER, RESULT_HEADER, UNIQUE_HEADER)
 GENERATED_ID = re.compile(f"[0-9a-f]{{{ID_CHARACTERS}}}")
 """The form of the ids that the SDK generates."""
@@ -50,6 +48,18 @@ def to_state_id(job_id: str) -> str:
     That is the job's id if the SDK could have generated it. Another producer's id is hashed, so no app can ask for it.
     """
     return job_id if GENERATED_ID.fullmatch(job_id) else digest("header " + job_id)
+
+
+def build_delivery(record: ConsumerRecord, member: str, attempt: int) -> JobDelivery:
+    """Return what identifies the lock of a member on the record of a job, in this attempt."""
+    return JobDelivery(
+        topic=record.topic,
+        partition=record.partition,
+        offset=record.offset,
+        digest=digest_value(record.value),
+        member=member,
+        attempt=attempt,
+    )
 
 
 def wants_result(record: ConsumerRecord | Record) -> bool:

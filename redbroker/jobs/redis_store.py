@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.shares.activity import Part
+    from redbroker.engine.shares.deliveries import JobDelivery
     from redbroker.engine.shares.results import Results, StoredJob
     from redbroker.jobs.store import Ending, OnDead, Wait
     from redbroker.machines.share_group import ShareHeartbeat
@@ -135,13 +136,14 @@ class RedisStore:
         delay_ms: int,
         durable: bool,
         data: bytes = b"",
+        digest: str = "",
     ) -> None:
         """Store the first state of a job with `result=`: its function, its times and, with `topic`, its location.
 
         `number` is the partition, and `data` the job's value or empty. With `durable`, this waits until as many Redis
         servers have the state as a write to the topic needs.
         """
-        origin = Origin(function, keep_ms, due_ms, call=data.decode(errors="replace"))
+        origin = Origin(function, keep_ms, due_ms, call=data.decode(errors="replace"), digest=digest)
         if topic is not None:
             origin = origin.with_location(RecordLocation(topic, number, id, offset, unique))
         await self._results.register(id, self._queue, origin.pack(), delay_ms, topic=origin.topic if durable else "")
@@ -308,13 +310,23 @@ class RedisStore:
         """Mark a job with a unique key as begun, so that its key cannot cancel it. Return False if it was cancelled."""
         return await self._delayed.begin(topic.name, number, offset, id, unique)
 
-    async def begin(self, id: str, attempt: int, lock_ms: int, keep_ms: int) -> bool:
+    async def begin(
+        self, id: str, attempt: int, lock_ms: int, keep_ms: int, delivery: JobDelivery | None = None
+    ) -> bool:
         """Store that an attempt at a job runs, for `lock_ms`. Return False if the job was cancelled."""
         error = encode_no_result(id, self._queue, "cancelled")
-        return await self._results.begin(id, self._queue, attempt, lock_ms=lock_ms, keep_ms=keep_ms, if_cancelled=error)
+        return await self._results.begin(
+            id, self._queue, attempt, lock_ms=lock_ms, keep_ms=keep_ms, if_cancelled=error, delivery=delivery
+        )
 
     async def note(
-        self, id: str, lock_ms: int = KEEP_LOCK, delay_ms: int = 0, error: str | None = None, data: bytes = b""
+        self,
+        id: str,
+        lock_ms: int = KEEP_LOCK,
+        delay_ms: int = 0,
+        error: str | None = None,
+        data: bytes = b"",
+        delivery: JobDelivery | None = None,
     ) -> bool:
         """Update the lock, the error or the progress (`data`) in a job's state. Return if it should be cancelled."""
         fields = {}
@@ -322,18 +334,30 @@ class RedisStore:
             fields["progress"] = data
         if error is not None:
             fields["error"] = error.encode()
-        return await self._results.note(id, self._queue, lock_ms=lock_ms, delay_ms=delay_ms, **fields)
+        is_failing = error is not None and lock_ms == KEEP_LOCK
+        return await self._results.note(
+            id, self._queue, lock_ms=lock_ms, delay_ms=delay_ms, is_failing=is_failing, delivery=delivery, **fields
+        )
 
     async def wait_for_cancel(self, job_id: str) -> None:
         await self._results.wait_for_cancel(job_id, self._queue)
 
-    async def end(self, id: str, level: str, keep_ms: int, data: bytes) -> None:
+    async def end(self, id: str, level: str, keep_ms: int, data: bytes, delivery: JobDelivery | None = None) -> None:
         """Store `data` as the result of a job for `keep_ms`. Empty `data` means that the job was cancelled.
 
         `level` is the name of a topic: this waits until as many Redis servers have the result as a write to it needs.
         """
-        value = data or encode_no_result(id, self._queue, "cancelled")
-        await self._results.store(id, value, keep_ms, cancelled=not data, topic=level, queue=self._queue)
+        error = encode_no_result(id, self._queue, "cancelled")
+        await self._results.store(
+            id,
+            data or error,
+            keep_ms,
+            cancelled=not data,
+            topic=level,
+            queue=self._queue,
+            delivery=delivery,
+            if_cancelled=error,
+        )
 
     async def acknowledge(
         self, topic: Topic, number: int, member: str, limits: tuple[int, int], endings: Sequence[Ending]

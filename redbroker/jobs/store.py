@@ -14,6 +14,7 @@ from pydantic import Field
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.activity import Part
 from redbroker.engine.shares.delayed import APPENDED, ID_CHARACTERS, UNIQUE_KEY_BYTES_MAX
+from redbroker.engine.shares.deliveries import JobDelivery
 from redbroker.engine.shares.results import StoredJob
 from redbroker.engine.shares.shares import ACKNOWLEDGEMENTS_PER_CALL_MAX, Acknowledgement, AcquiredRange, ShareLimits
 
@@ -28,6 +29,7 @@ SENT_MAX = 500
 KEEP_LOCK = -1
 """For `lock_ms` of `Calls.note`: do not change for how long the job counts as running."""
 Id = Annotated[str, Field(pattern=f"^[0-9a-f]{{{ID_CHARACTERS}}}$")]
+Digest = Annotated[str, Field(pattern="^[0-9a-f]{0,64}$")]
 BoundedString = Annotated[str, Field(max_length=UNIQUE_KEY_BYTES_MAX)]
 Ms = Annotated[int, Field(ge=0, le=APPENDED // 2)]
 LockMs = Annotated[int, Field(ge=-1, le=APPENDED // 2)]
@@ -48,6 +50,8 @@ class Calls(Protocol):
 
     They raise KafkaError, and all but `cancel_unique` can be repeated. `number` is always that of a partition, and `id`
     that of a job. `offset` is -1 if it is unknown, and `unique` is empty if the job has no unique key.
+
+    A call with a `delivery` changes the state of a job only if that is its own record, and still has the lock.
     """
 
     async def create(self, priorities: bool) -> None:
@@ -85,10 +89,12 @@ class Calls(Protocol):
         delay_ms: Ms,
         durable: bool,
         data: bytes = b"",
+        digest: Digest = "",
     ) -> None:
         """Store the first state of a job with `result=`: its `Origin`. Without `topic`, its position is unknown.
 
-        `durable` waits for as many copies as the topic has. `data` is the value of the job, or empty.
+        `durable` waits for as many copies as the topic has. `data` is the value of the job, or empty. `digest`
+        identifies that value, if the job has no offset yet.
         """
 
     async def schedule(self, topic: Topic, name: BoundedString, text: BoundedString, data: bytes) -> bool:
@@ -133,7 +139,9 @@ class Calls(Protocol):
     ) -> bool:
         """Mark a job with a unique key as begun, so that its key cannot cancel it. Return False if it was cancelled."""
 
-    async def begin(self, id: str, attempt: Count, lock_ms: Ms, keep_ms: Ms) -> bool:
+    async def begin(
+        self, id: str, attempt: Count, lock_ms: Ms, keep_ms: Ms, delivery: JobDelivery | None = None
+    ) -> bool:
         """Store that an attempt at a job runs, for `lock_ms`. Return False if the job was cancelled."""
 
     async def note(
@@ -143,14 +151,20 @@ class Calls(Protocol):
         delay_ms: Ms = 0,
         error: BoundedString | None = None,
         data: bytes = b"",
+        delivery: JobDelivery | None = None,
     ) -> bool:
         """Update the state of a job, and return whether it should be cancelled.
 
         From now on, it counts as running for `lock_ms`, and can start again after `delay_ms`. `error` is that of its
         last attempt, and `data` its progress.
+
+        An `error` with `KEEP_LOCK` says that the dead letter follows, unless this returns True. The job cannot be
+        cancelled any more then. If the `delivery` has lost its lock, that raises INVALID_RECORD_STATE.
         """
 
-    async def end(self, id: str, level: BoundedString, keep_ms: Ms, data: bytes) -> None:
+    async def end(
+        self, id: str, level: BoundedString, keep_ms: Ms, data: bytes, delivery: JobDelivery | None = None
+    ) -> None:
         """Store `data` as the result of a job for `keep_ms`. Empty `data` means that the job was cancelled.
 
         `level` is the name of a topic: this waits until as many Redis servers have the result as a write to it needs.

@@ -13,13 +13,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import KafkaError
-from redbroker.jobs.records import read_job_id, read_result_keep_ms, to_state_id
+from redbroker.jobs.records import build_delivery, read_job_id, read_result_keep_ms, to_state_id
 from redbroker.jobs.repeated import call_with_retries
 from redbroker.jobs.store import KEEP_LOCK
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.client.types import ConsumerRecord
+    from redbroker.engine.shares.deliveries import JobDelivery
     from redbroker.jobs.store import QueueStore
 
 
@@ -39,13 +40,26 @@ NOT_RUNNING = 0
 class Attempt:
     """Stores the state of one attempt at a job with `result=`.
 
+    `member` has locked the record, for the `count`th time in its group. If that lock is lost, or if the record only has
+    the id of another job, nothing is stored. `is_overdue` returns whether the lock was not renewed in time.
+
     While Redis is unreachable, `begin`, `store_failure` and `store_result` are repeated until they are cancelled.
     """
 
-    def __init__(self, store: QueueStore, queue: QueueOptions, record: ConsumerRecord) -> None:
+    def __init__(
+        self,
+        store: QueueStore,
+        queue: QueueOptions,
+        record: ConsumerRecord,
+        member: str,
+        count: int,
+        is_overdue: Callable[[], bool],
+    ) -> None:
         self._store = store
         self._queue = queue
         self._state_id = to_state_id(read_job_id(record))
+        self._timely_delivery = build_delivery(record, member, count)
+        self._is_overdue = is_overdue
         self._keep_ms = read_result_keep_ms(record)
         self._topic = record.topic
         self._loop = asyncio.get_running_loop()
@@ -60,7 +74,7 @@ class Attempt:
     async def begin(self, attempt: int) -> bool:
         """Store that the attempt with this number runs. Return False instead if the job was cancelled."""
         return await call_with_retries(
-            lambda: self._store.begin(self._state_id, attempt, self._queue.lock_ms, self._keep_ms)
+            lambda: self._store.begin(self._state_id, attempt, self._queue.lock_ms, self._keep_ms, self._delivery)
         )
 
     async def run(self, call: Awaitable[T], running_attempts: set[Attempt], *, can_stop: CanStop) -> T:
@@ -90,7 +104,7 @@ class Attempt:
         A KafkaError is ignored. The job's status then remains "running" until its lock expires.
         """
         with contextlib.suppress(KafkaError):
-            await call_with_retries(lambda: self._store.note(self._state_id, lock_ms=NOT_RUNNING), RETURN_TIMEOUT_S)
+            await call_with_retries(lambda: self._note(lock_ms=NOT_RUNNING), RETURN_TIMEOUT_S)
 
     def report(self, progress: bytes) -> None:
         """Note the latest progress, which a background task stores soon. Any thread can call this."""
@@ -117,21 +131,22 @@ class Attempt:
     async def _renew(self) -> None:
         """Store that the job counts as running for another lock duration. A KafkaError is ignored."""
         with contextlib.suppress(KafkaError):
-            await call_with_retries(lambda: self._store.note(self._state_id, lock_ms=self._queue.lock_ms))
+            await call_with_retries(lambda: self._note(lock_ms=self._queue.lock_ms))
         self._is_renewing = False
 
     async def store_failure(self, error: str, retry_delay_ms: int | None) -> bool:
         """Store the error and the last progress of this failed attempt. Return whether the job was cancelled.
 
         `retry_delay_ms` is the time until the next attempt, or None if this was the last one. After its last attempt,
-        a job still counts as running until the caller has stored its result.
+        a job still counts as running until the caller has stored its result. It cannot be cancelled any more, and this
+        raises KafkaError if its lock is lost: its dead letter is then left to the process that has the lock.
         """
         progress = self._unstored_progress
         error = error[:ERROR_CHARACTERS].encode(errors="replace").decode()  # replaces what UTF-8 cannot encode
         lock_ms = KEEP_LOCK if retry_delay_ms is None else NOT_RUNNING
         delay_ms = retry_delay_ms or 0
         self._stored_progress = self._progress
-        return await call_with_retries(lambda: self._store.note(self._state_id, lock_ms, delay_ms, error, progress))
+        return await call_with_retries(lambda: self._note(lock_ms, delay_ms, error, progress))
 
     async def store_result(self, result: bytes | None) -> None:
         """Store the last progress and the encoded result of the job. A result of None says that it was cancelled.
@@ -139,8 +154,23 @@ class Attempt:
         Raises ResultDroppedError if a worker has not stored the result.
         """
         if progress := self._unstored_progress:
-            await call_with_retries(lambda: self._store.note(self._state_id, data=progress))
-        await call_with_retries(lambda: self._store.end(self._state_id, self._topic, self._keep_ms, result or b""))
+            await call_with_retries(lambda: self._note(progress=progress))
+        await call_with_retries(
+            lambda: self._store.end(self._state_id, self._topic, self._keep_ms, result or b"", self._delivery)
+        )
+
+    async def _note(
+        self, lock_ms: int = KEEP_LOCK, delay_ms: int = 0, error: str | None = None, progress: bytes = b""
+    ) -> bool:
+        """Update the state of the job with `Calls.note`, and return whether it should be cancelled."""
+        return await self._store.note(self._state_id, lock_ms, delay_ms, error, progress, self._delivery)
+
+    @property
+    def _delivery(self) -> JobDelivery:
+        """The delivery for a call that is sent now."""
+        if self._is_overdue():
+            return self._timely_delivery._replace(is_overdue=True)
+        return self._timely_delivery
 
     @property
     def _unstored_progress(self) -> bytes:
@@ -155,6 +185,8 @@ class Attempt:
         The task is only cancelled once `can_stop(task)` is true: that would not stop a function that runs in a thread.
         """
         await self._store.wait_for_cancel(self._state_id)
+        if not await call_with_retries(self._note):  # this record only has the id of the cancelled job
+            return
         self.is_cancelled = True
         if task is not None:
             while not can_stop(task):  # noqa: ASYNC110
@@ -166,7 +198,7 @@ class Attempt:
         progress = self._progress
         while progress is not None and progress is not self._stored_progress:
             with contextlib.suppress(KafkaError):  # it is tried again after the delay
-                await self._store.note(self._state_id, data=progress)
+                await self._note(progress=progress)
                 self._stored_progress = progress
             await asyncio.sleep(PROGRESS_INTERVAL_S)
             progress = self._progress

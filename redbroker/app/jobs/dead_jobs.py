@@ -73,7 +73,7 @@ class DeadJobs:
             log.warning("%s: dead letters of jobs will be stored later: %s", name, error)
 
     async def _bury_range(self, share: Share, dead_range: AcquiredRange) -> None:
-        """Read the jobs of a range from the log, and store a dead letter for each. Skip deleted ones."""
+        """Read the jobs of a range from the log, and store their dead letters. Skip deleted and cancelled ones."""
         topic, partition = share.topic_partition
         was_rejected = dead_range.owner != EXHAUSTED  # by a Kafka client; otherwise, no attempts are left
         offset = dead_range.first_offset
@@ -91,7 +91,7 @@ class DeadJobs:
             delivery = Delivery(visible_batches, [dead_range._replace(first_offset=offset)])
             for record, _ in self._decoder.iter_locked_records(topic.name, partition, delivery):
                 error = UnfinishedJob(dead_range.attempts, was_rejected)
-                await self._processor.bury(record, dead_range.attempts, error)
+                await self._processor.bury_unless_cancelled(topic, record, dead_range.attempts, error)
             offset = result.batches[-1].next_offset
 
     async def _read_batches(self, read: Read) -> ReadResult | None:

@@ -34,7 +34,9 @@ from redbroker.base.folded_log import RateLimitedLog, Reminders
 from redbroker.base.types import format_record_position
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.tracing import record_error
-from redbroker.jobs.records import parse_function_name, wants_result
+from redbroker.engine.shares.delayed import UNIQUE_KEY_BYTES_MAX
+from redbroker.engine.shares.deliveries import DEAD_LETTER_MEMBER
+from redbroker.jobs.records import is_unique, parse_function_name, read_job_id, read_unique_key, wants_result
 from redbroker.jobs.store import ResultDroppedError
 
 if TYPE_CHECKING:
@@ -46,6 +48,7 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.worker import Worker
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import ConsumerRecord
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.jobs.store import QueueStore
 
 
@@ -167,7 +170,7 @@ class JobProcessor:
         record = job.record
         attempt = None  # only a job with `result=` stores the state of its attempts
         if record.headers and wants_result(record):
-            attempt = Attempt(self._store, self._queue, record)
+            attempt = self._create_attempt(job)
         try:
             callee, value = self._decode(record)
         except Exception as error:
@@ -181,7 +184,7 @@ class JobProcessor:
             return
         if job.attempt > callee.retry.attempts:
             # The last allowed attempt has no stored outcome, for example because its process died.
-            await self.bury(record, job.attempt - 1, UnfinishedJob(job.attempt - 1))
+            await self._bury_unfinished(record, attempt, job.attempt - 1, UnfinishedJob(job.attempt - 1))
             job.finish()
             return
         context = None
@@ -216,6 +219,16 @@ class JobProcessor:
             await self._store_result(attempt, record, callee.encode_result(result))
         self._counts.handled += 1
         job.finish()
+
+    def _create_attempt(self, job: LockedJob) -> Attempt:
+        """Return the object that stores the state of a job with `result=`, for as long as this process has its lock."""
+
+        def is_overdue() -> bool:
+            return (self._now_s() - job.renewed_s) * 1000 >= self._queue.lock_ms
+
+        return Attempt(
+            self._store, self._queue, job.record, job.partition.member_id, job.attempt, is_overdue=is_overdue
+        )
 
     async def _store_result(self, attempt: Attempt, record: ConsumerRecord, result: bytes | None) -> None:
         """Store the result of a job. If a worker drops it, count and log that: the job ends nevertheless."""
@@ -320,7 +333,7 @@ class JobProcessor:
                 job.finish()
                 return
         if delay_ms is None:
-            await self.bury(record, attempt_number, error)
+            await self._bury(record, attempt, attempt_number, error)
             job.finish()
             return
         self._chain.note_failure(record, error)
@@ -337,7 +350,33 @@ class JobProcessor:
             exc_info=None if isinstance(error, TryAgain) else self._tracebacks.return_if_new(error),
         )
 
-    async def bury(self, record: ConsumerRecord, attempts: int, error: Exception) -> None:
+    async def bury_unless_cancelled(
+        self, topic: Topic, record: ConsumerRecord, attempts: int, error: Exception
+    ) -> None:
+        """Make a dead letter of a job that the reader has locked for that, unless it was cancelled.
+
+        The caller acknowledges the job. Raises KafkaError.
+        """
+        if is_unique(record):
+            job_id = read_job_id(record)[:UNIQUE_KEY_BYTES_MAX]
+            unique = read_unique_key(record)[:UNIQUE_KEY_BYTES_MAX]
+            if not await self._store.begin_unique(topic, record.partition, record.offset, job_id, unique):
+                return
+        attempt = None
+        if wants_result(record):
+            attempt = Attempt(self._store, self._queue, record, DEAD_LETTER_MEMBER, attempts, is_overdue=lambda: False)
+        await self._bury_unfinished(record, attempt, attempts, error)
+
+    async def _bury_unfinished(
+        self, record: ConsumerRecord, attempt: Attempt | None, attempts: int, error: Exception
+    ) -> None:
+        """Make a dead letter of a job whose last attempt has no outcome. If it was cancelled, only store that."""
+        if attempt is not None and await attempt.store_failure(format_error(error), retry_delay_ms=None):
+            await self._store_result(attempt, record, result=None)
+            return
+        await self._bury(record, attempt, attempts, error)
+
+    async def _bury(self, record: ConsumerRecord, attempt: Attempt | None, attempts: int, error: Exception) -> None:
         """Store a job in the dead-letter topic after its last attempt, or log it if the queue has no such topic.
 
         For a job with `result=`, the error is stored as its result. A batch that cannot be decoded becomes one dead
@@ -365,8 +404,8 @@ class JobProcessor:
                 format_error_location(error),
                 exc_info=error,
             )
-        if wants_result(record):
-            await self._store_result(Attempt(self._store, self._queue, record), record, encode_error(error))
+        if attempt is not None:
+            await self._store_result(attempt, record, encode_error(error))
         self._counts.dead += 1
 
 

@@ -125,7 +125,7 @@ class LockedPartition:
         topic, partition = share.topic_partition
         self._name = TopicPartition(topic.name, partition)
         self.leader_epoch = leader_epoch
-        self._member_id = member_id
+        self.member_id = member_id
         self._limits = limits
         self._clock = clock
         self._on_lock_lost = on_lock_lost
@@ -220,7 +220,7 @@ class LockedPartition:
         began_s = self._clock.now_s()
         renewed_jobs = list(self.jobs.values())
         renewals = merge_acknowledgements(dict.fromkeys(self.jobs, RENEWED))
-        failed_indexes = await self.share.acknowledge(self._member_id, self._limits, renewals, self.leader_epoch)
+        failed_indexes = await self.share.acknowledge(self.member_id, self._limits, renewals, self.leader_epoch)
         # A range fails if any of its locks is lost. Renew its jobs one by one to find out which.
         single_renewals = []
         for index in failed_indexes:
@@ -229,7 +229,7 @@ class LockedPartition:
             single_renewals += [Acknowledgement("renew", offset, offset) for offset in offsets if offset in self.jobs]
         if single_renewals:
             lost_indexes = await self.share.acknowledge(
-                self._member_id, self._limits, single_renewals, self.leader_epoch
+                self.member_id, self._limits, single_renewals, self.leader_epoch
             )
             for index in lost_indexes:
                 job = self.jobs.pop(single_renewals[index].first_offset, None)
@@ -289,7 +289,7 @@ class LockedPartition:
 
         `renewed_s` is when the oldest of their locks was last renewed.
         """
-        lost_indexes = await self.share.acknowledge(self._member_id, self._limits, acknowledgements, self.leader_epoch)
+        lost_indexes = await self.share.acknowledge(self.member_id, self._limits, acknowledgements, self.leader_epoch)
         # In a retry, jobs also seem to be lost if the first call has acknowledged them, and only its reply was lost.
         if is_retry:
             return

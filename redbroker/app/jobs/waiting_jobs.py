@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -19,6 +20,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.producer.partitioning import choose_partition_for_key
 from redbroker.engine.shares.delayed import RecordLocation
+from redbroker.engine.shares.deliveries import digest_value
 from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import NO_OFFSET, UNIQUE_PARTITION
 from redbroker.jobs.repeated import BACKOFF_S, call_with_retries
@@ -88,7 +90,7 @@ class WaitingJobs:
             raise DeliveryError(error.code, error.message, failed_record) from error
         is_new = location.id == id  # otherwise, an earlier job has the same `unique` key
         if origin is not None and is_new:
-            await self.register(id, origin, location)
+            await self.register(id, replace(origin, digest=digest_value(record.value)), location)
         return location
 
     async def register(self, job_id: str, origin: Origin, location: RecordLocation | None) -> None:
@@ -112,6 +114,7 @@ class WaitingJobs:
             delay_ms=delay_ms,
             durable=self._sender.config.acks == -1,  # Kafka's value for acks=all
             data=origin.call.encode(),
+            digest=origin.digest,
         )
         try:
             await call_with_retries(store_state, self._timeout_s)

@@ -20,11 +20,14 @@ from redbroker.engine.loads import count_load
 from redbroker.engine.shares.results import digest, second_id
 from redbroker.jobs.changes import QueueChanges
 from redbroker.jobs.origin import Origin
+from redbroker.jobs.records import list_priority_topics
 
 if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
+    from redbroker.engine.shares.deliveries import JobDelivery
     from redbroker.engine.shares.results import StoredJob
 
+DELIVERY_CHARACTERS_MAX = 64
 MEMORY_SHARE_MAX = 1.02
 """The scripts of states also write beyond `maxmemory`. From this share of it on, they do not run."""
 
@@ -103,6 +106,8 @@ class QueueResults:
         A skipped call returns a value that lets the client continue with the job.
         """
         ctx = self._ctx
+        if fields.get("delivery") is not None:
+            check_delivery(fields["delivery"], self._queue)
         stored_id, job = await self._find_job(job_id)
         redis_key = ResultKeys(ctx.settings.key_prefix, stored_id).result
         rejection = ctx.engine.pressure.get_rejection(redis_key)  # an error if Redis is full, otherwise None
@@ -117,8 +122,8 @@ class QueueResults:
                 raise rejection
             fields.pop("progress", None)
             is_cancelled = job is not None and job.cancel
-            # The state of a cancelled job does not expire until `begin`, or a call with `cancelled`, ends the job. Such
-            # a call is never skipped, because the state would stay forever.
+            # The state of a cancelled job stays for weeks, unless `begin` or a call with `cancelled` ends the job. So
+            # such a call is never skipped.
             ends_cancellation = is_cancelled and (method_name == "begin" or fields.get("cancelled"))
             if ctx.engine.pressure.get_used_share(redis_key) > MEMORY_SHARE_MAX and not ends_cancellation:
                 if method_name == "cancel":
@@ -178,6 +183,15 @@ class QueueResults:
     def _is_member(self) -> bool:
         """Return True if the client has the permissions to run the jobs of the queue."""
         return all(self._ctx.allows(permission, self._queue, quiet=True) for permission in MEMBER_PERMISSIONS)
+
+
+def check_delivery(delivery: JobDelivery, queue: str) -> None:
+    """Raise ValueError unless a delivery is one of this queue, and its fields are small enough to be stored."""
+    if delivery.topic not in list_priority_topics(queue):
+        raise ValueError("The delivery is of no topic of the queue.")
+    has_valid_numbers = all(0 <= number < 2**53 for number in (delivery.partition, delivery.offset, delivery.attempt))
+    if not has_valid_numbers or max(len(delivery.digest), len(delivery.member)) > DELIVERY_CHARACTERS_MAX:
+        raise ValueError("The delivery is invalid.")
 
 
 def get_skipped_result(method_name: str, *, is_cancelled: bool) -> bool | None:

@@ -1,19 +1,27 @@
 -- begin_job: notes that an attempt at a job begins, unless the job was cancelled.
 --
 -- A cancelled job gets `if_cancelled` as its result, for `keep_ms`. A job that had failed loses its error and its
--- stored position in the queue, because its dead letter was sent again. The job counts as running for `lock_ms`, see
--- change_job.lua.
+-- stored position in the queue, if it starts anew: its dead letter was sent again, or its group was moved back. The job
+-- counts as running for `lock_ms`, see change_job.lua. lib/job_delivery.lua describes the delivery, and its replies.
 --
 -- A result begins with '=' after a success, and with '!' after a failure. The reply is -1 if the job belongs to another
 -- queue than `queue`. `held` selects how the key expires, see lib/expire.lua.
 --
 -- KEYS     result
--- ARGV     queue attempt lock_ms:int ttl_ms:int keep_ms:int if_cancelled held:int
+-- ARGV     queue record digest holder verified:int
+-- ARGV     attempt lock_ms:int ttl_ms:int keep_ms:int if_cancelled held:int
 -- RETURNS  cancelled
--- USES     clock share_ranges allow_when_full expire
+-- USES     clock share_ranges allow_when_full expire job_delivery
 
 if queue ~= '' and (redis.call('HGET', result, 'queue') or queue) ~= queue then return -1 end -- of another queue
-local value, cancel, sent = unpack(redis.call('HMGET', result, 'value', 'cancel', 'sent'))
+if is_other_job(result, digest) then return OTHER_JOB end
+local value, cancel, sent, last_attempt, own_record =
+  unpack(redis.call('HMGET', result, 'value', 'cancel', 'sent', 'attempt', 'record'))
+if record ~= '' and verified == 0 then
+  local is_next_attempt = tonumber(attempt) > tonumber(last_attempt or 0)
+  local is_expected = is_next_attempt and not value and is_own_record(result, record)
+  if not is_expected then return ask_partition(result) end
+end
 allow_when_full(result) -- finished jobs leave Redis
 if cancel then
   if not value then redis.call('HSET', result, 'value', if_cancelled) end
@@ -22,13 +30,17 @@ if cancel then
   return 1
 end
 if value and string.sub(value, 1, 1) ~= '!' then return 0 end -- it has succeeded, but was not acknowledged
-if value and attempt == '1' then
+local starts_anew = attempt == '1' or (record ~= '' and own_record and own_record ~= record)
+if value and not starts_anew and record ~= '' then return 0 end -- it has failed, but was not acknowledged
+if starts_anew then redis.call('HDEL', result, 'failing') end
+if value and starts_anew then
   redis.call('HDEL', result, 'error')
   if sent then
     redis.call('HSET', result, 'sent', (string.gsub(sent, '"topic":"[^"]*"', '"topic":""', 1)))
   end
 end
 redis.call('HDEL', result, 'value', 'progress')
+if record ~= '' then bind_delivery(result, record, digest, holder) end
 redis.call('HSET', result, 'queue', queue, 'attempt', attempt, 'until', string.format('%.0f', clock() + lock_ms))
 expire(result, ttl_ms, held)
 return 0

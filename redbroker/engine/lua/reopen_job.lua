@@ -14,6 +14,6 @@ local until_ms, cancel = unpack(redis.call('HMGET', result, 'until', 'cancel'))
 if redis.call('EXISTS', result) == 0 then return 0 end
 redis.call('HSET', result, 'sent', sent)
 if cancel or (until_ms or '') ~= known_until then return 1 end
-redis.call('HDEL', result, 'value', 'error', 'attempt', 'progress', 'until')
+redis.call('HDEL', result, 'value', 'error', 'attempt', 'progress', 'until', 'record', 'holder', 'failing')
 expire(result, ttl_ms, held)
 return 1

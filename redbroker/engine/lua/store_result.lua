@@ -1,8 +1,10 @@
 -- store_result: stores the result of a job for `ttl_ms`, and publishes a notification.
 --
 -- If Redis is full, a small result is stored, so that its job can be acknowledged. Large ones could use all the memory.
--- An error does not replace a success: an attempt that has lost its lock can end after the next one. With an
--- empty `value`, any result stays.
+-- An error does not replace a success. With an empty `value`, any result stays.
+--
+-- A delivery replaces no result. If the job was cancelled and has stopped running, its result is `if_cancelled`.
+-- lib/job_delivery.lua describes the delivery, and its replies.
 --
 -- A small success is sent in its notification, which saves a round trip. A space would end the value there, so the
 -- byte 1 stands for it.
@@ -11,13 +13,30 @@
 -- queue than `queue`. `held` selects how the key expires, see lib/expire.lua.
 --
 -- KEYS     result
--- ARGV     queue value ttl_ms:int cancelled:int held:int
+-- ARGV     queue record digest holder verified:int
+-- ARGV     value ttl_ms:int cancelled:int if_cancelled held:int
 -- RETURNS  done
--- USES     share_ranges allow_when_full expire
+-- USES     share_ranges allow_when_full expire job_delivery
 
 local SMALL_BYTES = 4096
 
 if queue ~= '' and (redis.call('HGET', result, 'queue') or queue) ~= queue then return -1 end -- of another queue
+if is_other_job(result, digest) then return OTHER_JOB end
+if record ~= '' then
+  local has_value = redis.call('HEXISTS', result, 'value') == 1
+  local cancel, until_ms = unpack(redis.call('HMGET', result, 'cancel', 'until'))
+  if has_value and not cancel then
+    allow_when_full(result)
+    redis.call('HSET', result, 'queue', queue) -- the call may be a repeated one, and WAIT covers only writes
+    return 1
+  end
+  if verified == 0 and not is_running_delivery(result, record, holder) then return ask_partition(result) end
+  if has_value then
+    value = ''
+  elseif cancel and tonumber(until_ms or 0) <= clock() then
+    value = if_cancelled
+  end
+end
 if value == '' and redis.call('EXISTS', result) == 0 then return 1 end
 if string.sub(value, 1, 1) == '!' then
   local stored_value = redis.call('HGET', result, 'value')

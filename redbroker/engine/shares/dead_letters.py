@@ -4,7 +4,7 @@
 this process dies, their lock ends and another caller copies them: a dead letter can arrive twice, but is never lost.
 
 A dead letter goes to the partition with the number of its record, and says in its headers where that is. Key and value
-are copied if the group wants it, with the record's headers.
+are copied if the group wants it, with the record's headers. A cancelled job of a queue gets no dead letter.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from redbroker.engine.log.log import Log
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.metadata.topics import Topics
+    from redbroker.engine.shares.cancelled_jobs import CancelledJobs
     from redbroker.engine.shares.shares import AcquiredRange, SharePartition
     from redbroker.settings.config import Settings
 
@@ -47,7 +48,8 @@ MESSAGES = {True: "Offset delivery count exceeded the threshold.", False: "Offse
 class DeadLetters:
     """Copies dead letters in the background."""
 
-    def __init__(self, logs: Log, topics: Topics) -> None:
+    def __init__(self, logs: Log, topics: Topics, cancelled_jobs: CancelledJobs) -> None:
+        self._cancelled_jobs = cancelled_jobs
         self._log = logs
         self._topics = topics
         self._tasks = TaskSet()
@@ -112,19 +114,36 @@ class DeadLetters:
         With `with_records`, they contain the key, value and headers of the original records. Otherwise they only say
         where those are.
         """
+        is_queue = self._topics.configs.is_queue(share.group)
         offset = dead_range.first_offset
         while offset <= dead_range.last_offset:
             records: dict[int, Record] = {}
             last_offset = dead_range.last_offset
-            if with_records:
+            if with_records or is_queue:
                 records, last_offset = await self._read_records(share, offset, last_offset)
-            dead_letters = build_dead_letters(share, dead_range, range(offset, last_offset + 1), records)
+            offsets: Sequence[int] = range(offset, last_offset + 1)
+            if is_queue:
+                offsets = await self._cancelled_jobs.leave_out(share, dead_range, offsets, records)
+            await self._append(share, dead_range, target, offsets, records if with_records else {})
+            offset = last_offset + 1
+
+    async def _append(
+        self,
+        share: SharePartition,
+        dead_range: AcquiredRange,
+        target: Topic,
+        offsets: Sequence[int],
+        records: Mapping[int, Record],
+    ) -> None:
+        """Append a dead letter for each of `offsets` to `target`, in as many batches as its size limit needs."""
+        while offsets:
+            dead_letters = build_dead_letters(share, dead_range, offsets, records)
             batch = take_batch(dead_letters, target.max_message_bytes)
             partition = share.partition.name.partition % target.partitions
             append = Append.of(target, partition, build_batch(batch))
             [result] = await self._log.append([append], acks=-1, timeout_ms=TIMEOUT_MS)
             value_or_raise(result)
-            offset += len(batch)
+            offsets = offsets[len(batch) :]
 
     async def _read_records(self, share: SharePartition, first: int, last: int) -> tuple[dict[int, Record], int]:
         """Read records from offset `first` on, with one read. Return them by offset, and the last offset covered.

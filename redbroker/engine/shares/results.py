@@ -4,6 +4,8 @@
       └── cancel ──┴── wait_for_cancel
 
 All calls can be repeated. If a job has the id of a job of another queue, its state gets the key of `second_id`.
+
+A call with a `delivery` changes nothing unless that is the current delivery of the job's own record: see deliveries.py.
 """
 
 from __future__ import annotations
@@ -11,11 +13,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import logging
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.folded_log import RateLimitedLog
 from redbroker.base.timeouts import timeout
 from redbroker.engine.keys import ResultKeys
 from redbroker.engine.loads import count_reply
@@ -27,8 +31,11 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.durability import Durability
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.notifications import Notifications
+    from redbroker.engine.shares.deliveries import Deliveries, JobDelivery
     from redbroker.engine.storage import Argument, Storage
     from redbroker.settings.config import Settings
+
+log = logging.getLogger(__name__)
 
 TTL_MS = 3_600_000
 """How long Redis keeps a result, unless its sender chooses a time."""
@@ -42,6 +49,10 @@ CHECK_S_MAX = 5.0
 RETRY_S = 0.2
 OTHER_QUEUE = -1
 """The reply of a script if the id is that of a job of another queue. Any producer can write it into a header."""
+OTHER_JOB = -2
+"""The reply of a script if a record has the id of a job of its own queue, but another value."""
+NO_DELIVERY = ("", "", "", 0)
+"""The arguments of lib/job_delivery.lua with which it checks nothing."""
 LOCK_UNCHANGED = -1
 """As `lock_ms` of change_job.lua: do not change whether the job counts as running."""
 LAST_CALL_S = 1.0
@@ -109,6 +120,7 @@ class Results:
         durability: Durability,
         find_topic: Callable[[str], Topic | None],
         expiry: Expiry,
+        deliveries: Deliveries,
     ) -> None:
         self._storage = storage
         self._notifications = notifications
@@ -117,41 +129,69 @@ class Results:
         self._find_topic = find_topic
         self._timeout_ms = settings.storage_timeout_ms
         self._expiry = expiry
+        self._deliveries = deliveries
+        self._copies_log = RateLimitedLog(log)
 
     async def register(self, job_id: str, queue: str, sent: bytes, delay_ms: int, *, topic: str) -> None:
         """Store the state of a new job that can start in `delay_ms`. `sent` is the sender's description of it."""
-        ttl_ms = UNFINISHED_MS + delay_ms
+        args = LOCK_UNCHANGED, delay_ms, UNFINISHED_MS, 0
         await self._change(
             job_id,
             queue,
             "change_job",
-            lambda id: (LOCK_UNCHANGED, ttl_ms, self._hold_argument(id), "sent", sent),
+            lambda id: (*NO_DELIVERY, *args, self._hold_argument(id), "sent", sent),
             topic=topic,
         )
 
     async def begin(
-        self, job_id: str, queue: str, attempt: int, *, lock_ms: int, keep_ms: int, if_cancelled: bytes
+        self,
+        job_id: str,
+        queue: str,
+        attempt: int,
+        *,
+        lock_ms: int,
+        keep_ms: int,
+        if_cancelled: bytes,
+        delivery: JobDelivery | None = None,
     ) -> bool:
         """Record that an attempt of a job begins, and counts as running for `lock_ms`.
 
         Return False if the job was cancelled. Then `if_cancelled` is stored as its result, for `keep_ms`.
         """
         args = attempt, lock_ms, UNFINISHED_MS, keep_ms, if_cancelled
-        is_cancelled = await self._change(job_id, queue, "begin_job", lambda id: (*args, self._hold_argument(id)))
+        is_cancelled = await self._change_for(
+            delivery, job_id, queue, "begin_job", lambda id: (*args, self._hold_argument(id))
+        )
         return not is_cancelled
 
     async def note(
-        self, job_id: str, queue: str = "", *, lock_ms: int = LOCK_UNCHANGED, delay_ms: int = 0, **fields: str | bytes
+        self,
+        job_id: str,
+        queue: str = "",
+        *,
+        lock_ms: int = LOCK_UNCHANGED,
+        delay_ms: int = 0,
+        is_failing: bool = False,
+        delivery: JobDelivery | None = None,
+        **fields: str | bytes,
     ) -> bool:
         """Store `fields` in the state of a job, and return whether its cancellation was requested.
 
         With `lock_ms`, the job counts as running for that long from now on. `delay_ms` is the time until the job can
         start; its state is kept that much longer.
+
+        `is_failing` says that the dead letter of `delivery` follows, unless this returns True. From now on, the job
+        cannot be cancelled. If the delivery has lost its lock, this raises INVALID_RECORD_STATE.
         """
-        ttl_ms = UNFINISHED_MS + delay_ms
+        args = lock_ms, delay_ms, UNFINISHED_MS, int(is_failing)
         names_and_values = list(chain.from_iterable(fields.items()))
-        should_cancel = await self._change(
-            job_id, queue, "change_job", lambda id: (lock_ms, ttl_ms, self._hold_argument(id), *names_and_values)
+        should_cancel = await self._change_for(
+            delivery,
+            job_id,
+            queue,
+            "change_job",
+            lambda id: (*args, self._hold_argument(id), *names_and_values),
+            requires_lock=is_failing,
         )
         return bool(should_cancel)
 
@@ -164,23 +204,31 @@ class Results:
         cancelled: bool = False,
         topic: str = "",
         queue: str = "",
+        delivery: JobDelivery | None = None,
+        if_cancelled: bytes = b"",
     ) -> None:
         """Store `value` as the result of a job, for `keep_ms`.
 
         It replaces an earlier result, with two exceptions: an error never replaces a success, and an empty `value`
         never replaces anything. With a `topic`, wait for as many copies as acks=all does there.
+
+        A `delivery` replaces no result. If the job has ended as cancelled, it stores `if_cancelled` instead of `value`.
         """
-        args = value, keep_ms, int(cancelled)
-        await self._change(
-            job_id, queue, "store_result", lambda id: (*args, self._hold_argument(id, keep_ms)), topic=topic
+        args = value, keep_ms, int(cancelled), if_cancelled
+        await self._change_for(
+            delivery, job_id, queue, "store_result", lambda id: (*args, self._hold_argument(id, keep_ms)), topic=topic
         )
 
     async def cancel(self, job_id: str, if_cancelled: bytes, *, topic: str = "", queue: str = "") -> bool:
-        """Cancel a job, or notify the process that runs it. Return False if the job is unknown, or has a result.
+        """Cancel a job, or notify the process that runs it. Return False if the job is unknown, or has ended.
 
         `if_cancelled` is the value to store as the result of the cancelled job.
         """
-        return bool(await self._change(job_id, queue, "cancel_job", lambda _: (if_cancelled,), topic=topic))
+        args = if_cancelled, UNFINISHED_MS
+        is_cancelled = await self._change(
+            job_id, queue, "cancel_job", lambda id: (*args, self._hold_argument(id)), topic=topic
+        )
+        return bool(is_cancelled)
 
     async def reopen(self, job_id: str, failed: StoredJob, sent: bytes, *, topic: str) -> None:
         """Reopen a failed job, because its dead letter was sent again. `failed` is its state as read before that."""
@@ -298,6 +346,60 @@ class Results:
                 return None
             until_check_s = max(0.0, next_check_s - now_s())
             await self._notifications.wait({key: counter}, required_growth=1, timeout_s=min(left_s, until_check_s))
+
+    async def _change_for(
+        self,
+        delivery: JobDelivery | None,
+        job_id: str,
+        queue: str,
+        operation: str,
+        build_args: Callable[[str], Sequence[Argument]],
+        *,
+        topic: str = "",
+        requires_lock: bool = False,
+    ) -> int:
+        """Run a script on the state of a job as `_change` does, unless `delivery` may not change that state.
+
+        Return the script's reply. If it has changed nothing, return 1 if the delivery's job is cancelled, and else 0.
+        With `requires_lock`, raise INVALID_RECORD_STATE if the delivery has lost its lock.
+        """
+        if delivery is None:
+            return int(
+                await self._change(job_id, queue, operation, lambda id: (*NO_DELIVERY, *build_args(id)), topic=topic)
+            )
+        delivery_args = delivery.record_name, delivery.digest, f"{delivery.attempt} {delivery.member}"
+
+        async def run(*, verified: bool) -> Any:
+            args = *delivery_args, int(verified)
+            return await self._change(job_id, queue, operation, lambda id: (*args, *build_args(id)), topic=topic)
+
+        if delivery.is_overdue and not await self._has_lock(delivery, queue, is_required=requires_lock):
+            job = await self.read(job_id, brief=True, queue=queue)
+            return int(job is not None and job.cancel)
+        reply = await run(verified=False)
+        if isinstance(reply, list):  # the state alone does not decide
+            record, sent, is_cancelled = reply
+            if not await self._has_lock(delivery, queue, is_required=requires_lock):
+                return int(is_cancelled)
+            if not await self._deliveries.is_of_job(delivery, job_id, queue, record=record, sent=sent):
+                self._warn_of_copy(delivery, job_id)
+                return int(is_cancelled)
+            reply = await run(verified=True)
+        if reply == OTHER_JOB:
+            self._warn_of_copy(delivery, job_id)
+            return 0
+        return int(reply)
+
+    async def _has_lock(self, delivery: JobDelivery, queue: str, *, is_required: bool) -> bool:
+        """Return whether a delivery still has its lock. With `is_required`, raise INVALID_RECORD_STATE if not."""
+        has_lock = await self._deliveries.has_lock(delivery, queue)
+        if is_required and not has_lock:
+            raise KafkaError(ErrorCode.INVALID_RECORD_STATE, "The lock of the job has ended.")
+        return has_lock
+
+    def _warn_of_copy(self, delivery: JobDelivery, job_id: str) -> None:
+        message = "%s stores no status or result, because its id %s belongs to another record."
+        self._copies_log.add("copy", logging.WARNING, message, delivery.record_name, job_id)
 
     async def _change(
         self,

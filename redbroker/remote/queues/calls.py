@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections import deque
 from typing import TYPE_CHECKING, Any
@@ -22,6 +23,10 @@ if TYPE_CHECKING:
 
 CONNECTION_NAMES = {"acknowledge": "job locks", "copied": "job locks"} | dict.fromkeys(CONSUMING_CALLS, "job polls")
 """The connection for each call that does not use "job calls". They are separate, because a quota pauses a whole one."""
+DISPENSABLE_ARGUMENTS = frozenset({"delivery", "digest"})
+"""Workers of 0.8.0 reject these arguments. The calls also work without them, but then check less."""
+EARLIER_WORKER_S = 30.0
+"""For so long after such a rejection, they are left out. Then the worker may have been updated."""
 FULL_REQUEST_BYTES = 1 << 19
 WORKER_ERRORS = frozenset({ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.COORDINATOR_NOT_AVAILABLE})
 
@@ -43,6 +48,7 @@ class QueueCalls:
         self.has_only_kafka_apis = not brokers.has_api("call_queues")
         self._worker: Address | None = None
         self._failed_worker: Address | None = None
+        self._earlier_worker_until_s = -math.inf
         self._queued_calls: dict[str, deque[QueuedCall]] = {}  # by connection, while a task sends on it
 
     async def send_request(self, api: str, **fields: Any) -> Any:
@@ -75,6 +81,23 @@ class QueueCalls:
 
     async def call(self, queue: str, name: str, arguments: dict[str, Any]) -> Any:
         """Let a worker run the method `name` of `Calls` for a queue, and return its result. Raises KafkaError.
+
+        A worker that does not know `DISPENSABLE_ARGUMENTS` gets the call without them.
+        """
+        now_s = asyncio.get_running_loop().time
+        if now_s() >= self._earlier_worker_until_s:
+            try:
+                return await self._send_call(queue, name, dict(arguments))
+            except KafkaError as error:
+                argument, _, problem = error.message.partition(": ")
+                if argument not in DISPENSABLE_ARGUMENTS or not problem.startswith("Extra inputs"):
+                    raise
+                self._earlier_worker_until_s = now_s() + EARLIER_WORKER_S
+        known_arguments = {key: value for key, value in arguments.items() if key not in DISPENSABLE_ARGUMENTS}
+        return await self._send_call(queue, name, known_arguments)
+
+    async def _send_call(self, queue: str, name: str, arguments: dict[str, Any]) -> Any:
+        """Send a call with the next request, and return its result. Raises KafkaError.
 
         `data` and `topic` are removed from `arguments`: they have fields of their own.
         """

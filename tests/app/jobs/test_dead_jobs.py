@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Any
 
 import pytest
@@ -11,7 +12,10 @@ from redbroker import RedBroker, Retry
 from redbroker.app.jobs import records
 from redbroker.app.jobs.dead_jobs import DeadJobs
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.configs import QUEUE_CONFIGS
+from redbroker.engine.shares.reader import ShareRules
 from redbroker.engine.shares.shares import ShareLimits
+from redbroker.jobs.redis_store import RedisStore
 from tests.support.reading import reader
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -92,3 +96,41 @@ async def test_a_batch_that_cannot_be_decoded_becomes_one_dead_letter(
     monkeypatch.setattr(records, "decode_batch", fail)
     async with app:
         assert await read_dead_letters(app) == [broken_batches[0]]
+
+
+@pytest.mark.parametrize("copier", ["service", "worker"])
+@pytest.mark.parametrize("options", [{"result": True}, {"unique": "one"}], ids=str)
+async def test_a_cancelled_job_gets_no_dead_letter(valkey: Server, copier: str, options: Any) -> None:
+    app = RedBroker(valkey.url)
+    jobs = app.queue("jobs", value=int, lock="2s", retry=Retry(attempts=1))
+    limits = ShareLimits(lock_ms=1_000, attempts_max=1, dead_letters=True)
+    async with app.sending():
+        await jobs.send(0, result=True)
+        job = await jobs.send(1, **options)
+        engine: Any = app.connection.engine
+        topic = engine.topics.get("jobs")
+        share = engine.shares.of(topic, 0, "jobs")
+        dying = RedisStore(engine, "jobs").create_reader("ann", lambda: ShareRules(limits), print, time.monotonic)
+
+        async def has_locked_both() -> bool:
+            await dying.read([(topic, 0)], max_records=2, max_bytes=1 << 20)
+            return (await share.describe()).in_flight == 2
+
+        await until(has_locked_both)
+        await dying.close()
+        assert await (jobs.cancel("one") if "unique" in options else job.cancel())
+        if copier == "worker":
+            configs = {
+                "errors.deadletterqueue.topic.name": "jobs.dlq",
+                "errors.deadletterqueue.copy.record.enable": "true",
+            }
+            await engine.topics.ensure("jobs.dlq", 1)
+            await engine.topics.configs.change_group("jobs", QUEUE_CONFIGS | configs)
+            await asyncio.sleep(2)
+            acquired = await share.acquire("ben", limits, end=2, max_records=2)
+            engine.dead_letters.copy(share, acquired.ranges)
+            assert await read_dead_letters(app) == [b"0"]
+            return
+    jobs.worker(lambda number: None)
+    async with app:
+        assert await read_dead_letters(app) == [b"0"]
