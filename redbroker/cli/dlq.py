@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -38,7 +39,7 @@ from redbroker.operations.wording import format_duration
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
     from redbroker.operations.dead_letters.letters import DeadLetter
-    from redbroker.operations.dead_letters.resending import ResendOutcome
+    from redbroker.operations.dead_letters.resending import ResendOutcome, Selection
     from redbroker.operations.dead_letters.senders import Sender
     from redbroker.settings.config import Settings
     from redbroker.wire.records import Record
@@ -261,6 +262,7 @@ def resend(
 ) -> None:
     """Send dead letters to the topics they came from; their attempts start at 1 again.
 
+    The headers of a dead letter name its topic. The question and --dry-run show these topics.
     The records get a new timestamp, and their key selects the partition.
     Every group that reads the topic receives them, not only the one that failed.
     The dead-letter topic keeps them, marked as resent.
@@ -277,28 +279,65 @@ def resend(
         print(f"warning: {value} is empty, perhaps because a command before this one failed.", file=sys.stderr)
     settings = load_cluster_settings(storage)
 
+    from redbroker.operations.dead_letters.resending import Selection
+
+    # Dead letters that the user names are sent even if they were resent before.
+    selection = Selection(frozenset(chosen_positions), again=bool(chosen_positions), corrected=corrected)
+    confirm_and_resend(settings, name, selection, output=output, yes=yes, dry_run=dry_run)
+
+
+def confirm_and_resend(
+    settings: Settings,
+    name: str,
+    selection: Selection,
+    *,
+    output: Format,
+    yes: bool,
+    dry_run: bool,
+    refusal: Callable[[str], str] = lambda target: "",
+) -> None:
+    """Ask whether to resend dead letters of the topic `name`, send them, and print the outcome.
+
+    The question names their targets, and nothing is sent to another topic, also if dead letters arrive meanwhile.
+    `refusal` returns why nothing may be sent to a topic, or an empty string.
+    """
     from redbroker.operations.dead_letters.letters import count_dead_letters
+    from redbroker.operations.dead_letters.resending import resend
+    from redbroker.operations.dead_letters.targets import count_targets, explain_not_shown
 
-    async def count_selected(cluster: Cluster) -> int:
-        if chosen_positions:
-            return len(chosen_positions)
+    has_preview = dry_run or not yes
+
+    async def count_selected(cluster: Cluster) -> tuple[int, Counter[str]]:
+        """Return the number of selected records. For a preview, also read them, and count them by their target."""
         topic = await find_topic(cluster, name)
+        targets = await count_targets(cluster, topic, selection) if has_preview else Counter[str]()
+        if selection.positions:
+            return len(selection.positions), targets
         waiting_count, _ = await count_dead_letters(cluster, topic)
-        return waiting_count
+        return waiting_count, targets
 
-    count = run_with_cluster(settings, count_selected)
+    count, targets = run_with_cluster(settings, count_selected)
+    refused = Counter({target: number for target, number in targets.items() if refusal(target)})
+    accepted = targets - refused
+    count -= refused.total()
     sentence = f"resend {format_count(count, 'record')} of {name}"
-    if not confirm(sentence, yes=yes, dry_run=dry_run, output=output, details={"topic": name, "records": count}):
+    if accepted:
+        sentence += ": " + ", ".join(f"{number:,} to {target}" for target, number in accepted.items())
+    if refused:
+        sentence += "; leave " + ", ".join(f"{number:,} for {target}" for target, number in refused.items())
+    details = {"topic": name, "records": count, "targets": accepted, "refused_targets": refused}
+    if not confirm(sentence, yes=yes, dry_run=dry_run, output=output, details=details):
         return
 
-    from redbroker.operations.dead_letters.resending import Selection, resend
+    def explain_refusal(target: str) -> str:
+        if reason := refusal(target):
+            return reason
+        return explain_not_shown(accepted, target) if has_preview else ""
 
     async def resend_selected() -> ResendOutcome:
         async with open_sender(settings, name) as sender:
             with show_progress(f"resend {name}", total=count) as advance:
-                # Dead letters that the user names are sent even if they were resent before.
-                selection = Selection(frozenset(chosen_positions), again=bool(chosen_positions), corrected=corrected)
-                return await resend(sender, selection, advance)
+                return await resend(sender, selection, advance, refusal=explain_refusal)
 
     _report_outcome(name, run(resend_selected()), output)
 

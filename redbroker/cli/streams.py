@@ -13,6 +13,7 @@ from redbroker.admin.reports import catalog
 from redbroker.admin.reports.applications import get_application_store, load_application
 from redbroker.base.errors import KafkaError
 from redbroker.base.logs import escape_controls
+from redbroker.base.units import format_count
 from redbroker.cli.completion import complete_applications
 from redbroker.cli.output import print_page, print_result, print_rows, watch
 from redbroker.cli.running import load_redis_settings
@@ -115,7 +116,7 @@ def reset(
     This deletes its stores, its internal topics and its offsets. Records that it has sent stay. Tables are read
     from their start, unless their topic is also a stream.
     """
-    from redbroker.operations.dead_letters.duplicates import reset_without_duplicates
+    from redbroker.operations.dead_letters.duplicates import count_skipping_dead_letters, reset_without_duplicates
 
     position = Position.parse(to)
     settings = load_redis_settings(storage)
@@ -129,6 +130,10 @@ def reset(
         " unless their dead letter is deleted, was resent by name a second time, or is of another group"
     )
     sentence = f"{_describe_deletion(settings, name)}, and continue at {to}"
+    if dry_run or not yes:
+        counts = run_over_redis(settings, lambda cluster: count_skipping_dead_letters(cluster, name, position))
+        for topic_name, count in counts.items():
+            sentence += f"; skip {format_count(count, 'record')} that dead letters in {topic_name} name as resent"
     if position != Position.parse("end"):
         _warn_of_compaction(settings, name)
     if confirm(sentence, yes=yes, dry_run=dry_run, output=output):

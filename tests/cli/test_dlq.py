@@ -117,9 +117,16 @@ def test_letters_are_resent_once_with_their_key_and_headers(bury: Any) -> None:
     bury(250)
     command("dlq", "resend", "dead", "0:9", "--yes")
     assert values("orders") == ["v9"]
-    assert command("dlq", "resend", "dead", "--all", "--dry-run").out == "dry run: resend 249 records of dead\n"
+    sentence = "resend 249 records of dead: 249 to orders"
+    assert command("dlq", "resend", "dead", "--all", "--dry-run").out == f"dry run: {sentence}\n"
     plan = as_json("dlq", "resend", "dead", "--all", "--dry-run")
-    assert plan == {"dry_run": "resend 249 records of dead", "topic": "dead", "records": 249}
+    assert plan == {
+        "dry_run": sentence,
+        "topic": "dead",
+        "records": 249,
+        "targets": {"orders": 249},
+        "refused_targets": {},
+    }
     assert as_json("dlq", "resend", "dead", "--all", "--yes")["sent"] == {"orders": 249}
     assert values("orders") == [f"v{number}" for number in range(250)]
     records = [orjson.loads(line) for line in command("consume", "orders", "--format", "json").lines]

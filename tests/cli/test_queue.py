@@ -109,7 +109,13 @@ def test_dead_letters_are_sent_to_their_queue_again(storage: Server) -> None:
         wait_until(lambda: states() == (0, 0, 0, 0, 2))
     assert "resend 2 records of mails.dlq" in command("queue", "redrive", "mails", "--dry-run").out
     plan = as_json("queue", "redrive", "mails", "--dry-run")
-    assert plan == {"dry_run": "resend 2 records of mails.dlq", "topic": "mails.dlq", "records": 2}
+    assert plan == {
+        "dry_run": "resend 2 records of mails.dlq: 2 to mails",
+        "topic": "mails.dlq",
+        "records": 2,
+        "targets": {"mails": 2},
+        "refused_targets": {},
+    }
     assert command("queue", "redrive", "mails", "--yes").out == "resent 2 records: 2 to mails\n"
     assert noted(storage)[-1] == "resend dead letters mails.dlq 2 mails"
     assert states() == (2, 0, 0, 0, 0)

@@ -213,6 +213,14 @@ def test_a_corrected_record_replaces_its_original(storage: Server, tmp_path: Pat
     assert sum_orders(storage) == 1_121, "the record that was not resent is read again"
 
 
+def test_the_preview_of_a_reset_names_the_dead_letters_that_make_it_skip_records(storage: Server) -> None:
+    assert sum_orders(storage, [1, 10, 100], failing={10, 100}) == 1
+    assert "skip" not in command("streams", "reset", "shop", "--dry-run").out
+    assert command("dlq", "resend", "dead", "0:0", "--yes").code == 0
+    assert "skip 1 record that dead letters in dead name" in command("streams", "reset", "shop", "--dry-run").out
+    assert "skip" not in command("streams", "reset", "shop", "--to", "end", "--dry-run").out
+
+
 def test_a_reset_says_how_many_it_cannot_skip(storage: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(duplicates, "SKIPPED_MAX", 1)
     assert sum_orders(storage, [1, 10], failing={1, 10}) == 0

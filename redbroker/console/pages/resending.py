@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import orjson
@@ -20,6 +21,7 @@ from redbroker.console.forms import read_form
 from redbroker.console.pages.dead_letters import RECENT_MAX, RECENT_S, format_offsets, parse_offsets, render_dead_letter
 from redbroker.console.pages.produce import parse_bytes
 from redbroker.console.rendering import render_page
+from redbroker.engine.metadata.configs import default_dlq_name
 from redbroker.operations.dead_letters.letters import (
     count_dead_letters,
     generalize_cause,
@@ -29,12 +31,16 @@ from redbroker.operations.dead_letters.letters import (
 )
 from redbroker.operations.dead_letters.resending import BusyError, Selection, resend
 from redbroker.operations.dead_letters.senders import RedisSender
+from redbroker.operations.dead_letters.targets import explain_not_shown, explain_outside_queue, list_redrive_targets
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from starlette.requests import Request
     from starlette.responses import Response
+
+    from redbroker.console.context import Console
+    from redbroker.engine.metadata.topic import Topic
 
 
 REQUEST_S = 1.0
@@ -54,14 +60,19 @@ async def show_resend_preview(request: Request) -> Response:
         if dead_letter.record.offset in resent_offsets[dead_letter.partition]:
             continue
         if not cause or generalize_cause(dead_letter.get_failure_header("cause")) == cause:
-            count_by_topic[dead_letter.history.topic] += 1
+            count_by_topic[dead_letter.target] += 1
+    explain_outside = await _build_queue_refusal(console, topic)
+    refused = Counter({target: count for target, count in count_by_topic.items() if explain_outside(target)})
+    accepted = count_by_topic - refused
     waiting_count, _ = await count_dead_letters(console.cluster, topic)
     return render_page(
         request,
         "dead_letters/resend.html",
         topic=topic,
         cause=cause,
-        targets=count_by_topic.most_common(),
+        targets=accepted.most_common(),
+        refused=refused.most_common(),
+        shown=orjson.dumps(accepted).decode(),
         waiting=waiting_count,
         # True if no older dead letters are left unread, so that the counts by topic are exact.
         complete=recent.find_ends_after(len(recent.letters)) is None,
@@ -79,6 +90,7 @@ async def resend_dead_letters(request: Request) -> Response:
     letter-PARTITION:OFFSET  selects one dead letter
     next, ends               select all dead letters between these offsets instead
     cause                    limits the selection to this kind of cause
+    shown                    limits the targets to those that the preview has counted
     value                    replaces the value of a single dead letter
     value_as                 `json` validates that value, because an app without a dead-letter topic stops at a value
                              that it cannot read
@@ -109,11 +121,16 @@ async def resend_dead_letters(request: Request) -> Response:
         starts = {partition: max(offset, starts[partition]) for partition, offset in resume_offsets.items()}
     sent_by_topic = _parse_counts(form.get("sent", ""))
     skipped_by_reason = _parse_counts(form.get("left", ""))
+    shown_targets = _parse_counts(form.get("shown", ""))
+    explain_outside = await _build_queue_refusal(console, topic)
 
-    def explain_refusal(topic_name: str) -> str:
-        """Return why the user may not write to a topic, or an empty string if they may."""
-        allowed = user.allows(Permission.WRITE_TOPIC, topic_name)
-        return "" if allowed else Permission.WRITE_TOPIC.format_missing(user.session.principal, topic_name)
+    def explain_refusal(target: str) -> str:
+        """Return why nothing is sent to a topic, or an empty string."""
+        if not user.allows(Permission.WRITE_TOPIC, target):
+            return Permission.WRITE_TOPIC.format_missing(user.session.principal, target)
+        if reason := explain_outside(target):
+            return reason
+        return explain_not_shown(shown_targets, target) if "shown" in form else ""
 
     selection = Selection(frozenset(selected_offsets), cause=form.get("cause", ""), corrected=corrected)
     busy_reason = ""
@@ -141,8 +158,7 @@ async def resend_dead_letters(request: Request) -> Response:
         "sent": orjson.dumps(sent_by_topic).decode(),
         "left": orjson.dumps(skipped_by_reason).decode(),
     }
-    if "value" in form:
-        next_form["value"] = form["value"]
+    next_form |= {field: form[field] for field in ("value", "shown") if field in form}
     return render_page(
         request,
         "dead_letters/resending.html",
@@ -158,6 +174,14 @@ async def resend_dead_letters(request: Request) -> Response:
     )
 
 
+async def _build_queue_refusal(console: Console, topic: Topic) -> Callable[[str], str]:
+    """Return a function that says why dead letters of `topic` may not go to a target: `QUEUE.dlq` is for its queue."""
+    queue, _, _ = topic.name.rpartition(".")
+    if topic.name != default_dlq_name(queue) or not console.engine.topics.configs.is_queue(queue):
+        return lambda target: ""
+    return partial(explain_outside_queue, queue, await list_redrive_targets(console.cluster, queue))
+
+
 def _parse_corrected_value(form: Mapping[str, str]) -> bytes | None:
     """Return the corrected value in the form, or None if it has none. Raise `UsageError` if it is invalid.
 
@@ -171,7 +195,7 @@ def _parse_corrected_value(form: Mapping[str, str]) -> bytes | None:
 
 
 def _parse_counts(counts_json: str) -> Counter[str]:
-    """Parse the counts of the earlier requests, a JSON object. If it is missing or invalid, there are none."""
+    """Parse the counts of earlier requests, a JSON object. If it is missing or invalid, there are none."""
     try:
         counts: Any = orjson.loads(counts_json or "{}")
         return Counter({str(name): int(count) for name, count in counts.items()})

@@ -83,6 +83,28 @@ async def reset_without_duplicates(cluster: OverRedis, name: str, to: Position) 
     return outcome
 
 
+async def count_skipping_dead_letters(cluster: OverRedis, name: str, to: Position) -> Counter[str]:
+    """Return by dead-letter topic how many resent dead letters would make an application skip a record after a reset.
+
+    Their headers name these records, and any team can write and resend dead letters. So a preview must show the topics.
+    """
+    application = await load_application(cluster.engine, name)
+    starts = await resolve_starts(cluster, application, to)
+    counts = Counter[str]()
+    async for topic_name, dead_letter in _read_resent(cluster):
+        is_part = dict(dead_letter.record.headers).get(RESUME_HEADERS[0])
+        if _is_read_again(dead_letter, name, starts) and not is_part:
+            counts[topic_name] += 1
+    return counts
+
+
+def _is_read_again(dead_letter: DeadLetter, name: str, starts: Mapping[str, list[int]]) -> bool:
+    """Return whether a dead letter is of the application `name`, which reads its original if it begins at `starts`."""
+    history = dead_letter.history
+    offsets = starts.get(history.topic, [])
+    return history.group == name and history.partition < len(offsets) and history.offset >= offsets[history.partition]
+
+
 async def _find_originals(cluster: OverRedis, name: str, outcome: ResetOutcome) -> dict[str, list[Original]]:
     """Return by topic the records that an application will read, and whose dead letters were resent.
 
@@ -90,11 +112,9 @@ async def _find_originals(cluster: OverRedis, name: str, outcome: ResetOutcome) 
     """
     originals: defaultdict[str, list[Original]] = defaultdict(list)
     counts: Counter[str] = Counter()
-    async for dead_letter in _read_resent(cluster):
+    async for _, dead_letter in _read_resent(cluster):
         history = dead_letter.history
-        starts = outcome.starts.get(history.topic, [])
-        is_read = history.partition < len(starts) and history.offset >= starts[history.partition]
-        if history.group != name or not is_read:
+        if not _is_read_again(dead_letter, name, outcome.starts):
             continue
         if dict(dead_letter.record.headers).get(RESUME_HEADERS[0]):
             counts["parts"] += 1  # the copy went to an internal topic, which the reset deletes
@@ -117,8 +137,8 @@ async def _find_originals(cluster: OverRedis, name: str, outcome: ResetOutcome) 
     return originals
 
 
-async def _read_resent(cluster: OverRedis) -> AsyncIterator[DeadLetter]:
-    """Yield the dead letters of all topics that were resent."""
+async def _read_resent(cluster: OverRedis) -> AsyncIterator[tuple[str, DeadLetter]]:
+    """Yield the dead letters of all topics that were resent, each after the name of its dead-letter topic."""
     for topic in await find_dead_letter_topics(cluster):
         resent_offsets = await load_resent_offsets(cluster, topic)
         starts, ends = await resolve_span(cluster, topic, positions=())
@@ -126,7 +146,7 @@ async def _read_resent(cluster: OverRedis) -> AsyncIterator[DeadLetter]:
             continue
         async for dead_letter in read_dead_letters(cluster, topic, (starts, ends)):
             if dead_letter.record.offset in resent_offsets[dead_letter.partition]:
-                yield dead_letter
+                yield topic.name, dead_letter
 
 
 async def _find_copies(

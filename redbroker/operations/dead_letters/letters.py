@@ -13,6 +13,7 @@ from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.reports import catalog
 from redbroker.app.retries import HEADER_PREFIX, History, parse_history
 from redbroker.base.errors import KafkaError
+from redbroker.base.retry_topics import RESUME_HEADERS
 from redbroker.base.types import split_into_chunks
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.loads import limit_page_bytes
@@ -52,6 +53,12 @@ class DeadLetter(NamedTuple):
             if key == HEADER_PREFIX + name:
                 return bytes(value or b"").decode(errors="replace")
         return ""
+
+    @property
+    def target(self) -> str:
+        """The topic that it is resent to: its origin, or the internal topic in which a part of it has failed."""
+        resume_topic = dict(self.record.headers).get(RESUME_HEADERS[0])
+        return bytes(resume_topic).decode(errors="replace") if resume_topic else self.history.topic
 
     @property
     def headers(self) -> list[tuple[str, bytes | None]]:

@@ -63,6 +63,12 @@ class Selection:
     corrected: bytes | None = None
     """A value that replaces theirs."""
 
+    def includes(self, dead_letter: DeadLetter) -> bool:
+        """Return whether a dead letter has one of the positions, and the cause. It may have been sent before."""
+        if self.positions and (dead_letter.partition, dead_letter.record.offset) not in self.positions:
+            return False
+        return not self.cause or generalize_cause(dead_letter.get_failure_header("cause")) == self.cause
+
 
 @dataclass(slots=True)
 class ResendOutcome:
@@ -187,9 +193,7 @@ class _ResendRun:
             if selection.positions:
                 self._outcome.skipped["sent before"] += 1
             return False
-        if not selection.cause:
-            return True
-        return generalize_cause(dead_letter.get_failure_header("cause")) == selection.cause
+        return selection.includes(dead_letter)
 
     async def _add_to_chunk(self, dead_letter: DeadLetter) -> None:
         """Add a dead letter to the chunk, with the corrected value if there is one, or count why it cannot be sent."""
@@ -261,7 +265,7 @@ def _extract_failed_part(dead_letter: DeadLetter) -> DeadLetter:
     if not topic:
         return dead_letter
     record = dead_letter.record._replace(key=key, value=value)
-    history = dead_letter.history._replace(topic=bytes(topic).decode(errors="replace"))
+    history = dead_letter.history._replace(topic=dead_letter.target)
     return DeadLetter(dead_letter.partition, record, history)
 
 

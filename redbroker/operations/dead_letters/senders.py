@@ -20,9 +20,17 @@ from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.client.producer.producer import Producer
 from redbroker.engine.interface import require_redis
 from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges, save_resent, take_resend_lease
+from redbroker.engine.metadata.configs import queue_of
 from redbroker.engine.shares.delayed import RecordLocation, new_id
 from redbroker.jobs.origin import Origin
-from redbroker.jobs.records import GENERATED_ID, ID_HEADER, UNIQUE_PARTITION, read_unique_key, wants_result
+from redbroker.jobs.records import (
+    GENERATED_ID,
+    ID_HEADER,
+    UNIQUE_PARTITION,
+    list_priority_topics,
+    read_unique_key,
+    wants_result,
+)
 from redbroker.jobs.repeated import call_with_retries
 from redbroker.remote.brokers import raise_if_error
 from redbroker.wire.records import Record, build_batch
@@ -101,18 +109,19 @@ class RedisSender:
         topic = await engine.topics.find(history.topic)
         if topic is None:
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {history.topic}")
+        queue = topic.name if engine.topics.configs.is_queue(topic.name) else _find_queue(dead_letter)
 
         # A client may still wait for the result of a failed job under its old id, so such a job keeps that id.
         old_id = (dict(record.headers).get(ID_HEADER) or b"").decode(errors="replace")
         failed_result = None
         if wants_result(record) and GENERATED_ID.fullmatch(old_id):
             result = await engine.results.read(old_id)
-            if result and result.queue == history.group and result.has_failed:
+            if result and result.queue == history.group == queue and result.has_failed:
                 failed_result = result
         job_id = old_id if failed_result else new_id()
 
         if unique := read_unique_key(record):
-            if not await self._add_unique_job(topic, history.group, record, job_id, reuses_id=bool(failed_result)):
+            if not await self._add_unique_job(topic, queue, record, job_id, reuses_id=bool(failed_result)):
                 return UNIQUE_IS_TAKEN
             location = RecordLocation(topic, UNIQUE_PARTITION, job_id, unique=unique)
         else:
@@ -210,7 +219,7 @@ class PortSender:
             "findable": False,
         }
         call = {
-            "queue": dead_letter.history.group,
+            "queue": _find_queue(dead_letter),
             "call": "add",
             "topic_id": topic.id,
             "data": _build_job_batch(job, job_id),
@@ -247,6 +256,16 @@ class PortSender:
         timeout_s = self.cluster.settings.storage_timeout_ms / 1_000
         response = await Backoff(0.1, 1.0).retry(ask, within_s=timeout_s)
         return int(response.wait_ms)
+
+
+def _find_queue(dead_letter: DeadLetter) -> str:
+    """Return the queue of the topic that a dead letter is sent to.
+
+    The group in its headers counts only if the topic is named after it. Otherwise the writer of a dead letter could
+    reach the jobs of any queue.
+    """
+    history = dead_letter.history
+    return history.group if history.topic in list_priority_topics(history.group) else queue_of(history.topic)
 
 
 def _build_job_batch(job: Record, job_id: str) -> bytes:

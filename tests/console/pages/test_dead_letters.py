@@ -291,3 +291,49 @@ def test_dead_letters_are_found_beside_huge_batches(site: Site) -> None:
     assert time.process_time() - began_s < 1.5
     assert "newest message failed" in site.text("/dead-letters/large.dlq"), "20 MB are enough for one page"
     assert "Older dead letters" in site.text("/dead-letters/large.dlq")
+
+
+async def bury_for(connection: Connection, dead_topic: str, origin: str, resume_topic: str = "") -> None:
+    headers = {"redbroker-attempt": "1", "redbroker-origin": f"{origin}/0/0/1"}
+    if resume_topic:
+        headers["redbroker-resume-topic"] = resume_topic
+    async with Producer(connection) as producer:
+        await producer.send(dead_topic, b"{}", headers=headers, partition=0)
+
+
+def test_each_page_names_the_topic_that_a_dead_letter_is_sent_to(site: Site) -> None:
+    site.run(lambda connection: fill(connection, count=0))
+    site.run(lambda connection: bury_for(connection, "orders.dlq", "orders", resume_topic="payroll"))
+    assert "returns to payroll" in TextBrowser(site, "/dead-letters/orders.dlq").text
+    assert "Resend to payroll" in TextBrowser(site, "/dead-letters/orders.dlq/0/0").text
+    assert "1 dead letter to payroll" in TextBrowser(site, "/dead-letters/orders.dlq/resend").text
+
+
+def test_nothing_is_sent_to_a_topic_beyond_the_preview(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("redbroker.console.pages.resending.RECENT_MAX", 1)
+    site.run(lambda connection: fill(connection, count=0))
+    for origin in ("payroll", "orders"):
+        site.run(lambda connection, origin=origin: bury_for(connection, "orders.dlq", origin))
+    browser = TextBrowser(site, "/dead-letters/orders.dlq/resend")
+    assert "payroll" not in browser.text
+    browser.submit("Resend")
+    assert "1 dead letter sent to orders" in browser.text
+    assert "1 dead letter not sent: it is for payroll, which the preview did not show" in browser.text
+
+
+def test_the_dead_letters_of_a_queue_go_only_to_that_queue(site: Site) -> None:
+    async def create(connection: Connection) -> None:
+        await fill(connection, count=0)
+        app = RedBroker(connection)
+        app.queue("mails")
+        async with app.sending():
+            for origin in ("orders", "mails"):
+                await bury_for(connection, "mails.dlq", origin)
+
+    site.run(create)
+    browser = TextBrowser(site, "/dead-letters/mails.dlq/resend")
+    assert "This leaves 1 dead letter for orders" in browser.text
+    browser.submit("Resend")
+    assert "1 dead letter sent to mails" in browser.text
+    assert "it is for orders, and not for the queue mails" in browser.text
+    assert site.run(orders) == []

@@ -1,0 +1,56 @@
+"""Finds the topics that dead letters would be resent to, and says which of them a resend may write to.
+
+The headers of a dead letter name its target. Any writer of the dead-letter topic can choose them, but the record is
+sent with the permissions of the user who resends it. So that user must have chosen the target, or have seen it.
+
+The `explain_` functions are for the argument `refusal` of `resend`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection
+from typing import TYPE_CHECKING
+
+from redbroker.admin.queues import list_queue_names
+from redbroker.jobs.records import list_priority_topics
+from redbroker.operations.dead_letters.letters import load_resent_offsets, read_dead_letters, resolve_span
+
+if TYPE_CHECKING:
+    from redbroker.admin.cluster import Cluster
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.operations.dead_letters.resending import Selection
+
+
+async def count_targets(cluster: Cluster, topic: Topic, selection: Selection) -> Counter[str]:
+    """Read the selected dead letters of a topic, and return their number by the topic that they would be sent to."""
+    resent_offsets = await load_resent_offsets(cluster, topic)
+    span = await resolve_span(cluster, topic, selection.positions)
+    counts = Counter[str]()
+    async for dead_letter in read_dead_letters(cluster, topic, span):
+        was_resent = dead_letter.record.offset in resent_offsets[dead_letter.partition]
+        if selection.includes(dead_letter) and (selection.again or not was_resent):
+            # A corrected value replaces the whole record, and not only the part that has failed.
+            target = dead_letter.target if selection.corrected is None else dead_letter.history.topic
+            counts[target] += 1
+    return counts
+
+
+async def list_redrive_targets(cluster: Cluster, queue: str) -> list[str]:
+    """Return the names of the topics of a queue. `mails.low` is no topic of `mails` if it is a queue itself."""
+    other_queues = set(await list_queue_names(cluster)) - {queue}
+    return [name for name in list_priority_topics(queue) if name not in other_queues]
+
+
+def explain_outside_queue(queue: str, queue_topics: Collection[str], target: str) -> str:
+    """Return why a dead letter of a queue is not sent to `target`, or an empty string if that is a topic of it."""
+    if target in queue_topics:
+        return ""
+    return f"it is for {target}, and not for the queue {queue}. Fix: to send it there, use `redbroker dlq resend`"
+
+
+def explain_not_shown(shown_targets: Collection[str], target: str) -> str:
+    """Return why a dead letter is not sent to a topic that the preview lacked, or an empty string if it had it."""
+    if target in shown_targets:
+        return ""
+    return f"it is for {target}, which the preview did not show. Fix: to send it there, use `redbroker dlq resend`"
