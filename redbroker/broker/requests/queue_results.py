@@ -137,9 +137,8 @@ class QueueResults:
                 return get_skipped_result(method_name, is_cancelled=False)
             if stored_id != job_id:  # a job of another queue uses `job_id`
                 await self._remember_queue(job_id)
-        elif method_name == "register" and job.sent and not self._is_member():
-            # A client that may only send jobs can repeat a registration, but not change it. So its arguments are
-            # replaced by the stored ones.
+        elif method_name == "register" and job.sent and not self._may_register_again(job):
+            # A repeated registration must succeed, but change nothing. So it gets the stored arguments.
             delay_ms = max(0, Origin.from_state(job).due_ms - job.now_ms)
             args = (self._queue, job.sent, delay_ms)
 
@@ -179,6 +178,14 @@ class QueueResults:
         """
         if await self._results.find_queue(self._build_user_entry_id(job_id)) is None:
             await self._results.note(self._build_user_entry_id(job_id), queue=self._queue)
+
+    def _may_register_again(self, job: StoredJob) -> bool:
+        """Return whether the client may replace what a sender has stored of a job.
+
+        Only a member may, and only until the job has a position in a topic that still exists.
+        """
+        topic_ids = [str(topic.id) for topic in QueueChanges(self._ctx.engine, self._queue).topics]
+        return self._is_member() and Origin.from_state(job).topic_id not in topic_ids
 
     def _is_member(self) -> bool:
         """Return True if the client has the permissions to run the jobs of the queue."""

@@ -286,6 +286,12 @@ async def test_a_sender_cannot_change_what_is_known_of_a_job(shop: Team) -> None
     assert orjson.loads((await shop.engine.results.read(ID)).sent)["function"] == "first"
 
 
+async def test_a_member_can_add_the_position_of_a_job_but_not_change_it(shop: Team) -> None:
+    await shop.engine.results.register(ID, "shop.jobs", b"{}", 0, topic="")
+    assert [await shop.call("register", offset=offset) for offset in (3, 4)] == [None, None]
+    assert orjson.loads((await shop.engine.results.read(ID)).sent)["offset"] == 3
+
+
 async def test_at_the_limit_schedules_can_only_be_replaced(shop: Team, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("redbroker.broker.requests.queue_arguments.SCHEDULES_MAX", 2)
     assert [await shop.call("schedule", name=name) for name in "abca"] == [True, True, ErrorCode.POLICY_VIOLATION, True]
