@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.command import REDBROKER, command
+from tests.support.servers import Server
 
 PAGE = Path(__file__).parents[2] / "docs" / "guides" / "command-line.md"
 ROWS = [{"faa": "ZRH", "name": "Zürich, Kloten; CH"}, {"faa": "JFK", "name": 'New\nYork "1"'}]
@@ -31,8 +32,10 @@ def run_recipe(
     return subprocess.run(["sh", "-c", recipe], cwd=folder, capture_output=True, text=True, check=True)
 
 
-@pytest.mark.usefixtures("storage")
-def test_the_rows_of_a_file_from_excel_become_records(tmp_path: Path) -> None:
+def test_the_rows_of_a_file_from_excel_become_records(
+    tmp_path: Path, valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
     assert command("topic", "create", "airports", "--partitions", "1").code == 0
     produce = shlex.join([*REDBROKER, "produce", "airports", "--json"])
     run_recipe(tmp_path, TABLE.replace("|", ";").encode("utf-8-sig"), produce)
