@@ -26,6 +26,7 @@ from redbroker.app.config import AppConfig
 from redbroker.app.declarations.stream_sources import StreamSources
 from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.earlier_attributes import EarlierAttributes
+from redbroker.app.jobs.limits import parse_limit
 from redbroker.app.jobs.options import LOCK_MS_MIN, QueueOptions
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.jobs.sent_job import SentJob
@@ -216,6 +217,8 @@ class RedBroker(StreamSources, EarlierAttributes):
         priorities: bool = False,
         concurrency: int | None = None,
         drain_s: Duration | None = None,
+        rate: str | None = None,
+        max_running: int | None = None,
     ) -> Queue[V]:
         """Declare a job queue, and return it. Its jobs are records of a topic with this name.
 
@@ -235,6 +238,9 @@ class RedBroker(StreamSources, EarlierAttributes):
                      `<name>.low`
         concurrency  how many jobs run at once in this process, for all functions of the queue together
         drain_s      how long running jobs of these functions may continue when the app stops
+        rate         how many attempts may start within any span of this length, in all processes together: "5/s",
+                     "100/m", "1000/h", "1/d" or "10/5m". They can all start at once
+        max_running  how many jobs may run at once, in all processes together
 
         The app creates the topics at the start. Raises ValueError if the name is already declared as a topic or a
         queue, `KafkaError` if it or `dlq` is no valid topic name, and ValueError or TypeError for other arguments.
@@ -259,6 +265,7 @@ class RedBroker(StreamSources, EarlierAttributes):
             retry=retry,
             dlq=dlq or None,
             value_type=value,
+            limit=parse_limit(rate, max_running),
         )
         queue = Queue[V](self._sender, options, concurrency, drain_s)
         for topic in topics.values():

@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from redbroker.engine.shares.activity import Activity
     from redbroker.engine.shares.dead_letters import DeadLetters
     from redbroker.engine.shares.delayed import Delayed
+    from redbroker.engine.shares.limits import Limits
     from redbroker.engine.shares.results import Results
     from redbroker.engine.shares.schedules import Schedules
     from redbroker.engine.shares.shares import Shares
@@ -97,6 +98,7 @@ class Engine:
     schedules: Schedules
     results: Results
     activity: Activity
+    limits: Limits
     status: ClusterStatus
     pressure: Pressure
     janitor: Janitor

@@ -47,6 +47,7 @@ from redbroker.engine.shares.cancelled_jobs import CancelledJobs
 from redbroker.engine.shares.dead_letters import DeadLetters
 from redbroker.engine.shares.delayed import Delayed
 from redbroker.engine.shares.deliveries import Deliveries
+from redbroker.engine.shares.limits import Limits
 from redbroker.engine.shares.results import Results
 from redbroker.engine.shares.schedules import Schedules
 from redbroker.engine.shares.shares import Shares
@@ -369,6 +370,7 @@ async def assemble(
         shares=shares,
         share_offsets=ShareOffsets(groups, shares, topics),
         activity=Activity(storage, pressure, settings.key_prefix),
+        limits=Limits(shares, log, expiry.track_expiry),
         delayed=delayed,
         schedules=Schedules(shares, pressure),
         results=results,

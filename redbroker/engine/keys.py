@@ -83,6 +83,7 @@ Partition: rb:{TOPIC:PARTITION}:…
     shares:<GROUP>:held  zset     "<first> <last> <attempts> <due> <owner>": ranges in flight, by the first offset
     shares:<GROUP>:due   zset     the same, by the time from which they can be acquired again
     shares:<GROUP>:cancelled  zset  offsets that no member acquires
+    shares:<GROUP>:parked  zset  jobs that wait for the limit of their function, see lua/parked_jobs.lua; it expires
     shares:<GROUP>:free  channel  "0 <time, µs>" when records can be acquired again before their lock ends
 
 
@@ -106,6 +107,7 @@ Group: rb:{g:NAME}:…
                            and <producer id> -> "<partition>\\n …", the partitions that it has there
     activity_<PART>        hash  of a queue: name -> "<time> <text>", see jobs/activity.py; it expires
     activity_<PART>_times  zset  these names, scored by the time
+    limits       hash     of a queue: its limits and their use, see lua/take_permits.lua; it expires
 
 
 Transactional id: rb:{x:ID}:…
@@ -335,7 +337,7 @@ class PartitionKeys:
 class ShareKeys:
     """The keys of a share group in one partition."""
 
-    __slots__ = ("cancelled", "due", "free", "held")
+    __slots__ = ("cancelled", "due", "free", "held", "parked")
 
     def __init__(self, prefix: str, partition: TopicPartition, group: str) -> None:
         stem = f"{prefix}:{{{partition.topic}:{partition.partition}}}:shares:{group}:"
@@ -343,6 +345,7 @@ class ShareKeys:
         self.due = f"{stem}due".encode()
         self.free = f"{stem}free".encode()
         self.cancelled = f"{stem}cancelled".encode()
+        self.parked = f"{stem}parked".encode()
 
 
 class GroupKeys:
@@ -352,6 +355,7 @@ class GroupKeys:
         "assignment",
         "beats",
         "head",
+        "limits",
         "offset_transactions",
         "offsets",
         "pending_offsets",
@@ -372,6 +376,7 @@ class GroupKeys:
         self.wake = f"{stem}wake".encode()
         self.offset_transactions = f"{stem}offset_transactions".encode()
         self.pending_offsets = f"{stem}pending_offsets".encode()
+        self.limits = f"{stem}limits".encode()
 
     def activity(self, *parts: str) -> tuple[bytes, ...]:
         """Return the keys that store the given parts of a job queue's activity, as one flat tuple.

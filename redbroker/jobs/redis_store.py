@@ -13,6 +13,7 @@ from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import value_or_raise
 from redbroker.engine.log.log import Read, gather_results
 from redbroker.engine.shares.delayed import RecordLocation, new_id
+from redbroker.engine.shares.parking import park_jobs, wake_parked
 from redbroker.engine.shares.reader import ShareReader, ShareRules
 from redbroker.engine.shares.results import second_id
 from redbroker.engine.shares.schedules import Schedule
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from redbroker.engine.shares.activity import Part
     from redbroker.engine.shares.deliveries import JobDelivery
     from redbroker.engine.shares.results import Results, StoredJob
-    from redbroker.jobs.store import Ending, OnDead, Wait
+    from redbroker.jobs.store import Ending, HeldLimit, OnDead, Wait
     from redbroker.machines.share_group import ShareHeartbeat
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.jobs.scheduler"))
@@ -379,6 +380,24 @@ class RedisStore:
         owner = EXHAUSTED if exhausted else REJECTED
         dead_range = AcquiredRange(first, last, attempts=0, expired=False, owner=owner)
         await self._engine.shares.of(topic, number, self._queue).finish_copied([dead_range])
+
+    async def take_permits(
+        self, member: str, sequence: int, lease_ms: int, held_limits: Sequence[HeldLimit], wanted: Sequence[int]
+    ) -> tuple[list[bool], list[tuple[int, int]]]:
+        """Store how many jobs a member runs, and let it start more. Raises ValueError for an index without a limit."""
+        if max(wanted, default=0) >= len(held_limits):
+            raise ValueError("A job names a limit that the call does not have.")
+        return await self._engine.limits.take_permits(self._queue, member, sequence, lease_ms, held_limits, wanted)
+
+    async def park(self, topic: Topic, number: int, member: str, function: str, offsets: Sequence[int]) -> int:
+        """Let jobs that a member has locked wait for the limit of their function, and return their number."""
+        share = self._engine.shares.of(topic, number, self._queue)
+        return await park_jobs(self._engine.storage, share, member, function, offsets)
+
+    async def wake(self, topic: Topic, number: int, counts: Mapping[str, int]) -> list[tuple[int, int]]:
+        """Let members lock the oldest parked jobs of each function in `counts`, at most so many."""
+        share = self._engine.shares.of(topic, number, self._queue)
+        return await wake_parked(self._engine.storage, share, counts)
 
     async def report(self, part: Part, texts: dict[str, bytes]) -> None:
         """Store reports for operators, such as the running jobs or their errors. `part` says which kind they are.

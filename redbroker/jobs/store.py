@@ -26,6 +26,12 @@ if TYPE_CHECKING:
 IN_FLIGHT_MAX = 200_000
 SENT_MAX = 500
 """The most names in `sent` of `Calls.send_due`."""
+LIMIT_MAX = 1_000_000_000
+SPAN_MS_MAX = 31 * 86_400_000
+"""The largest number in a limit, and the longest span of a rate."""
+LIMITED_FUNCTIONS_MAX = 200
+PERMITS_PER_CALL_MAX = 1_000
+PARKED_PER_CALL_MAX = 500
 KEEP_LOCK = -1
 """For `lock_ms` of `Calls.note`: do not change for how long the job counts as running."""
 Id = Annotated[str, Field(pattern=f"^[0-9a-f]{{{ID_CHARACTERS}}}$")]
@@ -37,6 +43,11 @@ Offset = Annotated[int, Field(ge=-1, le=2**53)]
 Count = Annotated[int, Field(ge=0, le=IN_FLIGHT_MAX)]
 Ending = tuple[Literal["accept", "release", "return", "renew"], Offset, Offset, Ms]
 """An acknowledgement: its type, its first and last offset, and its delay."""
+Word = Annotated[str, Field(max_length=200, pattern=r"^[^\x00-\x20]*$")]
+"""The name of a function or a member. Scripts separate such names with spaces."""
+LimitNumber = Annotated[int, Field(ge=0, le=LIMIT_MAX)]
+HeldLimit = tuple[Word, LimitNumber, Annotated[int, Field(ge=0, le=SPAN_MS_MAX)], LimitNumber, Count]
+"""The name of a function, the fields of its `Limit`, and how many jobs the member runs under it."""
 Wait = Callable[[], Coroutine[Any, Any, object]]
 Partitions = Sequence[tuple[Topic, int]]
 
@@ -188,6 +199,41 @@ class Calls(Protocol):
         """Mark the jobs from offset `first` to `last` in partition `number` as finished: their dead letters are stored.
 
         With `exhausted`, they had used up all attempts. Otherwise they were rejected.
+        """
+
+    async def take_permits(
+        self,
+        member: Annotated[Word, Field(min_length=1)],
+        sequence: Annotated[int, Field(ge=0, le=2**53)],
+        lease_ms: Ms,
+        held_limits: Annotated[list[HeldLimit], Field(min_length=1, max_length=LIMITED_FUNCTIONS_MAX + 1)],
+        wanted: Annotated[list[Count], Field(max_length=PERMITS_PER_CALL_MAX)],
+    ) -> tuple[list[bool], list[tuple[int, int]]]:
+        """Store for `lease_ms` how many jobs a member runs, and let it start more, as far as the limits have room.
+
+        The first of `held_limits` is that of the whole queue, and has an empty name. `wanted` has the index of a limit
+        for each job that should start. `sequence` grows with each call of the member, unless that is repeated.
+
+        Returns whether each job may start. Also returns for each limit how many more jobs could start, and the ms until
+        its rate allows the next one.
+        """
+
+    async def park(
+        self,
+        topic: Topic,
+        number: int,
+        member: Word,
+        function: Word,
+        offsets: Annotated[list[Offset], Field(max_length=PARKED_PER_CALL_MAX)],
+    ) -> int:
+        """Let jobs that a member has locked wait for the limit of their function, and return their number."""
+
+    async def wake(
+        self, topic: Topic, number: int, counts: Annotated[dict[Word, Count], Field(max_length=LIMITED_FUNCTIONS_MAX)]
+    ) -> list[tuple[int, int]]:
+        """Let members lock the oldest parked jobs of each function in `counts`, at most so many.
+
+        Returns for each function how much of its count is used, and the first offset that is still parked, or -1.
         """
 
     async def report(self, part: Part, texts: Annotated[dict[BoundedString, bytes], Field(max_length=1_000)]) -> None:

@@ -45,6 +45,12 @@ ARGUMENTS = {
     "exhausted": True,
     "part": "errors",
     "texts": {"a": b"oh"},
+    "sequence": 1,
+    "lease_ms": 60_000,
+    "held_limits": [["", 5, 1_000, 2, 0]],
+    "wanted": [0],
+    "offsets": [0],
+    "counts": {"f": 1},
 }
 Call = call_queues.API.request.struct("calls")
 Partition = lock_jobs.API.request.struct("partitions")

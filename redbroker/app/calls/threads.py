@@ -17,7 +17,7 @@ import queue
 import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from redbroker.base.python_internals import lacks_executor
 from redbroker.client.errors import to_ordinary_exception
@@ -27,6 +27,17 @@ QueuedCall = Callable[[], bool]
 """A call that waits for a thread. It returns whether it has succeeded."""
 TEST_THREAD = contextvars.ContextVar[Callable[[QueuedCall], None] | None]("redbroker_test_thread", default=None)
 """Within `with app.test()`: passes a call to the thread of the test."""
+
+
+class Held(Protocol):
+    """Something that must not be given back while a thread runs, such as the permit of a job."""
+
+    def hold(self) -> None: ...
+    def release(self) -> None: ...
+
+
+HELD_BY_THREADS = contextvars.ContextVar[Held | None]("redbroker_held_by_threads", default=None)
+"""Each call of `Threads.run` holds this until its thread has really ended, also after a cancellation."""
 
 
 class ContextExecutor(ThreadPoolExecutor):
@@ -65,6 +76,9 @@ class Threads:
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Any] = loop.create_future()
         in_context = functools.partial(contextvars.copy_context().run, call, *args, **kwargs)
+        held = HELD_BY_THREADS.get()
+        if held is not None:
+            held.hold()
 
         def queued_call() -> bool:
             result = None
@@ -74,6 +88,8 @@ class Threads:
             except BaseException as raised:
                 error = raised
             with contextlib.suppress(RuntimeError):  # the event loop is closed
+                if held is not None:
+                    loop.call_soon_threadsafe(held.release)
                 loop.call_soon_threadsafe(self._deliver_outcome, future, result, error)
             return error is None
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from redbroker.app.jobs.function import FunctionQueue, JobFunction
 from redbroker.app.jobs.job import Job, parse_result_keep_ms
+from redbroker.app.jobs.limits import parse_limit
 from redbroker.app.jobs.signature import Signature
 from redbroker.app.jobs.worker import Target
 from redbroker.base.durations import Duration, parse_time_limit_s
@@ -106,6 +107,8 @@ class FunctionDeclaration:
         tz: str = "UTC",
         own_process: bool = False,
         supplied: Collection[str] = (),
+        rate: str | None = None,
+        max_running: int | None = None,
     ) -> Decorator: ...
     def __call__(
         self,
@@ -121,6 +124,8 @@ class FunctionDeclaration:
         tz: str = "UTC",
         own_process: bool = False,
         supplied: Collection[str] = (),
+        rate: str | None = None,
+        max_running: int | None = None,
     ) -> Any:
         """Declare a function whose calls can be sent as jobs of this queue, and return it as a `JobFunction`.
 
@@ -138,6 +143,9 @@ class FunctionDeclaration:
         every, tz    send a job without arguments again and again, as `Queue.every` does
         own_process  run a synchronous function in child processes, which a cancellation kills
         supplied     the names of parameters that a decorator of the function fills. They are not part of a job
+        rate         how many of its attempts may start within any span of this length, in all processes together, such
+                     as "5/s" or "10/5m". The limits of the queue apply, too
+        max_running  how many of its jobs may run at once, in all processes together
 
         Raises TypeError if the function cannot be called with arguments from JSON. Raises ValueError if an option is
         wrong, if the name is taken, or if the queue has `value=` or a worker. Raises RuntimeError if the app is
@@ -145,6 +153,7 @@ class FunctionDeclaration:
         """
         queue = self._queue
         queue.options.get_priority_topic(priority)  # raises if the queue does not have this priority
+        limit = parse_limit(rate, max_running)
         options: dict[str, Any] = {} if priority == "normal" else {"priority": priority}
         if result:
             parse_result_keep_ms(result)  # raises if it is a wrong duration
@@ -168,6 +177,7 @@ class FunctionDeclaration:
                 signature=signature,
                 own_process=own_process,
                 has_result=bool(result),
+                limit=limit,
             )
             self._add_function(function_name, target)
             if every is not None:

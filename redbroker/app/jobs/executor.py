@@ -10,8 +10,10 @@ import asyncio
 import contextvars
 import logging
 from collections import deque
+from functools import partial
 from typing import TYPE_CHECKING
 
+from redbroker.app.calls.threads import HELD_BY_THREADS
 from redbroker.app.jobs.locked_partition import TOPIC_DELETED_CODES, LockedJob
 from redbroker.base.background import TaskSet
 from redbroker.base.earlier_names import get_earlier_logger_name
@@ -24,6 +26,7 @@ if TYPE_CHECKING:
     from redbroker.app.calls.chain import Chain
     from redbroker.app.calls.supervisor import Supervisor
     from redbroker.app.jobs.job_processor import JobProcessor
+    from redbroker.app.jobs.limiter import Limiter
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.jobs.worker import Worker
     from redbroker.jobs.store import QueueStore
@@ -68,6 +71,7 @@ class JobExecutor:
         chain: Chain,
         processor: JobProcessor,
         supervisor: Supervisor,
+        limiter: Limiter | None,
     ) -> None:
         self._queue_name = queue.name
         self._drain_s = worker.drain_s
@@ -75,6 +79,7 @@ class JobExecutor:
         self._chain = chain
         self._processor = processor
         self._supervisor = supervisor
+        self._limiter = limiter
         self._context = contextvars.copy_context()
         self._loop = asyncio.get_running_loop()
         self._return_timer: asyncio.TimerHandle | None = None
@@ -113,12 +118,20 @@ class JobExecutor:
 
     async def _run_job(self, job: LockedJob) -> None:
         """Process a job unless it was cancelled, and then start the next ones. An unexpected error stops the runner."""
+        permit = None
+        process = self._processor.process
         try:
+            if self._limiter is not None:
+                permit = await self._limiter.take_permit(job)
+                if permit is None:
+                    return
+                HELD_BY_THREADS.set(permit)
+                process = partial(process, start_by_s=permit.start_by_s)
             # Only a job with a `unique` key can be cancelled here, and that key is in a header.
             if job.record.headers and await self._was_cancelled(job):
                 job.finish()
             else:
-                await self._chain.run_attempt(self._processor.process, job, job.record, job.attempt)
+                await self._chain.run_attempt(process, job, job.record, job.attempt)
         except asyncio.CancelledError:
             job.finish("return")  # put the job back into the queue; this does nothing if its lock was lost
         except KafkaError as error:
@@ -127,6 +140,8 @@ class JobExecutor:
         except Exception as error:
             self._supervisor.fail(error)
         finally:
+            if permit is not None:
+                permit.release()
             jobs = self.jobs
             jobs.running.discard(job)
             self.ended_count += 1

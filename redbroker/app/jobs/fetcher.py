@@ -26,6 +26,7 @@ from redbroker.engine.shares.reader import Delivery, ShareRules
 if TYPE_CHECKING:
     from redbroker.app.jobs.executor import JobExecutor
     from redbroker.app.jobs.job_processor import JobProcessor
+    from redbroker.app.jobs.limiter import Limiter
     from redbroker.app.jobs.locked_partition import LockedJob
     from redbroker.app.jobs.locks import JobLocks
     from redbroker.app.jobs.membership import ShareMembership
@@ -95,6 +96,7 @@ class JobFetcher:
         processor: JobProcessor,
         reporter: Reporter,
         on_dead: OnDead,
+        limiter: Limiter | None,
     ) -> None:
         self._queue = queue
         self._store = store
@@ -105,6 +107,8 @@ class JobFetcher:
         self._executor = executor
         self._processor = processor
         self._reporter = reporter
+        self._limiter = limiter
+        self._parked_count = 0  # how many jobs of the last read were parked at once
         self._now_s = asyncio.get_running_loop().time
         self._rules = ShareRules(locks.limits, committed=True)
         self.reader = store.create_reader(membership.member_id, lambda: self._rules, on_dead, clock.now_s)
@@ -123,6 +127,11 @@ class JobFetcher:
         self._read_errors: dict[tuple[str, int], KafkaError] = {}  # by topic and partition, until a read succeeds
         self.expired_count = 0
         """The number of jobs that were locked here after an earlier lock had expired."""
+
+    @property
+    def is_reading(self) -> bool:
+        """Whether jobs may be locked that are not among the waiting ones yet."""
+        return self._read_lock.locked()
 
     def list_due_steps(self) -> list[DueStep]:
         """Return the step `read` for each partition whose reads fail, and for all while there is room for jobs.
@@ -149,14 +158,17 @@ class JobFetcher:
             # Read again when half of the prefetch is used up, or without prefetch, when one slot is free.
             executor.refill_threshold = capacity - max(1, prefetch.size // 2)
             held_count = len(executor.jobs.running) + len(executor.jobs.waiting)
-            self._has_room = held_count <= executor.refill_threshold and not self._holds_suspect_job()
+            max_jobs = capacity - held_count
+            if self._limiter is not None:
+                max_jobs = self._limiter.count_lockable(max_jobs)
+            self._has_room = held_count <= executor.refill_threshold and max_jobs > 0 and not self._holds_suspect_job()
             if not self._has_room:
                 await self._wait_for_room()
                 continue
             async with self._read_lock:
                 may_have_more = False
                 if not self._is_paused:
-                    may_have_more = await self._lock_jobs(max_jobs=capacity - held_count)
+                    may_have_more = await self._lock_jobs(max_jobs)
             if may_have_more:
                 prefetch.measured_since_s = self._now_s()
             elif self._is_paused:
@@ -192,7 +204,7 @@ class JobFetcher:
         return self._suspect_job is not None and self._suspect_job.is_locked
 
     async def _wait_for_room(self) -> None:
-        """Wait until jobs have finished. Meanwhile, count those that wait in the queue, for `RedBroker.health`."""
+        """Wait until jobs have finished, or a limit has room. Meanwhile, count the waiting jobs for `health`."""
         has_room = self._executor.has_room
         has_room.clear()
         while not has_room.is_set():
@@ -210,6 +222,10 @@ class JobFetcher:
         It should if jobs were locked, and also after a failed read, for which this method sleeps first. Raises
         KafkaError if no job was locked and a permission is missing.
         """
+        # Jobs that are parked need no slot. If there were some, more may follow, and other jobs wait behind them.
+        is_parking = self._parked_count > 0
+        max_jobs += min(PREFETCH_MAX, 2 * self._parked_count)
+        self._parked_count = 0
         locked_count = 0
         errors = list[KafkaError]()
         for locked_partition in self._locks.partitions:
@@ -219,7 +235,7 @@ class JobFetcher:
         unknown_count = self._processor.unknown_job_count
         self._set_in_flight_max(self._locks.limits.in_flight_max + unknown_count)
         for level in self._priority_order.choose_order():
-            partitions = self._prepare_read(level, has_unknown_jobs=unknown_count > 0)
+            partitions = self._prepare_read(level, puts_jobs_back=unknown_count > 0 or is_parking)
             read_began_s = self._clock.now_s()
             deliveries = await self.reader.read(partitions, max_records=max_jobs - locked_count, max_bytes=READ_BYTES)
             self._note_read_errors(partitions, deliveries)
@@ -227,7 +243,8 @@ class JobFetcher:
                 if isinstance(delivery, KafkaError):
                     errors.append(delivery)
                 elif delivery.ranges:
-                    locked_count += self._enqueue_jobs(topic, partition, delivery, read_began_s)
+                    locked_count += delivery.records
+                    await self._enqueue_jobs(topic, partition, delivery, read_began_s)
             if locked_count:  # start them now, because a quota can delay the next read
                 self._locks.has_locks.set()
                 self._reporter.has_activity.set()
@@ -260,19 +277,19 @@ class JobFetcher:
             limits = self._locks.limits._replace(in_flight_max=in_flight_max)
             self._rules = self._rules._replace(limits=limits)
 
-    def _prepare_read(self, level: int, *, has_unknown_jobs: bool) -> list[tuple[Topic, int]]:
+    def _prepare_read(self, level: int, *, puts_jobs_back: bool) -> list[tuple[Topic, int]]:
         """Return the partitions of one priority `level` for the next read, and set whether that read prefers new jobs.
 
         A read fills up from its first partition, so the list is rotated from one read to the next.
 
-        `has_unknown_jobs` says that this process keeps putting back jobs whose function it does not know. These are due
-        again and again, so every second read then prefers new jobs. The list rotates only every second read in that
-        case, so that each partition comes first in both kinds of read.
+        `puts_jobs_back` says that this process parks jobs, or does not know their function. Very many of these can be
+        due again, so every second read then prefers new jobs. The list rotates only every second read in that case, so
+        that each partition comes first in both kinds of read.
         """
         self._reads_by_level[level] += 1
         read_count = self._reads_by_level[level]
-        self.reader.new_first = has_unknown_jobs and read_count % 2 == 0
-        rotations = read_count // 2 if has_unknown_jobs else read_count
+        self.reader.new_first = puts_jobs_back and read_count % 2 == 0
+        rotations = read_count // 2 if puts_jobs_back else read_count
         partitions = self._partitions_by_level[level]
         first_index = rotations % max(1, len(partitions))
         return partitions[first_index:] + partitions[:first_index]
@@ -285,8 +302,8 @@ class JobFetcher:
             log.warning("Queue %s: reading failed, and is repeated: %s", self._queue.name, error)
         await asyncio.sleep(ERROR_BACKOFF_S)
 
-    def _enqueue_jobs(self, topic: Topic, partition: int, delivery: Delivery, read_began_s: float) -> int:
-        """Add the jobs that a read has locked to the executor's waiting jobs, and return how many it has locked.
+    async def _enqueue_jobs(self, topic: Topic, partition: int, delivery: Delivery, read_began_s: float) -> None:
+        """Add the jobs that a read has locked to the executor's waiting jobs, unless they are parked.
 
         A job is suspect if its last lock has expired and this attempt can be its last: it may have killed its process.
         It goes to the front. If this process holds a suspect job already, it is returned to the queue instead.
@@ -294,6 +311,7 @@ class JobFetcher:
         share = self.reader.share(topic, partition)
         locked_partition = None
         waiting = self._executor.jobs.waiting
+        jobs = []
         # `alone_from` is the lowest attempt number that can be a job's last. For job queues, it is never None.
         first_suspect_attempt = self._locks.limits.alone_from or 0
         now_s = self._now_s()
@@ -309,10 +327,17 @@ class JobFetcher:
                 self.expired_count += 1
             is_suspect = acquired.expired and acquired.attempts >= first_suspect_attempt
             if not is_suspect:
-                waiting.append(job)
+                jobs.append(job)
             elif self._holds_suspect_job():
                 job.finish("return")
             else:
                 self._suspect_job = job
                 waiting.appendleft(job)
-        return delivery.records
+        if self._limiter is not None:
+            self._locks.has_locks.set()
+            try:
+                self._parked_count += await self._limiter.line_up(jobs)
+            finally:  # at a stop, the waiting jobs are returned
+                waiting += (job for job in jobs if job.is_locked)
+        else:
+            waiting += jobs

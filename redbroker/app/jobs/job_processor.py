@@ -15,6 +15,7 @@ import asyncio
 import contextlib
 import functools
 import logging
+import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -159,12 +160,25 @@ class JobProcessor:
                 self._unknown_job_count = 0
         return self._unknown_job_count
 
-    async def process(self, job: LockedJob, span: Any) -> None:
+    def find_function(self, record: ConsumerRecord) -> str | None:
+        """Return the name of the function that a job calls, or None if this process does not have it."""
+        if self._single_callee is not None:
+            return ONLY
+        if not isinstance(record.value, bytes):
+            return None
+        callee = self._callees_by_prefix.get(record.value[: record.value.find(b",")])
+        with contextlib.suppress(ValueError):
+            callee = callee or self._callees.get(parse_function_name(record.value))
+        return None if callee is None else callee.name
+
+    async def process(self, job: LockedJob, span: Any, start_by_s: float = math.inf) -> None:
         """Decode a job, call its function, and finish the job: as succeeded, for a retry, or as a dead letter.
 
         This does not wait for the job's acknowledgement, which is sent in the background. `span` is the tracing span of
         the attempt, or None. Raises KafkaError if the dead letter or the state cannot be stored, and TemplateError if
         no child process can be started for `own_process=True`.
+
+        After `start_by_s`, the job's permit may be another's. The job then goes back instead, and loses no attempt.
         """
         # This runs for each job, so the usual path stays in one function.
         record = job.record
@@ -192,6 +206,11 @@ class JobProcessor:
             context = Job(record, job.attempt, callee.name)
             context.followed = attempt
         began_s = self._now_s()
+        if began_s >= start_by_s:
+            if attempt is not None:
+                await attempt.store_returned()
+            job.finish("return")
+            return
         try:
             if attempt is None:
                 await handler.run(value, context)

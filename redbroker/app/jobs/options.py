@@ -9,6 +9,7 @@ from redbroker.app.retries import Retry, check_job_retry
 from redbroker.app.topics.declared import DeclaredTopic
 from redbroker.engine.metadata.configs import DLQ, default_dlq_name
 from redbroker.engine.metadata.topic import check_topic_argument
+from redbroker.engine.shares.limits import NO_LIMIT, Limit
 from redbroker.engine.shares.shares import ShareLimits
 from redbroker.jobs.records import PRIORITIES, Priority
 
@@ -25,6 +26,7 @@ class QueueOptions:
     topic   the topic with the name of the queue
     levels  the topics of all priorities, the highest first; only `topic` without priorities
     dlq     the name of the dead-letter topic, or None
+    limit   its `rate` and `max_running`
     """
 
     topic: DeclaredTopic
@@ -34,6 +36,7 @@ class QueueOptions:
     retry: Retry
     dlq: str | None
     value_type: Any
+    limit: Limit = NO_LIMIT
 
     def __post_init__(self) -> None:
         check_job_retry(self.retry)

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.shares.limits import NO_LIMIT
+from redbroker.jobs.changes import STORE_TIMEOUT_S
+from redbroker.jobs.repeated import call_with_retries
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.jobs.worker import Target, Worker
     from redbroker.jobs.store import QueueStore
 
+LIMIT_OPTIONS = "rate= or max_running="
 DELIVERY_LIMIT = "share.delivery.count.limit"
 DELIVERY_LIMIT_MIN = 10
 """After so many deliveries, Kafka skips a job. By default, it allows no more."""
@@ -25,13 +30,28 @@ def build_unsupported_error(queue: str, options: str) -> ValueError:
     )
 
 
+async def check_limits_supported(store: QueueStore, queue: QueueOptions, workers: Sequence[Worker]) -> None:
+    """Raise ValueError if this process runs jobs under limits, and the workers of RedBroker are too old for them."""
+    for worker in workers:
+        limits = [(name, *limit, 0) for name, limit in worker.collect_limits(queue.limit).items()]
+        if not limits:
+            continue
+        declare_limits = partial(store.take_permits, "start", sequence=0, lease_ms=0, held_limits=limits, wanted=[])
+        try:
+            await call_with_retries(declare_limits, STORE_TIMEOUT_S)
+        except KafkaError as error:
+            if error.code is not ErrorCode.UNSUPPORTED_VERSION:
+                raise
+            raise build_unsupported_error(queue.name, LIMIT_OPTIONS) from None
+
+
 async def prepare_kafka_group(
     store: QueueStore, queue: QueueOptions, workers: Sequence[Worker], *, has_schedules: bool
 ) -> None:
     """Set the configs of the share group on brokers that have only Kafka's APIs.
 
     Call this before a member joins the group: with Kafka's defaults, the group would skip all jobs that were sent
-    earlier. Raises ValueError if the queue has schedules or results, or if the brokers reject a config.
+    earlier. Raises ValueError if the queue has schedules, results or limits, or if the brokers reject a config.
     """
     targets: list[Target] = []
     for worker in workers:
@@ -40,6 +60,8 @@ async def prepare_kafka_group(
         raise build_unsupported_error(queue.name, "schedules (every=)")
     if any(target.has_result for target in targets):
         raise build_unsupported_error(queue.name, "functions with result=")
+    if queue.limit != NO_LIMIT or any(target.limit != NO_LIMIT for target in targets):
+        raise build_unsupported_error(queue.name, LIMIT_OPTIONS)
     stored_configs = await store.load_configs()
     needed_configs = {"share.auto.offset.reset": "earliest", "share.isolation.level": "read_committed"}
     if targets:

@@ -29,7 +29,7 @@ from redbroker.app.jobs.blocking_queue import BlockingQueue
 from redbroker.app.jobs.checked_options import CheckedOptions, check_job_options, check_waiting_job, join_headers
 from redbroker.app.jobs.declaration import FunctionDeclaration
 from redbroker.app.jobs.job_results import find_result_type
-from redbroker.app.jobs.plain import build_unsupported_error, prepare_kafka_group
+from redbroker.app.jobs.plain import build_unsupported_error, check_limits_supported, prepare_kafka_group
 from redbroker.app.jobs.sent_job import SentJob
 from redbroker.app.jobs.waiting_jobs import WaitingJobs
 from redbroker.app.jobs.worker import CONCURRENCY, DRAIN_S, ONLY, Target, Worker
@@ -478,6 +478,7 @@ class Queue(Generic[V]):
         store = self._waiting_jobs.store
         if store.has_only_kafka_apis:
             return
+        await check_limits_supported(store, self.options, self.workers)
         await self._warn_of_old_schedules()
         stored_configs = await store.load_configs()
         missing_configs = {

@@ -4,7 +4,8 @@
         ▲                                                                         │
         └─────────────────────────── room for more jobs ◄─────────────────────────┘
 
-Meanwhile, `JobLocks` renews the locks of the waiting and running jobs.
+Meanwhile, `JobLocks` renews the locks of the waiting and running jobs. If the queue has limits, `Limiter` decides
+which jobs may start.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from redbroker.app.jobs.executor import HeldJobs, JobExecutor
 from redbroker.app.jobs.fetcher import JobFetcher
 from redbroker.app.jobs.finished_jobs import FinishedJobs
 from redbroker.app.jobs.job_processor import JobProcessor
+from redbroker.app.jobs.limiter import Limiter
 from redbroker.app.jobs.locks import JobLocks
 from redbroker.app.jobs.membership import ShareMembership
 from redbroker.app.jobs.records import BatchDecoder
@@ -109,8 +111,28 @@ class QueueRunner(Runner):
         processor = JobProcessor(
             queue, worker, sender, store, chain=self._chain, processes=processes, reporter=self.reporter
         )
+        self._limiter = None
+        if limits := worker.collect_limits(queue.limit):
+            self._limiter = Limiter(
+                queue,
+                store,
+                clock,
+                membership=self._membership,
+                limits=limits,
+                concurrency=worker.concurrency,
+                waiting=self._jobs.waiting,
+                find_function=processor.find_function,
+                on_room=lambda: self._executor.has_room.set(),
+            )
         self._executor = JobExecutor(
-            queue, worker, store, jobs=self._jobs, chain=self._chain, processor=processor, supervisor=self._supervisor
+            queue,
+            worker,
+            store,
+            jobs=self._jobs,
+            chain=self._chain,
+            processor=processor,
+            supervisor=self._supervisor,
+            limiter=self._limiter,
         )
         self._locks = JobLocks(
             queue,
@@ -134,6 +156,7 @@ class QueueRunner(Runner):
             processor=processor,
             reporter=self.reporter,
             on_dead=self._dead_jobs.start_burying,
+            limiter=self._limiter,
         )
         self._schedulers: list[Scheduler] = []
         if not store.has_only_kafka_apis:  # Apache Kafka has no schedules
@@ -206,7 +229,8 @@ class QueueRunner(Runner):
         background_work += [scheduler.run() for scheduler in self._schedulers]
         self._background_tasks = [start(work, stops=False) for work in background_work]
         report_task = start(self.reporter.run())
-        return [self._fetch_task, renew_task, report_task, *self._background_tasks]
+        limit_tasks = [] if self._limiter is None else [start(self._limiter.run())]
+        return [self._fetch_task, renew_task, report_task, *limit_tasks, *self._background_tasks]
 
     def _use_new_partitions(self) -> None:
         """Make the fetcher and the schedulers use the queue's current partitions. Jobs that are locked stay locked."""
@@ -240,6 +264,12 @@ class QueueRunner(Runner):
         if engine.shares.is_paused(self.queue.name):
             return None
         due_times_ms = list[int]()
+        if self._limiter is not None:
+            await self._limiter.exchange()  # other apps of the test may have made room
+            if not self._limiter.has_queue_room:
+                return self._limiter.next_room_ms
+            if (room_ms := self._limiter.next_room_ms) is not None:
+                due_times_ms.append(room_ms)
         # A job moves from its schedule or from the delayed jobs into the log. Look at the log last, so that a job that
         # moves during this loop is not missed.
         for topic, partition in membership.partitions:
@@ -260,9 +290,13 @@ class QueueRunner(Runner):
 
     async def has_started_all(self) -> bool:
         """Return whether no more jobs can start now, because `concurrency` is reached or none is due."""
+        if self._limiter is not None and self._limiter.has_requests:
+            return False
         if len(self._jobs.running) >= self._executor.concurrency:
             return True
         due_ms = await self.find_next_due_ms()
+        if self._limiter is not None and (self._limiter.has_requests or self._fetcher.is_reading):
+            return False
         return not self._jobs.waiting and (due_ms is None or due_ms > self._clock.now_ms())
 
     async def is_settled(self) -> bool:
@@ -304,5 +338,7 @@ class QueueRunner(Runner):
         with contextlib.suppress(TimeoutError):
             async with timeout(LAST_CALLS_S):
                 await self._locks.flush()
+                if self._limiter is not None:
+                    await self._limiter.exchange()  # gives the permits back
                 await self.reporter.report()
         await self._locks.close()

@@ -11,6 +11,8 @@ from redbroker.app.jobs.job import Job
 from redbroker.app.retries import ATTEMPTS_MAX, Retry, check_job_retry
 from redbroker.app.values.value_types import check_value_type
 from redbroker.base.arguments import check_numbers
+from redbroker.engine.shares.limits import NO_LIMIT, WHOLE_QUEUE, Limit
+from redbroker.jobs.store import LIMITED_FUNCTIONS_MAX
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.signature import Signature
@@ -31,6 +33,7 @@ class Target:
     signature     None for the function of `@queue.worker`, which is called with the value of the job
     own_process   whether it runs in child processes
     has_result    whether it was declared with `result=`
+    limit         its own `rate` and `max_running`
     """
 
     function: Callable[..., Any]
@@ -39,6 +42,7 @@ class Target:
     signature: Signature | None = None
     own_process: bool = False
     has_result: bool = False
+    limit: Limit = NO_LIMIT
 
     def __post_init__(self) -> None:
         check_job_retry(self.retry)
@@ -81,6 +85,20 @@ class Worker:
             return attempt_counts[0], attempt_counts[0]
         earliest_last_attempt = min((count for count in attempt_counts if count > 2), default=ATTEMPTS_MAX)
         return ATTEMPTS_MAX, earliest_last_attempt
+
+    def collect_limits(self, queue_limit: Limit) -> dict[str, Limit]:
+        """Return the limit of `WHOLE_QUEUE`, and then those of the functions; nothing if there is no limit at all.
+
+        Raises ValueError if too many functions have one.
+        """
+        function_limits = {name: target.limit for name, target in self.targets.items() if target.limit != NO_LIMIT}
+        if len(function_limits) > LIMITED_FUNCTIONS_MAX:
+            raise ValueError(
+                f"At most {LIMITED_FUNCTIONS_MAX} functions of a queue can have a limit. Fix: use another queue."
+            )
+        if not function_limits and queue_limit == NO_LIMIT:
+            return {}
+        return {WHOLE_QUEUE: queue_limit, **function_limits}
 
     def check_annotation(self, value_type: Any) -> str | None:
         """Compare the annotation of the `@queue.worker` function with the type of the queue's values.

@@ -7,7 +7,7 @@
 * Those that can read much take turns. When they have used the bytes or the time of a request, the others do not begin.
   They are THROTTLING_QUOTA_EXCEEDED, and the client sends them again.
 * Calls that store count for the client's quota to produce, those that read or cancel for its quota to consume.
-  The jobs that a call loads count, too. Acknowledgements are free.
+  The jobs that a call loads count, too. Acknowledgements and the calls for limits are free.
 * Above the quota to consume, no call begins that counts for it. Otherwise LockJobs could get nothing.
 """
 
@@ -64,7 +64,7 @@ API = api(
 )
 Result = API.response.struct("results")
 
-LIMITED_CALLS = ("read", "acknowledge", "copied")
+LIMITED_CALLS = ("read", "acknowledge", "copied", "take_permits", "park", "wake")
 LIMITED_AT_ONCE = 8
 """So many of the `LIMITED_CALLS` of one request run at the same time."""
 RESPONSE_BYTES = 4 << 20

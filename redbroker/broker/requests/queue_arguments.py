@@ -19,7 +19,14 @@ if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
 
 VALUES_MAX = 50
-VALUES_MAX_BY_CALL = {"acknowledge": 2_600, "report": 2_100, "send_due": 600}
+VALUES_MAX_BY_CALL = {
+    "acknowledge": 2_600,
+    "report": 2_100,
+    "send_due": 600,
+    "take_permits": 2_300,
+    "park": 550,
+    "wake": 250,
+}
 """The calls whose JSON arguments may contain more than `VALUES_MAX` values."""
 SCHEDULES_MAX = 10_000
 REPORT_BYTES_MAX = {"errors": 1_200, "running": 32_768, "functions": 524_288}

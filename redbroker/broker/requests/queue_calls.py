@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 LOADING_CALLS = ("schedule", "scheduled", "send_due", "find", "cancel", "cancel_unique")
 """The calls that load whole jobs."""
 LOADING_AT_ONCE = 8
-FREE_CALLS = frozenset({"create", "acknowledge", "copied"})
+FREE_CALLS = frozenset({"create", "acknowledge", "copied", "take_permits", "park", "wake"})
 """The calls that count for no quota of bytes."""
 CANCELLED_JOB_ARGUMENTS = {"cancel": "id", "cancel_unique": "unique"}
 """The calls that cancel a job, each with the argument that names the job in the audit log."""
@@ -166,6 +166,8 @@ async def parse_arguments(call: Any, topics: Sequence[Topic], ctx: RequestContex
     if call_name == "end" and arguments["level"] not in list_priority_topics(call.queue):
         raise ValueError("The level is no topic of the queue.")
     if call_name == "create" and await ctx.engine.topics.find(call.queue) is None:
+        raise build_no_topic_error()
+    if call_name == "take_permits" and not (topics and await may_store(call.queue, ctx)):
         raise build_no_topic_error()
     if call_name == "acknowledge":
         check_ending_order(arguments["endings"])

@@ -328,6 +328,7 @@ class Groups:
             keys.wake,
             keys.pending_offsets,
             keys.offset_transactions,
+            keys.limits,
             *keys.activity(*LIMITS),
         )
         if await self.write(name, "delete_group", script_keys, (int(only_unused), version)):

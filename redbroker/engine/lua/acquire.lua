@@ -5,7 +5,8 @@
 -- if there are some.
 --
 -- `records_max` is how many records the member wants. With `whole_batches`, it also gets the other new ones up to
--- `limit`, so that a batch is not divided. `in_flight_max` limits the records that are not finished.
+-- `limit`, so that a batch is not divided. `in_flight_max` limits the records that are not finished. While jobs are
+-- parked (parked_jobs.lua), it limits the other ranges instead, so that these jobs hold up no others.
 --
 -- One record can be the reason that a whole range fails. So from half of `attempts_max` on, a member gets fewer records
 -- each time, and the last attempt of a record is for it alone. With `one_by_one`, members release only the records that
@@ -27,7 +28,7 @@
 -- attempts, `expired`, owner. `expired` is 1 if the lock of the last attempt has ended, because the member died or was
 -- too slow.
 --
--- KEYS     state shares held due delayed cancelled
+-- KEYS     state shares held due delayed cancelled parked
 -- ARGV     topic_id group owner initial_offset:int limit:int records_max:int whole_batches:int
 -- ARGV     new_first:int notified_epoch:int lock_ms:int attempts_max:int in_flight_max:int dead_letters:int
 -- ARGV     one_by_one:int alone_from:int
@@ -45,6 +46,11 @@ local stored_next, in_flight, share_flags = share_of(shares, group)
 if not stored_next and initial_offset < 0 then return {tonumber(epoch), -1, -1, -1} end
 local next_offset = math.max(math.min(stored_next or initial_offset, log_end), log_start)
 in_flight = in_flight or 0
+local parked_count = in_flight > 0 and in_flight + records_max > in_flight_max and redis.call('ZCARD', parked) or 0
+if parked_count > 0 then
+  local other_count = math.max(0, redis.call('ZCARD', held) - parked_count)
+  in_flight_max = in_flight_max + in_flight - other_count
+end
 
 local now = clock()
 local removed = {} -- the stored ranges that change, as strings

@@ -44,8 +44,8 @@ NEW_GROUP = -1
 AT_ONCE = 100
 """Partitions that are changed at the same time."""
 HELD_AT_ONCE = 2_000
-HELD_MAX = 200_000
-"""More ranges than a partition can have in flight."""
+HELD_MAX = 2_000_000
+"""The most ranges in flight that are loaded of a partition. Only parked jobs can be more than a tenth of that."""
 ACKNOWLEDGEMENTS_PER_CALL_MAX = 500
 """Acknowledgements in one script, so that it does not block Redis for long."""
 
@@ -233,6 +233,7 @@ class SharePartition:
                 self.keys.due,
                 self.partition.keys.delayed,
                 self.keys.cancelled,
+                self.keys.parked,
             ),
             (
                 self.partition.topic.hex,

@@ -21,14 +21,17 @@ if TYPE_CHECKING:
     from redbroker.remote.target import Address
     from redbroker.remote.topics import RemoteTopics
 
-CONNECTION_NAMES = {"acknowledge": "job locks", "copied": "job locks"} | dict.fromkeys(CONSUMING_CALLS, "job polls")
+LOCK_CALLS = ("acknowledge", "copied", "take_permits", "park", "wake")
+CONNECTION_NAMES = dict.fromkeys(LOCK_CALLS, "job locks") | dict.fromkeys(CONSUMING_CALLS, "job polls")
 """The connection for each call that does not use "job calls". They are separate, because a quota pauses a whole one."""
 DISPENSABLE_ARGUMENTS = frozenset({"delivery", "digest"})
 """Workers of 0.8.0 reject these arguments. The calls also work without them, but then check less."""
 EARLIER_WORKER_S = 30.0
 """For so long after such a rejection, they are left out. Then the worker may have been updated."""
 FULL_REQUEST_BYTES = 1 << 19
-WORKER_ERRORS = frozenset({ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.COORDINATOR_NOT_AVAILABLE})
+WORKER_ERRORS = frozenset(
+    {ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.COORDINATOR_NOT_AVAILABLE, ErrorCode.UNSUPPORTED_VERSION}
+)
 
 
 QueuedCall = tuple[dict[str, Any], asyncio.Future[Any]]
@@ -120,7 +123,7 @@ class QueueCalls:
     def _check_result(self, result: Any) -> Any:
         """Return a response or the result of a call, or raise its error. An unknown topic reloads the topics.
 
-        If the worker stops, or cannot reach Redis, the next request goes to another one.
+        If the worker stops, cannot reach Redis, or is too old for a call, the next request goes to another one.
         """
         if isinstance(result, Exception):
             raise result

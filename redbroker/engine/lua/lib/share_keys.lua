@@ -3,7 +3,9 @@
 local function share_keys(shares)
   local keys = {}
   for _, group in ipairs(redis.call('HKEYS', shares)) do
-    for _, part in ipairs({':held', ':due', ':cancelled'}) do keys[#keys + 1] = shares .. ':' .. group .. part end
+    for _, part in ipairs({':held', ':due', ':cancelled', ':parked'}) do
+      keys[#keys + 1] = shares .. ':' .. group .. part
+    end
   end
   return keys
 end

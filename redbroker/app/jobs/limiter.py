@@ -1,0 +1,328 @@
+"""Keeps the jobs of one queue within `rate` and `max_running`, together with all other processes.
+
+    lock ─► line_up ─► a free slot ─► take_permit ─► the job runs ─► its permit is given back
+               │                          ├── no room for its function ─► parked
+               └── behind a parked job ───┼───────────────────────────────► parked
+                                          └── no room in the queue ─────► returned, and no more are locked
+
+One task makes all calls for permits, one at a time. Each says how many jobs run here, asks for all jobs that want to
+start, and returns how much room is left. A process that sees room wakes parked jobs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from redbroker.app.jobs.locks import RENEWALS_PER_LOCK
+from redbroker.app.jobs.membership import PERMISSION_DENIED_CODES
+from redbroker.app.jobs.parked_jobs import ParkedJobs
+from redbroker.base.errors import KafkaError
+from redbroker.base.folded_log import RateLimitedLog
+from redbroker.client.consumer.wakeup import Wakeup
+from redbroker.engine.shares.limits import WHOLE_QUEUE, Limit
+from redbroker.jobs.repeated import call_with_retries
+from redbroker.jobs.store import PERMITS_PER_CALL_MAX
+
+if TYPE_CHECKING:
+    from collections import deque
+
+    from redbroker.app.jobs.locked_partition import LockedJob
+    from redbroker.app.jobs.membership import ShareMembership
+    from redbroker.app.jobs.options import QueueOptions
+    from redbroker.client.clock import Clock
+    from redbroker.client.types import ConsumerRecord
+    from redbroker.jobs.store import QueueStore
+
+log = logging.getLogger(__name__)
+
+POLL_S = 0.5
+"""How often a process asks whether others have given permits back, while it waits for one."""
+PROBE_S = 5.0
+"""How often it looks for jobs that other processes have parked."""
+ERROR_BACKOFF_S = 0.5
+
+
+class Room(NamedTuple):
+    """How many more jobs could start under a limit at the last call, and when its rate allows the next one."""
+
+    jobs: int = 0
+    rate_due_ms: int | None = None
+
+
+class Permit:
+    """Lets one job run. It is given back when the job's task, and each thread that this has started, have ended."""
+
+    def __init__(self, give_back: Callable[[], None], start_by_s: float) -> None:
+        self._give_back = give_back
+        self._user_count = 1
+        self.start_by_s = start_by_s
+        """After this time of the app's clock, the lease may have ended, so the function must not begin."""
+
+    def hold(self) -> None:
+        self._user_count += 1
+
+    def release(self) -> None:
+        self._user_count -= 1
+        if not self._user_count:
+            self._give_back()
+            self._give_back = lambda: None  # a task that the job has left behind can hold it again
+
+
+class Request(NamedTuple):
+    """A job that has a slot, and waits for the reply. `name` is that of its function's limit, or `WHOLE_QUEUE`."""
+
+    job: LockedJob
+    name: str
+    permit: asyncio.Future[Permit | None]
+
+
+class Limiter:
+    """The limits of one queue in this process.
+
+    limits          by function. The first is that of `WHOLE_QUEUE`, which may be `NO_LIMIT`
+    waiting         the jobs that this process has locked, and that wait for a slot
+    find_function   returns the name of a job's function, or None if this process does not have it
+    on_room         is called when a reply says that the limit of the queue has room
+    """
+
+    def __init__(
+        self,
+        queue: QueueOptions,
+        store: QueueStore,
+        clock: Clock,
+        *,
+        membership: ShareMembership,
+        limits: Mapping[str, Limit],
+        concurrency: int,
+        waiting: deque[LockedJob],
+        find_function: Callable[[ConsumerRecord], str | None],
+        on_room: Callable[[], None],
+    ) -> None:
+        self._queue = queue
+        self._store = store
+        self._clock = clock
+        self._member_id = membership.member_id
+        self._limits = limits
+        self._concurrency = concurrency
+        self._waiting = waiting
+        self._find_function = find_function
+        self._on_room = on_room
+        self._indexes = {name: index for index, name in enumerate(limits)}
+        self._functions = [name for name in limits if name != WHOLE_QUEUE]
+        self._limits_queue = any(limits[WHOLE_QUEUE])
+        self._parked = ParkedJobs(queue, store, membership, self._functions)
+        self._rooms = dict.fromkeys(limits, Room())
+        self._held_counts = Counter[str]()  # the permits of this process, by limit
+        self._requests = list[Request]()
+        self._call_count = 0
+        self._probed_s = -math.inf
+        self._wakeup = Wakeup()
+        self._exchange_lock = asyncio.Lock()
+        self._log = RateLimitedLog(log)
+
+    @property
+    def has_queue_room(self) -> bool:
+        """Whether the limit of the queue lets another job start, as far as this process knows."""
+        return not self._limits_queue or self._rooms[WHOLE_QUEUE].jobs > 0
+
+    @property
+    def has_requests(self) -> bool:
+        """Whether jobs have a slot, and wait for the reply about their permit."""
+        return bool(self._requests)
+
+    # --- for the fetcher -----------------------------------------------------------------------------------------
+
+    def count_lockable(self, max_jobs: int) -> int:
+        """Return how many of `max_jobs` jobs should be locked: no more than the limit of the queue has room for."""
+        if not self._limits_queue:
+            return max_jobs
+        unstarted_count = len(self._waiting) + len(self._requests)
+        return max(0, min(max_jobs, self._rooms[WHOLE_QUEUE].jobs - unstarted_count))
+
+    async def line_up(self, jobs: Sequence[LockedJob]) -> int:
+        """Park those of the jobs of one partition that would overtake a parked one, and return their number.
+
+        Call it for jobs that were just locked, before they wait for a slot.
+        """
+        parked_count = 0
+        if not self._parked.functions:
+            return parked_count
+        jobs_by_name = defaultdict[str | None, list["LockedJob"]](list)
+        for job in jobs:
+            jobs_by_name[self._find_limit_name(job)].append(job)
+        for name in self._functions:
+            if name not in jobs_by_name:
+                continue
+            try:
+                younger_jobs = await self._parked.select_younger(name, jobs_by_name[name])
+            except KafkaError:
+                continue  # only the order suffers: each job still needs a permit
+            if younger_jobs:
+                await self._parked.park(name, younger_jobs)
+                parked_count += len(younger_jobs)
+        if any(self._rooms[name].jobs for name in self._parked.functions):
+            self._wakeup.wake()  # the read has taken the jobs that were woken, so the next ones can follow
+        return parked_count
+
+    # --- for the executor ----------------------------------------------------------------------------------------
+
+    async def take_permit(self, job: LockedJob) -> Permit | None:
+        """Return a permit for a job, which the caller must release. Without room, put the job back and return None."""
+        name = self._find_limit_name(job)
+        if name is None:
+            return Permit(lambda: None, start_by_s=math.inf)
+        request = Request(job, name, asyncio.get_running_loop().create_future())
+        self._requests.append(request)
+        self._wakeup.wake()
+        try:
+            return await request.permit
+        except asyncio.CancelledError:
+            if not request.permit.cancelled() and (permit := request.permit.result()):
+                permit.release()
+            raise
+
+    def _find_limit_name(self, job: LockedJob) -> str | None:
+        """Return the name of the narrowest limit of a job, or None if it needs no permit."""
+        function = self._find_function(job.record)
+        if function is None:
+            return None  # no function is called
+        if function != WHOLE_QUEUE and function in self._limits:
+            return function
+        return WHOLE_QUEUE if self._limits_queue else None
+
+    def _give_back(self, name: str) -> None:
+        """Note that a job has ended. The next call reports it."""
+        self._held_counts.subtract({name, WHOLE_QUEUE})
+        if name != WHOLE_QUEUE and not self._rooms[name].jobs:
+            self._parked.functions.add(name)  # another process may have parked jobs meanwhile
+        self._wakeup.wake()
+
+    # --- calls ---------------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Call Redis whenever jobs want to start or have ended, and when there may be new room, until cancelled."""
+        while True:
+            await self.exchange()
+            await self._wakeup.wait(self._sleep())
+
+    async def exchange(self) -> None:
+        """Report the running jobs, answer the requests for permits, and wake parked jobs for which there is room.
+
+        Raises KafkaError if a permission is missing. After another error, no job starts until a call succeeds.
+        """
+        async with self._exchange_lock:
+            requests = self._requests[:PERMITS_PER_CALL_MAX]
+            try:
+                refused = await self._request_permits(requests)
+                await self._put_back(refused)
+                await self._wake_parked()
+            except KafkaError as error:
+                if error.code in PERMISSION_DENIED_CODES:
+                    raise
+                if not error.retriable:
+                    message = "Queue %s: its limits cannot be checked, so the jobs wait. That is repeated: %s"
+                    self._log.add("failed call", logging.WARNING, message, self._queue.name, error)
+                await asyncio.sleep(ERROR_BACKOFF_S)
+                self._wakeup.wake()
+            finally:
+                for request in requests:
+                    if not request.permit.done():
+                        request.job.finish("return")  # this does nothing if it is parked
+                        request.permit.set_result(None)
+                self._requests = [request for request in self._requests if not request.permit.done()]
+            if self._requests:
+                self._wakeup.wake()
+
+    async def _request_permits(self, requests: Sequence[Request]) -> list[Request]:
+        """Make one call, give their permits to the requests that get one, and return the others."""
+        self._call_count += 1
+        limits = [(name, *limit, self._held_counts[name]) for name, limit in self._limits.items()]
+        wanted = [self._indexes[request.name] for request in requests]
+        call = partial(self._store.take_permits, self._member_id, self._call_count, self._queue.lock_ms, limits, wanted)
+        # Both times count from the request: this process may stall, and the clock of a test may jump, before the reply.
+        start_by_s = self._clock.now_s() + self._queue.lock_ms / 1000
+        sent_ms = self._clock.now_ms()
+        grants, rooms = await call_with_retries(call)
+        for name, (job_count, wait_ms) in zip(self._limits, rooms, strict=True):
+            self._rooms[name] = Room(job_count, sent_ms + wait_ms if wait_ms else None)
+        if self._limits_queue and self.has_queue_room:
+            self._on_room()
+        refused = []
+        for request, is_granted in zip(requests, grants, strict=True):
+            if not is_granted:
+                refused.append(request)
+                continue
+            self._held_counts.update({request.name, WHOLE_QUEUE})
+            permit = Permit(partial(self._give_back, request.name), start_by_s)
+            if request.permit.cancelled():
+                permit.release()
+            else:
+                request.permit.set_result(permit)
+        self._requests = [request for request in self._requests if not request.permit.done()]
+        return refused
+
+    async def _put_back(self, refused: Sequence[Request]) -> None:
+        """Park or return the jobs that have got no permit, and those that wait here for the same limits."""
+        is_queue_full = not self.has_queue_room
+        full_functions = {request.name for request in refused if not self._rooms[request.name].jobs} - {WHOLE_QUEUE}
+        if not is_queue_full and not full_functions:
+            return
+        jobs_by_function: dict[str | None, list[LockedJob]] = {name: [] for name in full_functions}
+        for request in refused:
+            if request.name in full_functions:
+                jobs_by_function[request.name].append(request.job)
+        for _ in range(len(self._waiting)):
+            job = self._waiting.popleft()
+            name = self._find_limit_name(job)
+            if name in full_functions:
+                jobs_by_function[name].append(job)
+            elif is_queue_full:
+                job.finish("return")
+            else:
+                self._waiting.append(job)
+        for function in full_functions:
+            await self._parked.park(function, jobs_by_function[function])
+
+    async def _wake_parked(self) -> None:
+        """Wake as many parked jobs as the limits have room for, and as this process could run."""
+        if self._clock.now_s() >= self._probed_s + PROBE_S:
+            self._probed_s = self._clock.now_s()
+            self._parked.functions.update(self._functions)
+        functions = [name for name in self._parked.functions if self._rooms[name].jobs]
+        if not functions or not self.has_queue_room:
+            return
+        unstarted_counts = Counter(map(self._find_limit_name, self._waiting))
+        unstarted_counts.update(request.name for request in self._requests if not request.permit.done())
+        counts = {}
+        for name in functions:
+            room = min(self._rooms[name].jobs, self._rooms[WHOLE_QUEUE].jobs, self._concurrency)
+            if room > unstarted_counts[name]:
+                counts[name] = room - unstarted_counts[name]
+        await self._parked.wake(counts)
+
+    # --- waiting -------------------------------------------------------------------------------------------------
+
+    @property
+    def next_room_ms(self) -> int | None:
+        """When a rate for which jobs may wait has room again; None if there is no such rate."""
+        due_times_ms = [self._rooms[name].rate_due_ms for name in (WHOLE_QUEUE, *self._parked.functions)]
+        return min((due_ms for due_ms in due_times_ms if due_ms is not None), default=None)
+
+    async def _sleep(self) -> None:
+        """Sleep until the lease must be renewed, a rate has room, or other processes may have made room."""
+        awaited_names = set(self._parked.functions)
+        if not self.has_queue_room:
+            awaited_names.add(WHOLE_QUEUE)
+        needs_poll = any(self._rooms[name].rate_due_ms is None for name in awaited_names)
+        sleep_s = POLL_S if needs_poll else PROBE_S
+        if self._held_counts[WHOLE_QUEUE]:
+            sleep_s = min(sleep_s, self._queue.lock_ms / 1000 / RENEWALS_PER_LOCK)
+        if (room_ms := self.next_room_ms) is not None:
+            sleep_s = min(sleep_s, max(1, room_ms - self._clock.now_ms()) / 1000)
+        await self._clock.sleep_at_least(sleep_s)

@@ -1,0 +1,47 @@
+"""The arguments `rate` and `max_running` of a queue or a function."""
+
+from __future__ import annotations
+
+import re
+
+from redbroker.base.arguments import check_whole_number
+from redbroker.base.durations import to_ms
+from redbroker.engine.shares.limits import SPAN_UNITS_MS, Limit
+from redbroker.jobs.store import LIMIT_MAX, SPAN_MS_MAX
+
+RATE = re.compile(r"\s*([0-9][0-9_]{0,19})\s*/\s*(.+?)\s*")
+
+
+def parse_limit(rate: str | None, max_running: int | None) -> Limit:
+    """Return the limit that the two arguments declare. Raises TypeError or ValueError if one of them is wrong."""
+    starts_max, span_ms = (0, 0) if rate is None else parse_rate(rate)
+    if max_running is None:
+        return Limit(starts_max, span_ms)
+    if isinstance(max_running, bool):
+        raise TypeError(f"max_running = {max_running!r} is wrong: it is a whole number, as in max_running=5.")
+    running_max = check_whole_number("max_running", max_running)
+    if not 1 <= running_max <= LIMIT_MAX:
+        raise ValueError(f"max_running = {max_running!r} is wrong: 1 to {LIMIT_MAX:,}, or None for no limit.")
+    return Limit(starts_max, span_ms, running_max)
+
+
+def parse_rate(rate: str) -> tuple[int, int]:
+    """Return the number of starts and the span in ms of a rate such as `100/m` or `10/5m`."""
+    message = (
+        f"rate = {rate!r} is wrong: it is a whole number from 1 to {LIMIT_MAX:,}, and a span of up to"
+        f' {SPAN_MS_MAX // SPAN_UNITS_MS["d"]} days, as in "5/s", "100/m", "1000/h", "1/d" or "10/5m".'
+    )
+    if not isinstance(rate, str):
+        raise TypeError(message)
+    match = RATE.fullmatch(rate)
+    if match is None or not match[2][-1].isalpha():  # a span needs its unit
+        raise ValueError(message)
+    count, span = match.groups()
+    try:
+        starts_max = int(count)
+        span_ms = SPAN_UNITS_MS.get(span) or to_ms("rate", span, min_ms=1, max_ms=SPAN_MS_MAX)
+    except ValueError:
+        raise ValueError(message) from None
+    if not 1 <= starts_max <= LIMIT_MAX or span_ms < 1:
+        raise ValueError(message)
+    return starts_max, span_ms

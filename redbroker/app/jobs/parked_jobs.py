@@ -1,0 +1,116 @@
+"""Parks the jobs of functions whose limit has no room, and wakes them again, the oldest first.
+
+A parked job is in Redis, and no process has locked it: see `engine/lua/parked_jobs.lua`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from redbroker.app.jobs.levels import PriorityOrder
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import split_into_chunks
+from redbroker.engine.shares.parking import NONE_PARKED
+from redbroker.jobs.repeated import call_with_retries
+from redbroker.jobs.store import PARKED_PER_CALL_MAX
+
+if TYPE_CHECKING:
+    from redbroker.app.jobs.locked_partition import LockedJob
+    from redbroker.app.jobs.membership import ShareMembership
+    from redbroker.app.jobs.options import QueueOptions
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.jobs.store import QueueStore
+
+log = logging.getLogger(__name__)
+
+CALLS_PER_LOCK = 6
+TIMEOUT_S_MIN = 2.0
+RETURN_DELAY_MS = 1_000
+"""For jobs that cannot be parked."""
+
+
+class ParkedJobs:
+    """The parked jobs of one queue. `functions` are those that have a limit."""
+
+    def __init__(
+        self, queue: QueueOptions, store: QueueStore, membership: ShareMembership, functions: Collection[str]
+    ) -> None:
+        self._queue = queue
+        self._store = store
+        self._membership = membership
+        self._priority_order = PriorityOrder(len(queue.levels))
+        # The caller also renews the permits, which must not end because one partition is unreachable.
+        self._timeout_s = max(TIMEOUT_S_MIN, queue.lock_ms / 1000 / CALLS_PER_LOCK)
+        self._wake_count = 0
+        self._park_count = 0
+        self.functions = set(functions)
+        """The functions that may have parked jobs, as far as this process knows."""
+
+    async def park(self, function: str, jobs: Iterable[LockedJob]) -> None:
+        """Give up the locks of jobs of one function, and let them wait in Redis. They lose no attempt."""
+        jobs_by_partition = defaultdict[tuple["Topic", int], list["LockedJob"]](list)
+        for job in jobs:
+            if job.is_locked:
+                job.abandon()  # first, because a read can lock it again before the reply arrives
+                jobs_by_partition[job.partition.share.topic_partition].append(job)
+        for (topic, partition), partition_jobs in jobs_by_partition.items():
+            for chunk in split_into_chunks(partition_jobs, PARKED_PER_CALL_MAX):
+                await self._park_chunk(topic, partition, function, chunk)
+        self._park_count += 1
+        self.functions.add(function)
+
+    async def _park_chunk(self, topic: Topic, partition: int, function: str, jobs: Sequence[LockedJob]) -> None:
+        """Park jobs with one call. If that fails, return them as usual, so that they lose no attempt."""
+        offsets = [job.record.offset for job in jobs]
+        park = partial(self._store.park, topic, partition, self._membership.member_id, function, offsets)
+        try:
+            await call_with_retries(park, self._timeout_s, setting="")
+        except KafkaError as error:
+            log.warning("Queue %s: jobs that wait for a limit are returned instead: %s", self._queue.name, error)
+            for job in jobs:
+                job.partition.jobs.setdefault(job.record.offset, job)
+                job.finish("return", RETURN_DELAY_MS)
+
+    async def select_younger(self, function: str, jobs: Sequence[LockedJob]) -> list[LockedJob]:
+        """Return those jobs of one partition before which an older job of their function is parked."""
+        if function not in self.functions:
+            return []
+        topic, partition = jobs[0].partition.share.topic_partition
+        [(_, first_offset)] = await self._store.wake(topic, partition, {function: 0})
+        if first_offset == NONE_PARKED:
+            return []
+        return [job for job in jobs if job.record.offset > first_offset]
+
+    async def wake(self, counts: Mapping[str, int]) -> None:
+        """Wake up to so many jobs of each function, for any process, and note which functions have more."""
+        partitions = self._order_partitions()
+        if not partitions or not counts:
+            return
+        park_count = self._park_count
+        left_counts = dict(counts)
+        still_parked = set[str]()
+        for topic, partition in partitions:
+            wake = partial(self._store.wake, topic, partition, dict(left_counts))
+            results = await call_with_retries(wake, self._timeout_s, setting="")
+            for function, (used_count, first_offset) in zip(counts, results, strict=True):
+                left_counts[function] -= used_count
+                if first_offset != NONE_PARKED:
+                    still_parked.add(function)
+        if park_count == self._park_count:  # otherwise the replies may be out of date
+            self.functions -= counts.keys()
+        self.functions |= still_parked
+
+    def _order_partitions(self) -> list[tuple[Topic, int]]:
+        """Return the partitions in the order in which they get room: by priority as for reads, and then in turns."""
+        self._wake_count += 1
+        ordered = []
+        for level in self._priority_order.choose_order():
+            name = self._queue.topics[level]
+            partitions = [(topic, partition) for topic, partition in self._membership.partitions if topic.name == name]
+            first_index = self._wake_count % max(1, len(partitions))
+            ordered += partitions[first_index:] + partitions[:first_index]
+        return ordered

@@ -1,0 +1,160 @@
+"""The limits of queues and of their functions, across all processes: `engine.limits`.
+
+`lua/take_permits.lua` describes the data. The limits come with each call, from the code of the process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from redbroker.base.errors import value_or_raise
+from redbroker.base.types import split_into_chunks
+from redbroker.engine.groups.lag import Backlog
+from redbroker.engine.keys import GroupKeys
+from redbroker.engine.scripts import script
+from redbroker.engine.shares.parking import count_parked
+
+if TYPE_CHECKING:
+    from redbroker.engine.log.log import Log
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.shares.shares import Shares
+
+WHOLE_QUEUE = ""
+"""In place of the name of a function."""
+DECLARED_MS = 600_000
+"""Limits are shown for so long after the last call of a process that has them."""
+SPAN_UNITS_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
+
+
+class Limit(NamedTuple):
+    """At most `starts_max` attempts start within any `span_ms`, and at most `running_max` run. 0 means no limit."""
+
+    starts_max: int = 0
+    span_ms: int = 0
+    running_max: int = 0
+
+    @property
+    def rate(self) -> str | None:
+        """The rate as users write it, such as `100/m` or `10/5m`; None without one."""
+        if not self.starts_max:
+            return None
+        unit = next(unit for unit, unit_ms in SPAN_UNITS_MS.items() if self.span_ms % unit_ms == 0)
+        unit_count = self.span_ms // SPAN_UNITS_MS[unit]
+        span = unit if unit_count == 1 else f"{unit_count}{unit}"
+        return f"{self.starts_max}/{span}"
+
+
+NO_LIMIT = Limit()
+
+
+class LimitState(NamedTuple):
+    """A limit, and how much of it is used.
+
+    function   its name, or None for the limit of the whole queue
+    running    the jobs that run under this limit
+    started    the attempts that have started within the span of the rate; 0 without a rate
+    waiting    the parked jobs of the function, or all waiting jobs of the queue
+    """
+
+    function: str | None
+    rate: str | None
+    max_running: int | None
+    running: int
+    started: int
+    waiting: int
+    is_reached: bool
+
+    @property
+    def is_waited_for(self) -> bool:
+        """Whether jobs wait, and this limit lets none of them start."""
+        return self.is_reached and self.waiting > 0
+
+
+class Limits:
+    """The limits of all queues. All calls can be repeated, and raise KafkaError.
+
+    `track_expiry` is `Expiry.track_expiry`: a Redis that evicts keys must not forget what has started.
+    """
+
+    def __init__(self, shares: Shares, log: Log, track_expiry: Callable[[bytes, int], int]) -> None:
+        self._shares = shares
+        self._storage = shares.storage
+        self._log = log
+        self._track_expiry = track_expiry
+
+    async def take_permits(
+        self,
+        queue: str,
+        member: str,
+        sequence: int,
+        lease_ms: int,
+        limits: Sequence[tuple[str, int, int, int, int]],
+        wanted: Sequence[int],
+    ) -> tuple[list[bool], list[tuple[int, int]]]:
+        """Store how many jobs a member runs, and let it start more. `Calls.take_permits` describes the arguments."""
+        key = GroupKeys(self._shares.prefix, queue).limits
+        has_no_expiry = self._track_expiry(key, DECLARED_MS)
+        args: list[str | int] = [member, sequence, lease_ms, " ".join(map(str, wanted)), DECLARED_MS, has_no_expiry]
+        for limit in limits:
+            args += limit
+        grants, *rooms = await self._storage.run(script("take_permits"), (key,), args)
+        return [grant == "1" for grant in grants.decode()], [(room, wait_ms) for room, wait_ms, *_ in rooms]
+
+    async def load_states(self, queue: str, topics: Sequence[Topic]) -> list[LimitState]:
+        """Return the limits that a process of the queue has declared last; that of the whole queue comes first.
+
+        `topics` are those of its priorities. The list is empty if no process with limits has run for `DECLARED_MS`.
+        """
+        key = GroupKeys(self._shares.prefix, queue).limits
+        limits = await self._load_declared(key)
+        if not limits:
+            return []
+        args: list[str | int] = ["", 0, 0, "", 0, 0]  # without a member, the script only reads
+        for function, limit in limits.items():
+            args += (function, *limit, 0)
+        _, *rooms = await self._storage.run(script("take_permits"), (key,), args)
+        states = []
+        for (function, limit), (room, _, running, started) in zip(limits.items(), rooms, strict=True):
+            if limit == NO_LIMIT:
+                continue
+            state = LimitState(
+                function=function or None,
+                rate=limit.rate,
+                max_running=limit.running_max or None,
+                running=running,
+                started=started,
+                waiting=await self._count_waiting(queue, topics, function),
+                is_reached=room == 0,
+            )
+            states.append(state)
+        return states
+
+    async def _load_declared(self, key: bytes) -> dict[str, Limit]:
+        """Return the limits of the last call by function, unless that is `DECLARED_MS` ago."""
+        declared, declared_ms = await self._storage.call(key, "HMGET", key, "declared", "declared_ms")
+        if declared is None:
+            return {}
+        now_s, _ = await self._storage.call(key, "TIME")
+        if int(declared_ms) + DECLARED_MS < int(now_s) * 1000:
+            return {}
+        limits = {}
+        for name, *numbers in split_into_chunks(declared.split(b" "), 4):
+            limits[name.decode().removeprefix("=")] = Limit(*map(int, numbers))
+        return limits
+
+    async def _count_waiting(self, queue: str, topics: Sequence[Topic], function: str) -> int:
+        """Count the parked jobs of a function, or for `WHOLE_QUEUE` all jobs that are due and do not run."""
+        waiting_count = 0
+        for topic in topics:
+            for partition in range(topic.partitions):
+                share = self._shares.of(topic, partition, queue)
+                if function != WHOLE_QUEUE:
+                    waiting_count += await count_parked(self._storage, share, function)
+                    continue
+                state = await share.describe()
+                [bounds] = map(value_or_raise, await self._log.bounds([(topic, partition)]))
+                if state.next_offset < 0:  # the limit has not let a process read the partition yet
+                    state = state._replace(first_offset=bounds.log_start_offset, next_offset=bounds.log_start_offset)
+                waiting_count += Backlog.from_share_state(state, bounds.high_watermark).waiting
+        return waiting_count

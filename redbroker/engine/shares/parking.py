@@ -1,0 +1,57 @@
+"""Jobs that wait in Redis for the limit of their function. `lua/parked_jobs.lua` describes the data.
+
+All calls can be repeated, and raise KafkaError.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from redbroker.engine.scripts import script
+
+if TYPE_CHECKING:
+    from redbroker.engine.shares.shares import SharePartition
+    from redbroker.engine.storage import Storage
+
+PARK_MS = 600_000
+"""After this time, any member acquires a parked job. So it also runs if no process knows its limit any more."""
+NONE_PARKED = -1
+"""In place of the first offset that is parked."""
+
+
+async def park_jobs(storage: Storage, share: SharePartition, member: str, function: str, offsets: Iterable[int]) -> int:
+    """Park those of these jobs that the member has locked, and return their number. They lose no attempt."""
+    ranges = list[tuple[str, int, int]]()
+    for offset in sorted(set(offsets)):
+        first_offset = offset
+        if ranges and ranges[-1][2] == offset - 1:
+            _, first_offset, _ = ranges.pop()
+        ranges.append((function, first_offset, offset))
+    return sum(await _run_action(storage, share, "park", ranges, member))
+
+
+async def wake_parked(storage: Storage, share: SharePartition, counts: Mapping[str, int]) -> list[tuple[int, int]]:
+    """Let members acquire the oldest parked jobs of each function in `counts`, at most so many.
+
+    Returns for each function how much of its count is used, and the first offset that is still parked.
+    """
+    results = await _run_action(storage, share, "wake", [(function, count, 0) for function, count in counts.items()])
+    return [(used_count, first_offset) for used_count, first_offset in results]
+
+
+async def count_parked(storage: Storage, share: SharePartition, function: str) -> int:
+    """Count the parked jobs of a function. If they are in more than 5,000 separate ranges, the result is too low."""
+    return sum(await _run_action(storage, share, "count", [(function, 0, 0)]))
+
+
+async def _run_action(
+    storage: Storage, share: SharePartition, action: str, items: Iterable[tuple[str, int, int]], member: str = ""
+) -> list[Any]:
+    """Run parked_jobs.lua, and return its result for each item."""
+    partition = share.partition
+    keys = partition.keys.state, partition.keys.shares, share.keys.held, share.keys.due, share.keys.parked
+    args: list[bytes | str | int] = [partition.topic.hex, action, f"={member}", PARK_MS]
+    for item in items:
+        args += item
+    return list(await storage.run(script("parked_jobs"), (*keys, share.keys.free), args))
