@@ -121,6 +121,8 @@ async def end_results(engine: Engine, queue: str, ids: Iterable[str], reason: st
         job = await engine.results.read(job_id, brief=True, queue=queue)
         if job is None or job.queue != queue:
             return
+        if reason == "cancelled" and job.is_running and not job.cancel:
+            return  # no running job is removed, so the removed record only had its id
         if job.value is None:  # it has no result yet
             value = encode_no_result(job_id, queue, "cancelled" if job.cancel else reason)
         elif job.cancel:

@@ -91,7 +91,8 @@ class SentJob(Generic[R]):
         sent = await sums.send([1, 2], result=True)
         total = await sent.result(timeout_s=10)
 
-    - `status` also returns None after a job has waited for 30 days beyond its time. If it was cancelled, it never runs.
+    - `status` also returns None after a job has waited for 30 days beyond its time. If it was cancelled but is still
+      in the outbox or in its queue then, it can run.
     - Results and cancellations survive a failover as jobs do. `attempt` and `progress` can then be older.
     - If its process dies, a job is `running` until its lock ends, and then `retrying`.
     - After `redbroker queue redrive`, a failed job is `waiting` again, with the same id. If the command used a Kafka
