@@ -190,7 +190,7 @@ Cluster: rb:{meta}:…
                             `versions` says the same
     versions       hash     `topics` and `workers`: the time of the last change, always growing;
                             `listed`: equals `topics` while topics exist, see lua/lib/topics_lost.lua
-                            `workers_history`: the last changes of workers, see lua/lib/publish_workers.lua
+                            `workers_history`: the last changes of workers, see lua/lib/worker_history.lua
     journal        zset     the latest changes of `topics` and of configs, scored by version, see lua/lib/journal.lua
     cluster        string   cluster id
     needs          string   "<level> <version>": who can open the data, see metadata/level.py; missing: every version

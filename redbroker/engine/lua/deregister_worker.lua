@@ -5,7 +5,7 @@
 -- KEYS     workers beats versions changes missing absent
 -- ARGV     node_id instance address
 -- RETURNS  removed
--- USES     clock publish_workers
+-- USES     clock worker_history
 
 redis.call('HDEL', missing, address)
 local registered = redis.call('HGET', workers, node_id)

@@ -6,7 +6,7 @@
 -- KEYS     workers nodes beats versions changes missing absent
 -- ARGV     address timeout_ms:int
 -- RETURNS  forgotten
--- USES     clock publish_workers
+-- USES     clock worker_history
 
 local forgotten = redis.call('HDEL', missing, address)
 local node_id = redis.call('HGET', nodes, address)

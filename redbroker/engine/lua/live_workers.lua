@@ -6,7 +6,7 @@
 -- KEYS     workers beats versions
 -- ARGV     known_version timeout_ms:int
 -- RETURNS  version workers changed
--- USES     clock list_workers
+-- USES     clock worker_history
 
 local newest_beat_ms = redis.call('ZREVRANGE', beats, 0, 0, 'WITHSCORES')[2]
 if newest_beat_ms and clock() - tonumber(newest_beat_ms) > timeout_ms then

@@ -509,7 +509,7 @@ class Workers:
         self._update(*worker_list)
 
     def _update(self, version: bytes, workers: Sequence[bytes], changed_ids: Sequence[bytes] = ()) -> None:
-        """Update the live workers from a reply of list_workers.lua, unless its version is known.
+        """Update the live workers from a reply of worker_history.lua, unless its version is known.
 
         Without `changed_ids`, `workers` has all workers. Otherwise it has only those with these node ids that still
         exist.

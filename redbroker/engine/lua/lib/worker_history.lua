@@ -1,0 +1,40 @@
+-- worker_history: writes and reads the history of the list of workers.
+--
+-- The history is ";VERSION ID ID;VERSION ID;VERSION": between two versions, the node ids that have changed. Only its
+-- end is kept. Older workers change the version without it; then it begins again.
+--
+-- USES     publish_change
+local HISTORY_BYTES = 4000
+
+-- Publishes that the workers with these node ids have changed, and adds them to the history.
+local function publish_workers(versions, changes, ids)
+  local previous_version, history = unpack(redis.call('HMGET', versions, 'workers', 'workers_history'))
+  local expected_end = previous_version and ';' .. previous_version or ''
+  if not history or expected_end == '' or string.sub(history, -#expected_end) ~= expected_end then
+    history = expected_end
+  end
+  history = history .. ' ' .. table.concat(ids, ' ') .. ';' .. publish_change(versions, changes, 'workers')
+  redis.call('HSET', versions, 'workers_history', string.sub(history, -HISTORY_BYTES))
+end
+
+-- Returns three values: the version of the list of workers, the entries of workers, and the node ids that
+-- have changed since `known_version`.
+--
+-- If the history has all these changes, only the workers with these node ids are returned.
+-- Otherwise all workers are returned, without node ids. If the caller knows this version, both lists are empty.
+local function list_workers(workers, versions, known_version)
+  local version = redis.call('HGET', versions, 'workers') or '0'
+  if version == known_version then return version, {}, {} end
+  local history = redis.call('HGET', versions, 'workers_history') or ''
+  local _, changes_start = string.find(history, ';' .. known_version .. ' ', 1, true)
+  if not changes_start or string.sub(history, -#version - 1) ~= ';' .. version then
+    return version, redis.call('HVALS', workers), {}
+  end
+  local entries = {}
+  local changed_ids = {}
+  for id in string.gmatch(string.sub(history, changes_start), ' (%d+)') do
+    changed_ids[#changed_ids + 1] = id
+    entries[#entries + 1] = redis.call('HGET', workers, id) or nil
+  end
+  return version, entries, changed_ids
+end
