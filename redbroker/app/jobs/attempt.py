@@ -153,10 +153,11 @@ class Attempt:
 
         Raises ResultDroppedError if a worker has not stored the result.
         """
+        delivery = self._delivery  # a result that was in time stays so while a failover delays the call
         if progress := self._unstored_progress:
             await call_with_retries(lambda: self._note(progress=progress))
         await call_with_retries(
-            lambda: self._store.end(self._state_id, self._topic, self._keep_ms, result or b"", self._delivery)
+            lambda: self._store.end(self._state_id, self._topic, self._keep_ms, result or b"", delivery)
         )
 
     async def _note(

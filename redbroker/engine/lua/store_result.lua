@@ -6,6 +6,10 @@
 -- A delivery replaces no result. If the job was cancelled and has stopped running, its result is `if_cancelled`.
 -- lib/job_delivery.lua describes the delivery, and its replies.
 --
+-- A sender can see a success before the replicas have it, and a failover can then lose it together with the lock. So a
+-- success that was in time needs no lock, unless another attempt has begun. If even the beginning of its attempt was
+-- lost, it also replaces a cancellation, which was accepted only because of that loss.
+--
 -- A small success is sent in its notification, which saves a round trip. A space would end the value there, so the
 -- byte 1 stands for it.
 --
@@ -16,7 +20,7 @@
 -- ARGV     queue record digest holder verified:int
 -- ARGV     value ttl_ms:int cancelled:int if_cancelled held:int
 -- RETURNS  done
--- USES     share_ranges allow_when_full expire job_delivery
+-- USES     clock share_ranges allow_when_full expire job_delivery
 
 local SMALL_BYTES = 4096
 
@@ -24,18 +28,21 @@ if queue ~= '' and (redis.call('HGET', result, 'queue') or queue) ~= queue then 
 if is_other_job(result, digest) then return OTHER_JOB end
 if record ~= '' then
   local has_value = redis.call('HEXISTS', result, 'value') == 1
-  local cancel, until_ms = unpack(redis.call('HMGET', result, 'cancel', 'until'))
+  local cancel, until_ms, last_attempt, own_holder =
+    unpack(redis.call('HMGET', result, 'cancel', 'until', 'attempt', 'holder'))
   if has_value and not cancel then
     allow_when_full(result)
     redis.call('HSET', result, 'queue', queue) -- the call may be a repeated one, and WAIT covers only writes
     return 1
   end
-  if verified == 0 and not is_running_delivery(result, record, holder) then return ask_partition(result) end
-  if has_value then
-    value = ''
-  elseif cancel and tonumber(until_ms or 0) <= clock() then
-    value = if_cancelled
-  end
+  local lost_attempts = tonumber(string.match(holder, '^%d+')) - tonumber(last_attempt or 0)
+  local is_own_success = string.sub(value, 1, 1) == '=' and is_own_record(result, record)
+  local is_restored = is_own_success and lost_attempts > 0
+  local is_latest = is_own_success and lost_attempts == 0 and own_holder == holder
+  local may_store = verified == 1 or is_restored or is_latest or is_running_delivery(result, record, holder)
+  if not may_store then return ask_partition(result) end
+  local has_ended = has_value or (cancel and tonumber(until_ms or 0) <= clock())
+  if has_ended and not is_restored then value = has_value and '' or if_cancelled end
 end
 if value == '' and redis.call('EXISTS', result) == 0 then return 1 end
 if string.sub(value, 1, 1) == '!' then

@@ -271,3 +271,17 @@ async def test_the_mark_of_a_cancelled_job_expires_long_after_its_time() -> None
         assert (await app.job(job_id).status()).state == "cancelled"
         await test.advance(2)
         assert await app.job(job_id).status() is None
+
+
+async def test_a_success_is_stored_again_if_a_failover_has_lost_its_attempt() -> None:
+    app = RedBroker()
+    numbers = app.queue("numbers", value=int)
+    async with app.test(queues=[]) as test:
+        job = await numbers.send(VALUE, result=True)
+        [record] = await test.records("numbers")
+        # Redis has neither the lock nor the beginning of this attempt, so it accepts the cancellation.
+        store = RedisStore(test.engine, numbers.name)
+        attempt = Attempt(store, numbers.options, record._replace(value=b"1"), "ann", 1, is_overdue=lambda: False)
+        assert await job.cancel()
+        await attempt.store_result(b"=2")
+        assert await job.result() == 2

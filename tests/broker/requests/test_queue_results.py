@@ -17,7 +17,7 @@ DELIVERY = JobDelivery("shop.jobs", partition=0, offset=0, digest="ab", member="
 async def test_a_worker_stores_no_result_of_a_delivery_without_the_lock(worker: DirectWorker) -> None:
     shop = await Team.of(worker, "shop")
     await shop.call("register")
-    await shop.call("end", delivery=list(DELIVERY))
+    await shop.call("end", delivery=list(DELIVERY._replace(is_overdue=True)))
     job = await worker.engine.results.read(ID)
     assert job is not None
     assert job.value is None
