@@ -42,7 +42,7 @@ class Process(VirtualLoop):
     def time(self) -> float:
         return self.machine.now_s
 
-    async def create_connection(self, factory: Any, host: str, port: int) -> Any:  # type: ignore[override]
+    async def create_connection(self, factory: Any, host: str, port: int, ssl: None = None) -> Any:  # type: ignore[override]
         return await self.connect(self, factory, host)
 
     def after(self, callbacks: int, then: Callable[[], None]) -> None:

@@ -1,0 +1,64 @@
+"""Runs and checks the programs of some seeds: `PYTHONHASHSEED=0 python -m tests.simulation.limits FIRST COUNT`."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import multiprocessing
+import os
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+from redbroker.broker.api import load_apis
+from tests.simulation.limits.checker import LimitChecker
+from tests.simulation.limits.program import draw_program
+from tests.simulation.limits.run import Run
+from tests.simulation.repeatable import make_repeatable
+
+
+def check_seed(seed: int, trace_path: Path | None) -> None:
+    """Print the anomalies of a seed, and end the process without cleaning up, with 1 if there are any."""
+    make_repeatable(seed)
+    logging.disable()
+    program = draw_program(seed)
+    run = Run(program, seed)
+    if trace_path:
+        run.network.trace = []
+    history = run.run()
+    verdict = LimitChecker(program, history).check()
+    outcome = "ok" if verdict.valid else "FAILED"
+    print(f"{outcome} seed {seed}: {len(history.calls)} attempts, {run.network.commands:,} commands")
+    for finding in verdict.findings.values():
+        print(f"    {finding.count} x {finding.name}: {finding.examples[0]:.700}")
+    if not verdict.valid:
+        print(f"    {replace(program, jobs=(), faults=())}\n    {history.faults}")
+    if trace_path:
+        call_lines = [f"{call.began_s:.5f} {call}\n" for call in history.calls]
+        trace_path.write_text("".join(sorted([*run.network.trace, *call_lines])))
+    sys.stdout.flush()
+    os._exit(0 if verdict.valid else 1)
+
+
+def main() -> int:
+    """Return 1 if a seed has failed."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("first", type=int)
+    parser.add_argument("count", type=int)
+    parser.add_argument("--all", action="store_true", help="continue after a seed has failed")
+    parser.add_argument("--trace", type=Path, help="a file for the attempts and Redis commands of the last seed")
+    options = parser.parse_args()
+    load_apis()
+    has_failed = False
+    for seed in range(options.first, options.first + options.count):
+        child = multiprocessing.get_context("fork").Process(target=check_seed, args=(seed, options.trace))
+        child.start()
+        child.join()
+        has_failed = has_failed or child.exitcode != 0
+        if has_failed and not options.all:
+            break
+    return int(has_failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,80 @@
+"""Drawn programs keep their limits, and faults that are planted in a copy of the product are found."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from tests.simulation.test_runs import ROOT
+from tests.support.repetitions import quick_and_long
+
+PLANTED_RUNS = 60
+
+
+class Planted(NamedTuple):
+    """A fault: in a file of `redbroker/`, `right` becomes `wrong`. The checker must report `anomaly`."""
+
+    anomaly: str
+    file: str
+    right: str
+    wrong: str
+
+
+FAULTS = {
+    "a start is forgotten too early": Planted(
+        "above-rate",
+        "engine/lua/take_permits.lua",
+        "entry.time_ms + span_ms > now",
+        "entry.time_ms + span_ms / 2 > now",
+    ),
+    "each process has a max_running of its own": Planted(
+        "too-many-running", "engine/lua/take_permits.lua", " - (running[limit.name] or 0)", ""
+    ),
+    "a job of a limited function does not count for its queue": Planted(
+        "above-rate", "engine/lua/take_permits.lua", "if limit ~= all_limits[1] then take(all_limits[1]) end", ""
+    ),
+    "a dead process keeps its permits": Planted(
+        "idle-room", "engine/lua/take_permits.lua", "tonumber(end_ms) > now", "true"
+    ),
+    "parking costs an attempt": Planted("lost-attempt", "engine/lua/parked_jobs.lua", "park_ms, 1)", "park_ms, 0)"),
+}
+
+
+def run_seeds(folder: Path, count: int) -> tuple[int, str]:
+    """Return the exit code and the output of the first seeds. If `folder` has a `redbroker`, that one runs."""
+    environment = {**os.environ, "PYTHONHASHSEED": "0", "PYTHONPATH": str(ROOT)}
+    command = [sys.executable, "-m", "tests.simulation.limits", "0", str(count)]
+    ended = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+    return ended.returncode, ended.stdout + ended.stderr
+
+
+@pytest.mark.timeout(1_800)
+@pytest.mark.parametrize("count", quick_and_long(4, 150))
+def test_drawn_programs_have_no_anomaly(count: int, tmp_path: Path) -> None:
+    code, output = run_seeds(tmp_path, count)
+    assert code == 0, output
+    assert output.count("ok seed") == count
+
+
+def test_each_fault_has_its_place_in_the_source() -> None:
+    for name, fault in FAULTS.items():
+        assert (ROOT / "redbroker" / fault.file).read_text().count(fault.right) == 1, name
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", FAULTS)
+def test_a_planted_fault_is_found(name: str, tmp_path: Path) -> None:
+    fault = FAULTS[name]
+    shutil.copytree(ROOT / "redbroker", tmp_path / "redbroker")
+    path = tmp_path / "redbroker" / fault.file
+    path.write_text(path.read_text().replace(fault.right, fault.wrong))
+    code, output = run_seeds(tmp_path, PLANTED_RUNS)
+    assert code == 1
+    assert f" x {fault.anomaly}: " in output
