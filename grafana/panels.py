@@ -260,6 +260,11 @@ DASHBOARDS: dict[str, list[Panel]] = {
             {"{{group}}": f"max by (group) (redbroker_group_members{{{GROUP}}} and on (group) {WAITING_S})"},
         ),
         Panel("Oldest running job", "s", {"{{group}}": f"max by (group) (redbroker_queue_running_seconds{{{GROUP}}})"}),
+        Panel(
+            "Jobs that wait for a limit",
+            "short",
+            {"{{group}} {{function}}": f"max by (group, function) (redbroker_queue_limited_jobs{{{GROUP}}})"},
+        ),
     ],
     "workers": [
         Panel(

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from redbroker.admin.reports import catalog
+from redbroker.admin.reports.queue_limits import describe_waits
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.logs import escape_controls
 from redbroker.cli import dlq, queue_removal
@@ -89,8 +90,8 @@ def describe(
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
 ) -> None:
-    """Show the partitions of a queue, its processes, the attempts of each function in the last hour, its schedules,
-    the next delayed jobs, the configs of its group, and other groups that hold finished jobs back.
+    """Show the partitions of a queue, its processes, its limits, the attempts of each function in the last hour, its
+    schedules, the next delayed jobs, the configs of its group, and other groups that hold finished jobs back.
     """
     from redbroker.admin.queues import queue_snapshot
 
@@ -119,7 +120,7 @@ def jobs(
     It prints the command for the next page; in JSON, `next` has the --after of each state. Processes report every two
     seconds. Redis keeps the last error of 5,000 jobs of a queue, for up to a week.
     """
-    from redbroker.admin.queues import load_jobs
+    from redbroker.admin.queues import load_jobs, queue_snapshot
 
     dead_letters_hint = f"dead letters: redbroker dlq list {escape_controls(name)}.dlq"
     if state and state not in STATES:
@@ -127,11 +128,16 @@ def jobs(
     if after and not state:
         raise UsageError("--after continues the list of one state; fix: add --state")
 
+    limit_notes: list[str] = []
+
     async def load_pages(cluster: Cluster) -> dict[str, JobPage]:
         states = [state] if state else STATES
         pages = {}
         for job_state in states:
             pages[job_state] = await load_jobs(cluster, name, job_state, after, limit)
+        if output is Format.TEXT and "waiting" in pages and pages["waiting"]["jobs"]:
+            with suppress(KafkaError):  # the jobs are listed also without the note
+                limit_notes.extend(format_limit_notes(await queue_snapshot(cluster, name, next_delayed="none")))
         return pages
 
     pages = run_with_cluster(load_settings_preferring_redis(storage), load_pages)
@@ -145,6 +151,8 @@ def jobs(
     for job_state, job_page in pages.items():
         if job_page["jobs"]:
             make_console().print(render_jobs(job_state, job_page["jobs"]))
+        if job_state == "waiting" and limit_notes:
+            print("\n".join(limit_notes))
         if job_state in cursors:
             print(f"more: redbroker queue jobs {name} --state {job_state} --limit {limit} --after {cursors[job_state]}")
         elif not job_page["jobs"]:
@@ -199,6 +207,8 @@ def run(
                 print_note(format_pause_note(name))
             elif not queue["workers"]:
                 print_note(f"no process works on {name} now, so the job waits")
+            for note in format_limit_notes(queue):
+                print_note(note)
 
     run_with_cluster(load_settings_preferring_redis(storage), start_job)
 
@@ -252,9 +262,15 @@ def format_pause_note(name: str) -> str:
     return f"{name} is paused: no job begins until `redbroker queue resume {name}`"
 
 
+def format_limit_notes(queue: QueueRow) -> list[str]:
+    """Return a line for each limit that jobs of a queue wait for."""
+    return [f"{queue['queue']}: {sentence}" for sentence in describe_waits(queue.get("limits", []))]
+
+
 def render_summary(rows: Sequence[QueueRow]) -> RenderableType:
-    """Return a table with a row for each queue, and below it a line for each that is paused or has an error."""
+    """Return a table with a row for each queue, and below it a line for each pause, reached limit and error."""
     from rich.console import Group as Lines
+    from rich.text import Text
 
     from redbroker.admin.reports.queues import NUMBER_KEYS
 
@@ -263,7 +279,10 @@ def render_summary(rows: Sequence[QueueRow]) -> RenderableType:
     table_rows = [select_columns(row, ("queue", *NUMBER_KEYS)) for row in rows]
     pause_lines = [format_pause_note(row["queue"]) for row in rows if row["paused"]]
     error_lines = [f"{row['queue']}: {row['error']}" for row in rows if row["error"]]
-    return Lines(build_table(table_rows), *pause_lines, *error_lines)
+    limit_lines: list[Text] = []
+    for row in rows:
+        limit_lines += map(Text, format_limit_notes(row))
+    return Lines(build_table(table_rows), *pause_lines, *limit_lines, *error_lines)
 
 
 def render_jobs(state: str, jobs: Sequence[JobRow]) -> RenderableType:
@@ -340,8 +359,19 @@ def render_queue(queue: QueueSnapshot) -> RenderableType:
         }
         for row in queue["functions"]
     ]
+    limits = [
+        {
+            "limit of": row["function"] or "the queue",
+            "rate": row["rate"],
+            "started": row["started"] if row["rate"] else None,
+            "max running": row["max_running"],
+            "running": row["running"],
+            "waiting": row["waiting"],
+        }
+        for row in queue.get("limits", [])
+    ]
     configs = [{"group config": name, "value": value} for name, value in (queue["configs"] or {}).items()]
-    tables: list[Sequence[Mapping[str, object]]] = [functions, schedules, delayed, configs]
+    tables: list[Sequence[Mapping[str, object]]] = [limits, functions, schedules, delayed, configs]
     lines: list[RenderableType] = [render_summary([queue]), "", *render_details(queue)]
     for rows in tables:
         if rows:

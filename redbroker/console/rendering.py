@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from starlette.responses import HTMLResponse
 
+from redbroker.admin.reports.queue_limits import describe_waits
 from redbroker.base.units import format_count
 from redbroker.broker.http.prefix import add_prefix_to_links
 from redbroker.console.access import Permission
@@ -53,7 +54,12 @@ TEMPLATES.globals["static"] = build_static_url
 TEMPLATES.globals["Permission"] = Permission
 TEMPLATES.globals["summarize_topic"] = summarize_topic
 TEMPLATES.filters.update(
-    size=format_size, age=format_duration, counted=format_count, number=format_number, clock=format_time
+    size=format_size,
+    age=format_duration,
+    counted=format_count,
+    number=format_number,
+    clock=format_time,
+    describe_waits=describe_waits,
 )
 
 

@@ -17,7 +17,9 @@ import pytest
 from tests.support.servers import Server
 
 PAGE = Path(__file__).parents[2] / "docs" / "guides" / "queues.md"
-FIRST, QUEUES, WORKERS, WEB, TEST = re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.M | re.S)
+FIRST, QUEUES, WORKERS, WEB, LIMITS, LIMITS_TEST, TEST = re.findall(
+    r"^```python\n(.*?)^```", PAGE.read_text(), re.M | re.S
+)
 
 
 async def test_the_first_queue(valkey: Server, capsys: pytest.CaptureFixture[str]) -> None:
@@ -34,6 +36,13 @@ async def test_the_test_of_a_delayed_job() -> None:
     sys.modules["queues_page"] = sys.modules[__name__]
     exec(compile(FIRST + "\n\n" + TEST, PAGE.name, "exec", dont_inherit=True), names)
     await names["test_a_report_is_delivered_at_its_time"]()
+
+
+async def test_the_test_of_a_limit() -> None:
+    names: dict[str, Any] = {"__name__": "queues_page"}
+    sys.modules["queues_page"] = sys.modules[__name__]
+    exec(compile(LIMITS + "\n\n" + LIMITS_TEST, PAGE.name, "exec", dont_inherit=True), names)
+    await names["test_two_reports_start_in_a_minute"]()
 
 
 async def test_a_web_service_sends_jobs_to_another_process(

@@ -90,7 +90,7 @@ def _app(url: str) -> RedBroker:
     """It handles orders, counts them, and sends mails. Half of it fails."""
     app = RedBroker(url, application_id="Shop")
     orders = app.topic("Orders", key=str, value=int, partitions=1)
-    mails = app.queue("Mails", value=str, partitions=1, retry=Retry(attempts=1))
+    mails = app.queue("Mails", value=str, partitions=1, retry=Retry(attempts=1), rate="100/m", max_running=8)
     mails.every("0 3 * * *", "Newsletter", unique="Newsletter")
     app.stream("Orders").group_by_key().count(store="Totals").to("Totals")
 

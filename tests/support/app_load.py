@@ -61,7 +61,7 @@ async def main(url: str) -> None:
         if mail % 10 == 0:
             raise ValueError("no such address")
 
-    @queues.queue("exports").function(result=True)
+    @queues.queue("exports").function(result=True, max_running=2)
     async def export() -> str:
         return "export.pdf"
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NotRequired, TypedDict, cast
 
 from redbroker.admin.reports import ReportRequest, groups
 from redbroker.admin.reports.groups import GroupSnapshot
+from redbroker.admin.reports.queue_limits import LimitRow, load_limits
 from redbroker.admin.reports.topics import count_records_in_ranges
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, value_or_raise
 from redbroker.base.logs import to_string_or_base64
@@ -59,6 +60,8 @@ class QueueRow(TypedDict):
     oldest_s: float | None
     """The age of the oldest job that is not finished."""
     paused: bool
+    limits: NotRequired[list[LimitRow]]
+    """Older workers omit it."""
     error: str | None
 
 
@@ -201,6 +204,7 @@ def _build_error_row(engine: Engine, name: str, error: str) -> QueueRow:
         "workers": None,
         "oldest_s": None,
         "paused": engine.topics.configs.is_paused(name),
+        "limits": [],
         "error": error,
     }
 
@@ -223,6 +227,7 @@ async def _summarize_group(engine: Engine, group_snapshot: GroupSnapshot, reques
         "workers": len(group_snapshot["members"]),
         "oldest_s": group_snapshot["lag_s"],
         "paused": engine.topics.configs.is_paused(name),
+        "limits": await load_limits(engine, name),
         "error": None,
     }
 

@@ -125,6 +125,8 @@ class Limiter:
         self._wakeup = Wakeup()
         self._exchange_lock = asyncio.Lock()
         self._log = RateLimitedLog(log)
+        self.is_at_limit = False
+        """Whether some limit had no room at the last call."""
 
     @property
     def has_queue_room(self) -> bool:
@@ -251,6 +253,7 @@ class Limiter:
         grants, rooms = await call_with_retries(call)
         for name, (job_count, wait_ms) in zip(self._limits, rooms, strict=True):
             self._rooms[name] = Room(job_count, sent_ms + wait_ms if wait_ms else None)
+        self.is_at_limit = any(room.jobs == 0 for room in self._rooms.values())
         if self._limits_queue and self.has_queue_room:
             self._on_room()
         refused = []

@@ -187,6 +187,7 @@ class QueueRunner(Runner):
             "oldest_waiting_s": oldest_waiting_s,
             "running": len(jobs.running),
             "oldest_running_s": round(self._executor.longest_running_s, 3),
+            "at_limit": self._limiter is not None and self._limiter.is_at_limit,
             "handled": counts.handled,
             "retried": counts.retried,
             "inbox_skipped": counts.inbox_skipped,

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.admin.reports.memory import sample_unlisted_keys
+from redbroker.admin.reports.queue_limits import load_limits
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.broker.metrics.cluster import write_groups, write_partitions, write_transactions
@@ -115,7 +116,7 @@ async def _append_partitions(
 
 
 async def _append_groups(text: Text, broker: Broker, names: list[str]) -> None:
-    """Read and append the lags, states and running jobs of these groups. Skip those that cannot be read."""
+    """Read and append the lags, states, running jobs and limits of these groups. Skip those that cannot be read."""
     settings = broker.settings
     lags = await broker.engine.lags.read(names, partitions_max=settings.metrics_partitions_max)
     readable_groups = {name: lag for name, lag in zip(names, lags, strict=True) if not isinstance(lag, KafkaError)}
@@ -123,6 +124,11 @@ async def _append_groups(text: Text, broker: Broker, names: list[str]) -> None:
     job_ages = await _measure_oldest_jobs(broker.engine, readable_groups)
     text.gauge(
         "redbroker_queue_running_seconds", "How long the oldest job runs that a process of the SDK has.", job_ages
+    )
+    text.gauge(
+        "redbroker_queue_limited_jobs",
+        "Jobs that wait because a limit is reached. The function is empty for the limit of the whole queue.",
+        await _count_limited_jobs(broker.engine, readable_groups),
     )
 
 
@@ -165,6 +171,27 @@ async def _measure_oldest_jobs(engine: Engine, groups: Mapping[str, GroupLag]) -
             for report in reports.values():
                 running_s += report.jobs.values()
             samples.append((format_labels(group=name), max(running_s, default=0.0)))
+    return samples
+
+
+async def _count_limited_jobs(engine: Engine, groups: Mapping[str, GroupLag]) -> list[tuple[str, int]]:
+    """Return a sample for each limit of these groups: its labels, and how many jobs it holds back.
+
+    A group whose limits cannot be read is left out.
+    """
+    share_groups = []
+    for name, group in groups.items():
+        if any(not isinstance(lag, KafkaError) and lag.backlog for lag in group.partitions.values()):
+            share_groups.append(name)
+    samples = []
+    for names in split_into_chunks(share_groups, READS_AT_ONCE):
+        results = await gather_results(load_limits(engine, name) for name in names)
+        for name, limits in zip(names, results, strict=True):
+            if isinstance(limits, KafkaError):
+                continue
+            for limit in limits:
+                labels = format_labels(group=name, function=limit["function"] or "")
+                samples.append((labels, limit["waiting"] if limit["waits_for"] else 0))
     return samples
 
 

@@ -1,0 +1,116 @@
+"""Commands, the console, metrics and `health()` show that a limit is what jobs wait for, and call it no failure."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+
+import pytest
+
+from redbroker import RedBroker
+from tests.broker.metrics.test_exporter import labels, scraped, workers
+from tests.cli.test_queue import row, running, states
+from tests.support.command import as_json, command
+from tests.support.console import running_console
+from tests.support.servers import Server, wait_until
+
+RATE_NOTE = "rate=2/h of function charge holds 3 jobs back"
+RUNNING_NOTE = "max_running=1 of function export holds 1 job back"
+
+
+@pytest.fixture
+def storage(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
+    """The server that commands use."""
+    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
+    return valkey
+
+
+@contextlib.contextmanager
+def running_shop(url: str) -> Iterator[None]:
+    """Run a queue in which three jobs wait for a rate, and one for a running job. Its own limit has room."""
+    app = RedBroker(url)
+    shop = app.queue("shop", partitions=1, max_running=5, drain_s=0)
+    charge = shop.function(name="charge", rate="2/h")(lambda: None)
+
+    @shop.function(max_running=1)
+    async def export() -> None:
+        await asyncio.Event().wait()
+
+    with running(app):
+        for function in [charge] * 5 + [export] * 2:
+            function.blocking.send()
+        wait_until(
+            lambda: [(limit["running"], limit["waiting"]) for limit in row()["limits"]] == [(1, 4), (0, 3), (1, 1)]
+        )
+        yield
+
+
+def test_commands_name_the_limits_that_jobs_wait_for(storage: Server) -> None:
+    with running_shop(storage.unix_url):
+        assert states() == (4, 0, 1, 0, 0)
+        queue_limit, charge_limit, export_limit = as_json("queue", "describe", "shop")["limits"]
+        assert (queue_limit["function"], queue_limit["waits_for"]) == (None, None)
+        assert export_limit["waits_for"] == "max_running"
+        assert charge_limit == {
+            "function": "charge",
+            "rate": "2/h",
+            "started": 2,
+            "max_running": None,
+            "running": 0,
+            "waiting": 3,
+            "waits_for": "rate",
+        }
+        for words in (["list"], ["describe", "shop"], ["jobs", "shop"]):
+            notes = [line.strip() for line in command("queue", *words).lines if " holds " in line]
+            assert notes == [f"shop: {RATE_NOTE}", f"shop: {RUNNING_NOTE}"]
+        assert any(line.split()[:3] == ["charge", "2/h", "2"] for line in command("queue", "describe", "shop").lines)
+        jobs = as_json("queue", "jobs", "shop")["jobs"]
+        assert [(job["state"], job["attempt"]) for job in jobs] == [("running", 1), *[("waiting", 0)] * 4]
+
+
+def test_the_console_names_them(storage: Server) -> None:
+    with running_shop(storage.unix_url), running_console(storage.unix_url) as site:
+        assert "shop at its limit 4 1 0 0" in site.text("/queues")
+        page = site.text("/queues/shop")
+        assert "the queue – – 5 1 4 charge reached 2/h 2 – 0 3 export reached – – 1 1 1" in page
+        assert f"Jobs wait for a limit: {RATE_NOTE}; {RUNNING_NOTE}." in page
+        assert RATE_NOTE in site.text("/queues/shop?state=waiting")
+
+
+def test_workers_export_them(storage: Server) -> None:
+    async def scrape() -> dict:
+        async with workers(storage.url, 1) as served:
+            return await scraped(served)
+
+    with running_shop(storage.unix_url):
+        samples = asyncio.run(scrape())
+    assert samples["redbroker_queue_limited_jobs"] == {
+        labels(group="shop", function=""): 0,
+        labels(group="shop", function="charge"): 3,
+        labels(group="shop", function="export"): 1,
+    }
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("owner", ["queue", "function"])
+async def test_waiting_for_a_limit_is_no_stall(valkey: Server, owner: str) -> None:
+    app = RedBroker(valkey.url)
+    shop = app.queue("shop", partitions=1, rate="1/h" if owner == "queue" else None)
+
+    @shop.function(rate="1/h" if owner == "function" else None)
+    async def charge() -> None:
+        pass
+
+    async with app:
+        await asyncio.sleep(1)
+        assert app.health()["queues"][0]["at_limit"] is False
+        for _ in range(3):
+            await charge.send()
+        await asyncio.sleep(200)
+        health = app.health()
+    [queue] = health["queues"]
+    assert health["healthy"]
+    assert health["progressing"]
+    assert (queue["handled"], queue["retried"], queue["running"]) == (1, 0, 0)
+    assert queue["at_limit"] is True
