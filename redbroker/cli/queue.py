@@ -26,7 +26,7 @@ from redbroker.cli.output import (
     select_columns,
     watch,
 )
-from redbroker.cli.running import load_settings_preferring_redis
+from redbroker.cli.running import load_cluster_settings, load_settings_preferring_redis
 from redbroker.cli.shared import (
     DryRunOption,
     EveryOption,
@@ -247,11 +247,24 @@ def redrive(
 ) -> None:
     """Send the jobs that failed for the last time to their queue again, with all attempts.
 
-    This is `redbroker dlq resend QUEUE.dlq --all`. For single jobs, see `redbroker dlq`.
+    This is `redbroker dlq resend QUEUE.dlq --all`, but dead letters for other topics are left, and the exit code is 1.
+    For single jobs, see `redbroker dlq`.
     """
     from redbroker.engine.metadata.configs import default_dlq_name
+    from redbroker.operations.dead_letters.resending import Selection
+    from redbroker.operations.dead_letters.targets import explain_outside_queue, list_redrive_targets
 
-    dlq.resend(default_dlq_name(name), resend_all=True, storage=storage, output=output, yes=yes, dry_run=dry_run)
+    settings = load_cluster_settings(storage)
+    queue_topics = run_with_cluster(settings, lambda cluster: list_redrive_targets(cluster, name))
+    dlq.confirm_and_resend(
+        settings,
+        default_dlq_name(name),
+        Selection(),
+        output=output,
+        yes=yes,
+        dry_run=dry_run,
+        refusal=partial(explain_outside_queue, name, queue_topics),
+    )
 
 
 app.command()(queue_removal.empty)
