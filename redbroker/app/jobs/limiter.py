@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from redbroker.app.jobs.locks import RENEWALS_PER_LOCK
 from redbroker.app.jobs.membership import PERMISSION_DENIED_CODES
 from redbroker.app.jobs.parked_jobs import ParkedJobs
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.folded_log import RateLimitedLog
 from redbroker.client.consumer.wakeup import Wakeup
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
     from redbroker.jobs.store import QueueStore
 
-log = logging.getLogger(__name__)
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.jobs.runner"))
 
 POLL_S = 0.5
 """How often a process asks whether others have given permits back, while it waits for one."""

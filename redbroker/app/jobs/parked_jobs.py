@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.levels import PriorityOrder
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.shares.parking import NONE_PARKED
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.jobs.store import QueueStore
 
-log = logging.getLogger(__name__)
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.jobs.runner"))
 
 CALLS_PER_LOCK = 6
 TIMEOUT_S_MIN = 2.0

@@ -14,7 +14,7 @@
 --   wake    lets members acquire the oldest `number` jobs at once. While woken jobs wait for a member, it wakes no
 --           others: the room in the limit may be for those. The `result` has how much of `number` is used, and the
 --           first offset that is still parked, or -1
---   count   the `result` is the number of parked jobs. It stops after some thousand separate ranges
+--   count   the `result` is the number of parked jobs. After some thousand entries, each counts as one job
 --
 -- KEYS     state shares held due parked free
 -- ARGV     topic_id action owner park_ms:int
@@ -130,9 +130,34 @@ local function wake(name, count)
   end
 end
 
+-- Returns whether an entry is sorted before a string. Lua's own `<` would depend on the locale of the server.
+local function is_before(entry, bound)
+  for i = 1, #bound do
+    local difference = (string.byte(entry, i) or -1) - string.byte(bound, i)
+    if difference ~= 0 then return difference < 0 end
+  end
+  return false
+end
+
+-- Counts the entries before a string, by bisection. The ACL of an existing Redis user may not allow ZLEXCOUNT.
+local function count_entries_before(bound)
+  local low = 0
+  local high = redis.call('ZCARD', parked)
+  while low < high do
+    local middle = math.floor((low + high) / 2)
+    if is_before(redis.call('ZRANGE', parked, middle, middle)[1], bound) then
+      low = middle + 1
+    else
+      high = middle
+    end
+  end
+  return low
+end
+
 local function count_parked(name)
-  local count = 0
+  local count = count_entries_before(name .. '!') - count_entries_before(name .. ' ')
   for _, entry in ipairs(list_entries(name, 5 * RANGES_MAX)) do
+    count = count - 1 -- its exact number of jobs follows
     for _, part in ipairs(find_parked_parts(entry)) do
       count = count + part.last - part.first + 1
     end

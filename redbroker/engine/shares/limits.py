@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import value_or_raise
 from redbroker.base.types import split_into_chunks
-from redbroker.engine.groups.lag import Backlog
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.scripts import script
 from redbroker.engine.shares.parking import count_parked
@@ -144,7 +143,7 @@ class Limits:
         return limits
 
     async def _count_waiting(self, queue: str, topics: Sequence[Topic], function: str) -> int:
-        """Count the parked jobs of a function, or for `WHOLE_QUEUE` all jobs that are due and do not run."""
+        """Count the parked jobs of a function, or for `WHOLE_QUEUE` all that wait for their first attempt."""
         waiting_count = 0
         for topic in topics:
             for partition in range(topic.partitions):
@@ -154,7 +153,7 @@ class Limits:
                     continue
                 state = await share.describe()
                 [bounds] = map(value_or_raise, await self._log.bounds([(topic, partition)]))
-                if state.next_offset < 0:  # the limit has not let a process read the partition yet
-                    state = state._replace(first_offset=bounds.log_start_offset, next_offset=bounds.log_start_offset)
-                waiting_count += Backlog.from_share_state(state, bounds.high_watermark).waiting
+                next_offset = max(state.next_offset, bounds.log_start_offset)
+                never_locked_count = max(0, bounds.high_watermark - next_offset - state.cancelled)
+                waiting_count += never_locked_count + state.unbegun + state.late
         return waiting_count

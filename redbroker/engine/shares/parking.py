@@ -41,7 +41,7 @@ async def wake_parked(storage: Storage, share: SharePartition, counts: Mapping[s
 
 
 async def count_parked(storage: Storage, share: SharePartition, function: str) -> int:
-    """Count the parked jobs of a function. If they are in more than 5,000 separate ranges, the result is too low."""
+    """Count the parked jobs of a function. Beyond some thousand separate ranges, each counts as one job."""
     return sum(await _run_action(storage, share, "count", [(function, 0, 0)]))
 
 

@@ -175,6 +175,40 @@ async def test_a_process_that_stalls_beyond_its_lease_asks_again(
     assert journal.times_s[0] >= granted_s[1]
 
 
+@pytest.mark.virtual_time
+@SCOPES
+async def test_priorities_and_partitions_share_a_limit_and_high_jobs_come_first(valkey: Server, scope: str) -> None:
+    journal = Journal()
+    of_function = {"rate": "1/s"} if scope == "function" else {}
+    of_queue = {"rate": "1/s"} if scope == "queue" else {}
+    service = Service(valkey.url, journal, of_function, priorities=True, partitions=2, **of_queue)
+    async with service.app:
+        await service.limited.send(-1)
+        await until(lambda: journal.numbers)
+        for number in range(12):
+            await service.limited.options(priority="low" if number < 6 else "high").send(number)
+        await asyncio.sleep(0.5)
+        engine: Any = service.app.connection.engine
+        topics = [engine.topics.get(name) for name in service.queue.options.topics]
+        [state] = await engine.limits.load_states("work", topics)
+        assert (state.waiting, state.is_waited_for) == (12, True)
+        await until(lambda: len(journal.numbers) == 13)
+    assert 11.9 < journal.times_s[-1] - journal.times_s[0] < 13
+    assert sum(number >= 6 for number in journal.numbers[1:7]) >= 5
+
+
+@pytest.mark.virtual_time
+async def test_a_later_process_continues_with_the_parked_jobs(valkey: Server) -> None:
+    journal = Journal()
+    first, second = (Service(valkey.url, journal, {"rate": "1/2s"}) for _ in range(2))
+    async with first.app:
+        await asyncio.gather(*(first.limited.send(number) for number in range(4)))
+        await asyncio.sleep(1)
+    async with second.app:
+        await until(lambda: len(journal.numbers) == 4, timeout_s=7)
+    assert (journal.numbers, journal.attempts) == ([0, 1, 2, 3], {1})
+
+
 async def test_a_thread_that_outlives_its_time_limit_keeps_its_permit(valkey: Server) -> None:
     app = RedBroker(valkey.url)
     queue = app.queue("work", retry=Retry(attempts=1))

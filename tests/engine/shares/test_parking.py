@@ -17,9 +17,9 @@ from tests.support.servers import Server
 LIMITS = ShareLimits(lock_ms=3_600_000, in_flight_max=10, one_by_one=True)
 
 
-async def fill(engine: Engine) -> SharePartition:
+async def fill(engine: Engine, count: int = 100) -> SharePartition:
     topic = await engine.topics.create("jobs", 1, {"retention.ms": "-1"})
-    batch = build_batch([Record(offset, 1000, None, b"") for offset in range(100)])
+    batch = build_batch([Record(offset, 1000, None, b"") for offset in range(count)])
     await engine.log.append([Append.of(topic, 0, batch)], acks=1, timeout_ms=30_000)
     return engine.shares.of(topic, 0, "jobs")
 
@@ -55,6 +55,16 @@ async def test_parked_jobs_leave_the_limit_of_jobs_in_flight_to_the_others(engin
         assert list(await lock(share, 100)) == list(range(first, first + 10))
         await park_jobs(engine.storage, share, "ann", "f", range(first, first + 10))
     assert await share.find_first_unfinished() == 0
+
+
+async def test_more_separate_jobs_than_one_script_reads_are_counted(engine: Engine) -> None:
+    share = await fill(engine, 11_000)
+    await share.acquire("ann", LIMITS._replace(in_flight_max=11_000), end=11_000, max_records=11_000, begin=0)
+    for first in range(0, 11_000, 1_000):
+        await park_jobs(engine.storage, share, "ann", "f", range(first, first + 1_000, 2))
+    await park_jobs(engine.storage, share, "ann", "e", [1])
+    await park_jobs(engine.storage, share, "ann", "f.g", [3])
+    assert await count_parked(engine.storage, share, "f") == 5_500
 
 
 async def test_a_job_that_was_cancelled_or_has_run_meanwhile_is_not_woken(engine: Engine) -> None:
