@@ -229,20 +229,23 @@ async def test_a_record_with_a_copied_id_runs_but_leaves_the_status_alone(option
     app = RedBroker()
     numbers = app.queue("numbers", value=int, retry=Retry(attempts=1))
     seen = []
+    results_seen = set()
 
     @numbers.worker(concurrency=1)
     async def invert(number: int) -> float:
         seen.append(number)
+        results_seen.add((await job.status()).result)
         return 1 / number
 
     async with app.test() as test:
         async with test.backlog():
             job = await numbers.send(2, result=True, **options)
-            for number in (0, 4):
+            for number in (4, 0):
                 await numbers.sender.store("numbers", b"%d" % number, None, [("job-id", job.id), ("job-result", "")])
         await test.advance(10)
         status = await job.status()
         assert (status.state, status.result, status.error, sorted(seen)) == ("succeeded", 0.5, None, [0, 2, 4])
+        assert results_seen <= {None, 0.5}
 
 
 async def test_the_mark_of_a_cancelled_job_expires_long_after_its_time() -> None:
