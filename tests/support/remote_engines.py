@@ -17,7 +17,7 @@ from redbroker.base.backoff import Backoff
 from redbroker.broker.api import load_apis
 from redbroker.broker.dispatch import read_request, respond
 from redbroker.broker.server import Server
-from redbroker.broker.session import Session
+from redbroker.broker.session import ANONYMOUS, Session
 from redbroker.broker.state.connection_state import ConnectionState
 from redbroker.client.connection import Connection
 from redbroker.engine import Engine
@@ -73,10 +73,11 @@ def redirect(patch: pytest.MonkeyPatch, valkey: Any, kafka: str | None) -> None:
 
 
 class Loopback:
-    """The transport of a channel. It gives each request to the dispatch of a worker."""
+    """The transport of a channel. It gives each request to the dispatch of a worker, as one of `principal`."""
 
-    def __init__(self, server: Server, tasks: TaskSet, channel: Channel) -> None:
+    def __init__(self, server: Server, tasks: TaskSet, channel: Channel, principal: str = ANONYMOUS) -> None:
         self._server = server
+        self._principal = principal
         self.channel = channel
         self._frames = asyncio.Queue[bytes]()
         self._serving = tasks.start(self._serve())
@@ -86,7 +87,7 @@ class Loopback:
         channel.connection_made(self)
 
     async def _serve(self) -> None:
-        session = Session("127.0.0.1")
+        session = Session("127.0.0.1", self._principal)
         state = ConnectionState()
         try:
             while True:
