@@ -9,6 +9,13 @@ from collections.abc import Iterator
 import pytest
 
 from redbroker import RedBroker
+from redbroker.engine import Engine
+from redbroker.engine.groups.lag import Backlog
+from redbroker.engine.log.log import Append
+from redbroker.engine.shares.parking import park_jobs
+from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
+from redbroker.settings.config import Settings
+from redbroker.wire.records import Record, build_batch
 from tests.broker.metrics.test_exporter import labels, scraped, workers
 from tests.cli.test_queue import row, running, states
 from tests.support.command import as_json, command
@@ -114,3 +121,21 @@ async def test_waiting_for_a_limit_is_no_stall(valkey: Server, owner: str) -> No
     assert health["progressing"]
     assert (queue["handled"], queue["retried"], queue["running"]) == (1, 0, 0)
     assert queue["at_limit"] is True
+
+
+async def test_very_many_separate_jobs_that_wait_for_a_limit_are_not_retrying(valkey: Server) -> None:
+    """Jobs of two functions alternate, so each is stored alone. They are more than one script may read."""
+    job_count = 11_000
+    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+        topic = await engine.topics.create("shop", 1)
+        batch = build_batch([Record(offset, 1000, None, b"") for offset in range(job_count)])
+        await engine.log.append([Append.of(topic, 0, batch)], acks=1, timeout_ms=30_000)
+        share = engine.shares.of(topic, 0, "shop")
+        limits = ShareLimits(lock_ms=300_000, in_flight_max=job_count, one_by_one=True)
+        for first in range(0, job_count, 100):
+            await share.acquire("ann", limits, end=first + 100, max_records=100, begin=0)
+            await park_jobs(engine.storage, share, "ann", "charge", range(max(first, 2), first + 100, 2))
+            await park_jobs(engine.storage, share, "ann", "export", range(max(first + 1, 3), first + 100, 2))
+        await share.acknowledge("ann", limits, [Acknowledgement("release", 0, 0, delay_ms=300_000)])
+        backlog = Backlog.from_share_state(await share.describe(), job_count)
+    assert (backlog.waiting, backlog.running, backlog.retrying) == (job_count - 2, 1, 1)

@@ -40,21 +40,30 @@ local locked = {} -- owner, count, owner, count, …
 local count_positions = {} -- by owner: the position of its count in `locked`
 local unbegun = 0
 local due_ms = nil
+local unread = in_flight -- the records in ranges that the loops below have not seen
 
 -- Ranges that are due, the oldest one first.
 for _, range in ipairs(redis.call('ZRANGEBYSCORE', due, '-inf', now, 'LIMIT', 0, 2 * RANGES_MAX)) do
   local first, last, attempts, due_at = read_range(range)
   if last >= log_start then
     if not due_ms then due_ms = due_at == 0 and -1 or now - due_at end
-    if attempts == 0 then unbegun = unbegun + last - math.max(first, log_start) + 1 end
+    local count = last - math.max(first, log_start) + 1
+    unread = unread - count
+    if attempts == 0 then unbegun = unbegun + count end
   end
 end
 
 -- Ranges that are locked, or wait for their next attempt.
-for _, range in ipairs(redis.call('ZRANGEBYSCORE', due, now + 1, '+inf', 'LIMIT', 0, 10 * RANGES_MAX)) do
+local later_ranges = redis.call('ZRANGEBYSCORE', due, now + 1, '+inf', 'LIMIT', 0, 10 * RANGES_MAX)
+local unbegun_ranges = 0
+for _, range in ipairs(later_ranges) do
   local first, last, attempts, _, owner = read_range(range)
   local count = math.max(0, last - math.max(first, log_start) + 1)
-  if attempts == 0 then unbegun = unbegun + count end
+  unread = unread - count
+  if attempts == 0 then
+    unbegun = unbegun + count
+    unbegun_ranges = unbegun_ranges + 1
+  end
   if attempts == 0 and owner == FREE and count > 0 then due_ms = -1 end -- no member knows what to do with it
   if owner ~= FREE and count > 0 then
     if not count_positions[owner] then
@@ -66,5 +75,8 @@ for _, range in ipairs(redis.call('ZRANGEBYSCORE', due, now + 1, '+inf', 'LIMIT'
     locked[position] = locked[position] + count
   end
 end
+
+-- Any number of jobs can wait for the limit of a function. Those that were not read count like most of the others.
+if #later_ranges == 10 * RANGES_MAX and 2 * unbegun_ranges > #later_ranges then unbegun = unbegun + unread end
 local cancels = has_cancelled(share_flags) and redis.call('ZCOUNT', cancelled, next_offset, '+inf') or 0
 return {first_unfinished, next_offset, in_flight, locked, later, late, late_ms, unbegun, due_ms or 0, cancels}
