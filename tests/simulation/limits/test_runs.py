@@ -37,7 +37,7 @@ FAULTS = {
         "too-many-running", "engine/lua/take_permits.lua", " - (running[limit.name] or 0)", ""
     ),
     "a job of a limited function does not count for its queue": Planted(
-        "above-rate", "engine/lua/take_permits.lua", "if limit ~= all_limits[1] then take(all_limits[1]) end", ""
+        "too-many-running", "engine/lua/take_permits.lua", "if limit ~= all_limits[1] then take(all_limits[1]) end", ""
     ),
     "a dead process keeps its permits": Planted(
         "idle-room", "engine/lua/take_permits.lua", "tonumber(end_ms) > now", "true"
