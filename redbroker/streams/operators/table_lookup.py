@@ -57,15 +57,14 @@ class TableLookup(Operator):
         self._has_warned = False
         # A change that is so far behind the stream time can be late.
         self._late_after_ms = 1 if grace_ms is None else grace_ms
-        # The time of the latest record that was joined, if the table has versions. That is not stored, so records can
-        # have been joined up to the stream time at the start.
-        self._joined_ms = max(-1, task.time.now_ms - self._late_after_ms)
+        self._joined_ms = -1  # the time of the latest record that was joined since the start, if the table has versions
         are_versioned = [view.watch_versions(name, self._count_late_changes) for view in self.store_views]
         self._has_versions = any(are_versioned)
         self._knows_deleted_rows = all(are_versioned)
         self.missed = missed
         if missed is not None:
-            missed.note_start(joined_ms=self._joined_ms, deleted_ms=task.time.now_ms)
+            # What was joined before the start is not stored. That is reason to warn, but not to count a change as late.
+            missed.note_start(joined_ms=task.time.now_ms - self._late_after_ms, deleted_ms=task.time.now_ms)
 
     @property
     def is_delayed(self) -> bool:

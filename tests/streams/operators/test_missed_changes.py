@@ -178,7 +178,7 @@ async def run_with_restarts(url: str, declare: Callable[[RedBroker, str], Table]
     [
         (None, ("rows", "a", 2, 5), "can have missed it"),
         (None, ("in", "b", 1, 5), "can have been deleted"),
-        ("1h", ("rows", "c", 2, 5), "table change came too late"),
+        ("1h", ("rows", "c", 2, 5), "can have missed it"),
         (None, ("rows", "a", 2, 20), None),
         ("1h", ("rows", "a", 2, 20), None),
         (None, ("in", "b", 1, 20), None),
