@@ -77,7 +77,7 @@ async def alter_resources(request: Any, response_struct: Struct, plan_changes: P
             current, store_changes = prepare_resource(resource.resource_type, resource.resource_name, ctx)
             changes = plan_changes(resource, current)
             if resource.resource_type == ConfigResourceType.GROUP:
-                require_keep_permission(resource.resource_name, changes, current, ctx)
+                await require_keep_permission(resource.resource_name, changes, current, ctx)
             if request.validate_only:
                 await store_changes(changes.set, changes.unset, validate_only=True)
             else:
@@ -89,11 +89,13 @@ async def alter_resources(request: Any, response_struct: Struct, plan_changes: P
     return build_alter_response(request, response_struct, errors)
 
 
-def require_keep_permission(queue: str, changes: ConfigChanges, current: CurrentConfigs, ctx: RequestContext) -> None:
+async def require_keep_permission(
+    queue: str, changes: ConfigChanges, current: CurrentConfigs, ctx: RequestContext
+) -> None:
     """Raise TOPIC_AUTHORIZATION_FAILED if the client changes a queue's `keep`, but may not configure its topics.
 
     It is stored with the group, where all versions look for it. But it deletes records of the topics, so it needs the
-    same permission as their `retention.ms`.
+    same permission as their `retention.ms`: Create for a new topic, and otherwise AlterConfigs.
     """
     stored_keep = current.overrides.get(KEEP)
     remaining_keep = None if KEEP in changes.unset else stored_keep
@@ -101,7 +103,27 @@ def require_keep_permission(queue: str, changes: ConfigChanges, current: Current
     if new_keep == stored_keep:
         return
     for topic_name in list_queue_topics(ctx.engine.topics.all(), queue):
+        if stored_keep is None and await is_creating(topic_name, ctx):
+            continue
         ctx.require(Permission.ALTER_CONFIGS_TOPIC, topic_name)
+
+
+async def is_creating(topic_name: str, ctx: RequestContext) -> bool:
+    """Return whether the client counts as the creator of a topic: it may create it, and it has never had a record."""
+    may_create_any = ctx.allows(Permission.CREATE_CLUSTER, quiet=True)
+    if not may_create_any and not ctx.allows(Permission.CREATE_TOPIC, topic_name, quiet=True):
+        return False
+    await ctx.engine.topics.reload()  # another worker may have just created it
+    topic = ctx.engine.topics.get(topic_name)
+    if topic is None:
+        return False
+    all_bounds = await ctx.engine.log.bounds([(topic, partition) for partition in range(topic.partitions)])
+    for bounds in all_bounds:
+        if isinstance(bounds, KafkaError):
+            raise bounds
+        if bounds.log_end_offset > 0:
+            return False
+    return True
 
 
 def build_audit_fields(resource: Any, changes: ConfigChanges, current: CurrentConfigs) -> dict[str, str]:

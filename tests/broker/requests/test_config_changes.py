@@ -10,8 +10,10 @@ from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import alter_configs, incremental_alter_configs
 from redbroker.broker.api.incremental_alter_configs import ConfigOperation
 from redbroker.broker.requests.config_resources import ConfigResourceType
+from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.configs import KEEP, PAUSED
 from redbroker.security.permissions import Permission
+from redbroker.wire.records import Record, build_batch, read_header
 from tests.support.queue_calls import Team
 from tests.support.worker import DirectWorker
 
@@ -40,6 +42,7 @@ async def test_only_a_user_who_may_configure_all_topics_changes_keep(
     shop = await Team.of(worker, "shop")
     await worker.topic(f"{QUEUE}.high")
     await shop.deny(Permission.ALTER_CONFIGS_TOPIC, denied_prefix)
+    await shop.deny(Permission.CREATE_TOPIC, denied_prefix)
     configs = worker.engine.topics.configs
     for stored_keep in (None, "1000"):
         for new_keep in (None, "1000", "5"):
@@ -58,3 +61,17 @@ async def test_keep_needs_the_permission_before_the_topic_exists(worker: DirectW
     await worker.engine.topics.delete(QUEUE)
     await shop.deny(Permission.ALTER_CONFIGS_TOPIC)
     assert await change_keep(shop, "5", is_incremental=True) is ErrorCode.TOPIC_AUTHORIZATION_FAILED
+
+
+@pytest.mark.parametrize("has_record", [False, True])
+async def test_the_permission_to_create_is_enough_for_the_first_keep_of_a_new_topic(
+    worker: DirectWorker, has_record: bool
+) -> None:
+    shop = await Team.of(worker, "shop")
+    await shop.deny(Permission.ALTER_CONFIGS_TOPIC)
+    if has_record:
+        batch = build_batch([Record(0, 0, None, b"job", ())])
+        await worker.engine.log.append([Append(shop.topic, 0, batch, read_header(batch))], acks=1, timeout_ms=5_000)
+    first_code = await change_keep(shop, "5", is_incremental=True)
+    assert first_code is (ErrorCode.TOPIC_AUTHORIZATION_FAILED if has_record else ErrorCode.NONE)
+    assert await change_keep(shop, "1", is_incremental=True) is ErrorCode.TOPIC_AUTHORIZATION_FAILED
