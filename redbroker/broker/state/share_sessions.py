@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
 from typing import TYPE_CHECKING
 from uuid import UUID
 
@@ -47,14 +48,34 @@ class ShareSession:
     The member may have locked records of the partitions in `holding`.
     """
 
-    __slots__ = ("connection", "epoch", "group", "holding", "member", "partitions", "reader", "user")
+    __slots__ = (
+        "connection",
+        "copy_dead_letters",
+        "epoch",
+        "group",
+        "holding",
+        "member",
+        "partitions",
+        "reader",
+        "user",
+    )
 
-    def __init__(self, engine: Engine, group: str, member: str, connection: ConnectionState, user: str) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        group: str,
+        member: str,
+        connection: ConnectionState,
+        user: str,
+        *,
+        may_write: Callable[[str], bool],
+    ) -> None:
         self.group = group
         self.member = member
         self.connection = connection
         self.user = user
         self.epoch = 1
+        self.copy_dead_letters = partial(engine.dead_letters.copy, may_write=may_write)
 
         async def group_exists() -> bool:
             await engine.topics.reload()  # also loads the group's newest configs, which set its start offset
@@ -68,7 +89,7 @@ class ShareSession:
             group,
             member,
             rules=lambda: ShareRules.of(engine.topics.configs.group_settings(group)),
-            on_dead=engine.dead_letters.copy,
+            on_dead=self.copy_dead_letters,
             recent=True,
             exists=group_exists,
         )
@@ -109,8 +130,12 @@ class ShareSessions:
         self._sessions: dict[tuple[str, str], ShareSession] = {}
         self._releasing = TaskSet()
 
-    def begin(self, group: str, member: str, connection: ConnectionState) -> ShareSession:
+    def begin(
+        self, group: str, member: str, connection: ConnectionState, may_write: Callable[[str], bool]
+    ) -> ShareSession:
         """Begin a session, in place of an earlier one of the member. It ends at the latest with its connection.
+
+        `may_write` returns whether the client may write to the topic with a name.
 
         Raises SHARE_SESSION_LIMIT_REACHED if the worker, the user or this connection has too many.
         """
@@ -126,7 +151,7 @@ class ShareSessions:
                 f" and {connection_count} of this client. fix: increase share_sessions_max."
             )
             raise KafkaError(ErrorCode.SHARE_SESSION_LIMIT_REACHED, message)
-        session = ShareSession(self._engine, group, member, connection, user)
+        session = ShareSession(self._engine, group, member, connection, user, may_write=may_write)
         self._sessions[group, member] = session
         connection.on_end = lambda: self._end_sessions_of_connection(connection)
         return session
