@@ -13,6 +13,7 @@ from redbroker.admin.lookups import quote_name
 from redbroker.admin.reports import catalog
 from redbroker.admin.reports.queues import list_queue_topics
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, suggest_similar_name
+from redbroker.engine.metadata.configs import DLQ, default_dlq_name
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -68,6 +69,19 @@ async def queue_snapshot(cluster: Cluster, queue: str, *, next_delayed: str = "n
     if snapshot is None:
         raise await build_not_found_error(cluster, queue)
     return snapshot
+
+
+async def find_dead_letter_topic(cluster: Cluster, queue: str) -> str:
+    """Return the name of a queue's dead-letter topic: `QUEUE.dlq`, unless the caller sees a config with another one."""
+    try:
+        snapshot = await cluster.load_report(catalog.QUEUE_SNAPSHOT, queue, schedules="none", next_delayed="none")
+    except KafkaError as error:
+        if error.code not in (ErrorCode.GROUP_AUTHORIZATION_FAILED, ErrorCode.TOPIC_AUTHORIZATION_FAILED):
+            raise
+        snapshot = None
+    if snapshot is None or snapshot["configs"] is None:
+        return default_dlq_name(queue)
+    return snapshot["configs"].get(DLQ) or default_dlq_name(queue)
 
 
 async def load_jobs(cluster: Cluster, queue: str, state: str, after: str = "", limit: int = 50) -> JobPage:

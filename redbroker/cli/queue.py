@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -120,7 +121,7 @@ def jobs(
     It prints the command for the next page; in JSON, `next` has the --after of each state. Processes report every two
     seconds. Redis keeps the last error of 5,000 jobs of a queue, for up to a week.
     """
-    from redbroker.admin.queues import load_jobs, queue_snapshot
+    from redbroker.admin.queues import find_dead_letter_topic, load_jobs, queue_snapshot
 
     dead_letters_hint = f"dead letters: redbroker dlq list {escape_controls(name)}.dlq"
     if state and state not in STATES:
@@ -131,6 +132,7 @@ def jobs(
     limit_notes: list[str] = []
 
     async def load_pages(cluster: Cluster) -> dict[str, JobPage]:
+        nonlocal dead_letters_hint
         states = [state] if state else STATES
         pages = {}
         for job_state in states:
@@ -138,6 +140,10 @@ def jobs(
         if output is Format.TEXT and "waiting" in pages and pages["waiting"]["jobs"]:
             with suppress(KafkaError):  # the jobs are listed also without the note
                 limit_notes.extend(format_limit_notes(await queue_snapshot(cluster, name, next_delayed="none")))
+        if output is Format.TEXT and not state:
+            with suppress(KafkaError):
+                topic = await find_dead_letter_topic(cluster, name)
+                dead_letters_hint = f"dead letters: redbroker dlq list {shlex.quote(escape_controls(topic))}"
         return pages
 
     pages = run_with_cluster(load_settings_preferring_redis(storage), load_pages)
@@ -244,21 +250,34 @@ def redrive(
     output: FormatOption = Format.TEXT,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
+    source: Annotated[
+        str, typer.Option("--from", metavar="TOPIC", help="Default: the queue's dead-letter topic.", show_default=False)
+    ] = "",
 ) -> None:
     """Send the jobs that failed for the last time to their queue again, with all attempts.
 
     This is `redbroker dlq resend QUEUE.dlq --all`, but dead letters for other topics are left, and the exit code is 1.
-    For single jobs, see `redbroker dlq`.
+    If the queue has another dead-letter topic, that is read, and --yes needs --from. For single jobs, see
+    `redbroker dlq`.
     """
+    from redbroker.admin.queues import find_dead_letter_topic
     from redbroker.engine.metadata.configs import default_dlq_name
     from redbroker.operations.dead_letters.resending import Selection
     from redbroker.operations.dead_letters.targets import explain_outside_queue, list_redrive_targets
 
     settings = load_cluster_settings(storage)
     queue_topics = run_with_cluster(settings, lambda cluster: list_redrive_targets(cluster, name))
+    if not source:
+        source = run_with_cluster(settings, lambda cluster: find_dead_letter_topic(cluster, name))
+        # Any user who may alter the group can name a topic with forged jobs. So the operator must see the name.
+        if source != default_dlq_name(name) and yes and not dry_run:
+            raise UsageError(
+                f"the config queue.dlq of {name} names the dead-letter topic {source!r:.260}; fix: if that is right,"
+                " name it with --from"
+            )
     dlq.confirm_and_resend(
         settings,
-        default_dlq_name(name),
+        source,
         Selection(),
         output=output,
         yes=yes,

@@ -145,3 +145,23 @@ def test_the_queue_of_the_target_decides_whether_a_unique_key_is_free(storage: S
     asyncio.run(finish_job())
     bury(storage, name_origin("mails") | {"redbroker-group": "payroll", "job-id": "1", "job-unique": "order-7"})
     assert command("queue", "redrive", "mails", "--yes").out == "resent 1 record: 1 to mails\n"
+
+
+def test_a_redrive_reads_another_dead_letter_topic_only_if_the_user_has_seen_it(storage: Server) -> None:
+    async def bury_in_shared_topic() -> None:
+        app = RedBroker(storage.unix_url)
+        app.queue("reports", dlq="mails.dlq")
+        async with app:
+            pass
+
+    asyncio.run(bury_in_shared_topic())
+    bury(storage, name_origin("reports"), name_origin("payroll"))
+    plan = as_json("queue", "redrive", "reports", "--dry-run")
+    assert (plan["topic"], plan["targets"], plan["refused_targets"]) == ("mails.dlq", {"reports": 1}, {"payroll": 1})
+    assert "redbroker dlq list mails.dlq" in command("queue", "jobs", "reports").out
+    assert "--from" in command("queue", "redrive", "reports", "--yes").err
+    assert not command("consume", "reports").lines
+    result = command("queue", "redrive", "reports", "--yes", "--from", "mails.dlq")
+    assert result.out == "resent 1 record: 1 to reports\n"
+    assert command("queue", "delete", "reports", "--yes").code == 0
+    assert len(command("consume", "mails.dlq").lines) == 2
